@@ -85,12 +85,9 @@ def goodbyes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return outcomes
 
 
-def test_no_node_waits_for_a_goodbye_that_has_no_majority(goodbyes: list[str]) -> None:
-    async def start_and_stop() -> None:
-        async with local_cluster(3):
-            pass
-
-    asyncio.run(start_and_stop())
+async def test_no_node_waits_for_a_goodbye_that_has_no_majority(goodbyes: list[str]) -> None:
+    async with local_cluster(3):
+        pass
     with blocking_local_cluster(3):
         pass
     assert set(goodbyes) == {"committed"}

@@ -21,28 +21,24 @@ def boottime_ms():
     return SystemClock.now_ns() // 1_000_000
 
 
-def test_the_example_with_curl_gets_deadlines_that_a_move_keeps():
+async def test_the_example_with_curl_gets_deadlines_that_a_move_keeps():
     for program in ("curl", "jq"):
         if shutil.which(program) is None:
             pytest.skip(f"not installed: {program}")
     [script] = re.findall(r"```sh\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    async with LocalProcesses(3) as cluster:
+        begun_ms = boottime_ms()
+        options = {"cwd": cluster.directory, "capture_output": True, "text": True, "timeout": PATIENCE_S}
+        done = await asyncio.to_thread(subprocess.run, ["sh", "-c", script], **options)
+        assert (done.returncode, done.stderr) == (0, "")
 
-    async def main():
-        async with LocalProcesses(3) as cluster:
-            begun_ms = boottime_ms()
-            options = {"cwd": cluster.directory, "capture_output": True, "text": True, "timeout": PATIENCE_S}
-            done = await asyncio.to_thread(subprocess.run, ["sh", "-c", script], **options)
-            assert (done.returncode, done.stderr) == (0, "")
+        owner = cluster.clients["vpn-1"]
+        session = await owner.get("alice")
+        told = re.findall(rf"alice may pass under epoch {session.epoch} until (\d+)\n", done.stdout)
+        assert len(told) == 3, done.stdout
+        deadline_ms = max(map(int, told))
+        assert begun_ms < deadline_ms <= boottime_ms() + 1_000
 
-            owner = cluster.clients["vpn-1"]
-            session = await owner.get("alice")
-            told = re.findall(rf"alice may pass under epoch {session.epoch} until (\d+)\n", done.stdout)
-            assert len(told) == 3, done.stdout
-            deadline_ms = max(map(int, told))
-            assert begun_ms < deadline_ms <= boottime_ms() + 1_000
-
-            await owner.migrate("alice", expected_version=session.state_version, to="vpn-2")
-            assert boottime_ms() >= deadline_ms
-            assert await owner.promise("alice", session.epoch) == {"owns": False, "epoch": None, "valid_ms": 0}
-
-    asyncio.run(main())
+        await owner.migrate("alice", expected_version=session.state_version, to="vpn-2")
+        assert boottime_ms() >= deadline_ms
+        assert await owner.promise("alice", session.epoch) == {"owns": False, "epoch": None, "valid_ms": 0}

@@ -218,19 +218,16 @@ def test_signals_of_other_tools_end_no_node_and_sighup_reloads_its_certificates(
     assert node.stop() == 0
 
 
-def test_attempts_that_fail_alike_are_logged_once_and_come_ever_more_seldom(monkeypatch, caplog) -> None:
+async def test_attempts_that_fail_alike_are_logged_once_and_come_ever_more_seldom(monkeypatch, caplog) -> None:
     pauses = []
 
     async def note(_boot, seconds: float) -> None:
         pauses.append(seconds)
 
-    async def main() -> None:
-        waiting = boot.Boot("vpn-1", asyncio.Event(), lambda status: None)
-        for _ in range(7):
-            await waiting.wait_after("lo has no address", ["lo"])
-
     monkeypatch.setattr(boot.Boot, "_sleep", note)
-    asyncio.run(main())
+    waiting = boot.Boot("vpn-1", asyncio.Event(), lambda status: None)
+    for _ in range(7):
+        await waiting.wait_after("lo has no address", ["lo"])
     assert pauses == [1, 2, 4, 8, 16, 30, 30]
     assert caplog.messages == [f"vpn-1 {WAITS}: lo has no address"]
 

@@ -270,37 +270,33 @@ def test_run_serves_until_a_signal_and_tells_the_service_manager(ran: ClusterCon
     assert not path.exists()
 
 
-def test_run_serves_operators_over_tcp(tmp_path: Path) -> None:
+async def test_run_serves_operators_over_tcp(tmp_path: Path) -> None:
     """With the operator's certificate that `init` created, all commands work over TCP. Without it none does."""
     config = one_node(tmp_path)
     path = tmp_path / "cluster.conf"
     path.write_text(path.read_text().replace("unix:api.sock", f"tcp:127.0.0.1:{free_ports(1)[0]}"))
     config = ClusterConfig.load(path)
+    loop = asyncio.get_running_loop()
 
-    async def main() -> None:
-        loop = asyncio.get_running_loop()
+    async def typed(*arguments: str) -> Result:
+        return await loop.run_in_executor(None, lambda: cli(*arguments, "-c", str(path)))
 
-        async def typed(*arguments: str) -> Result:
-            return await loop.run_in_executor(None, lambda: cli(*arguments, "-c", str(path)))
+    async def succeeds(*arguments: str) -> bool:
+        return (await typed(*arguments)).exit_code == 0
 
-        async def succeeds(*arguments: str) -> bool:
-            return (await typed(*arguments)).exit_code == 0
-
-        async with asyncio.timeout(WAIT_S):
-            running = asyncio.create_task(serve(config, "vpn-1"))
-            await until(lambda: succeeds("bootstrap"), "the node answers")
-            await until(lambda: succeeds("session", "create", "s"), "the node has a lease")
-            assert (await typed("status")).exit_code == 0
-            assert (await typed("session", "create", "s")).exit_code == 4
-            path.write_text(path.read_text() + "[sessions]\nsessions_max = 77\n")
-            assert "sessions.sessions_max is 2000000, and not 77" in (await typed("config", "check")).stderr
-            (tmp_path / "operator.pem").unlink()
-            result = await typed("session", "get", "s")
-            assert (result.exit_code, "operator.pem: there is no such file" in result.stderr) == (1, True)
-            os.kill(os.getpid(), signal.SIGTERM)
-            assert await running is None
-
-    asyncio.run(main())
+    async with asyncio.timeout(WAIT_S):
+        running = asyncio.create_task(serve(config, "vpn-1"))
+        await until(lambda: succeeds("bootstrap"), "the node answers")
+        await until(lambda: succeeds("session", "create", "s"), "the node has a lease")
+        assert (await typed("status")).exit_code == 0
+        assert (await typed("session", "create", "s")).exit_code == 4
+        path.write_text(path.read_text() + "[sessions]\nsessions_max = 77\n")
+        assert "sessions.sessions_max is 2000000, and not 77" in (await typed("config", "check")).stderr
+        (tmp_path / "operator.pem").unlink()
+        result = await typed("session", "get", "s")
+        assert (result.exit_code, "operator.pem: there is no such file" in result.stderr) == (1, True)
+        os.kill(os.getpid(), signal.SIGTERM)
+        assert await running is None
 
 
 def test_run_says_in_one_line_why_it_cannot_start(tmp_path: Path) -> None:

@@ -31,45 +31,37 @@ async def connected(directory: Path, node: FakeNode | None = None) -> AsyncItera
         yield client, served.node
 
 
-def test_every_op_returns_the_session_of_its_transition(tmp_path: Path) -> None:
+async def test_every_op_returns_the_session_of_its_transition(tmp_path: Path) -> None:
     """The client's methods have the same names, arguments and results as the node's."""
-
-    async def main() -> None:
-        async with connected(tmp_path) as (client, node):
-            s = await client.create("s/1", binding=BINDING, ttl_ms=1000, policy="terminate")
-            assert s == node.sessions["s/1"]
-            s = await client.detach("s/1", expected_version=s.state_version, reason="NO_DELIVERY")
-            s = await client.reattach("s/1", expected_version=s.state_version, binding=BINDING, nonce=2)
-            s = await client.renew("s/1", expected_version=s.state_version, ttl_ms=9, timeout_ms=50)
-            # Without `ttl_ms` the node's default counts.
-            s = await client.renew("s/1", expected_version=s.state_version)
-            s = await client.migrate("s/1", expected_version=s.state_version, to="vpn-2")
-            s = await client.resume("s/1", expected_version=s.state_version)
-            s = await client.failover("s/1", expected_version=s.state_version, binding=BINDING)
-            assert s == await client.get("s/1", consistency="local", timeout_ms=50)
-            assert node.calls[-1] == ("get", "s/1", {"consistency": "local", "timeout_ms": 50})
-            s = await client.terminate("s/1", expected_version=s.state_version, operator=True)
-            assert (s.state, s.state_version) == (SessionState.TERMINATED, 9)
-            assert await client.list_sessions(owner="vpn-1", state=SessionState.TERMINATED) == [s]
-            assert await client.list_sessions(state="TERMINATED") == [s]
-            assert await client.list_sessions(after="s/1") == []
-
-    asyncio.run(main())
+    async with connected(tmp_path) as (client, node):
+        s = await client.create("s/1", binding=BINDING, ttl_ms=1000, policy="terminate")
+        assert s == node.sessions["s/1"]
+        s = await client.detach("s/1", expected_version=s.state_version, reason="NO_DELIVERY")
+        s = await client.reattach("s/1", expected_version=s.state_version, binding=BINDING, nonce=2)
+        s = await client.renew("s/1", expected_version=s.state_version, ttl_ms=9, timeout_ms=50)
+        # Without `ttl_ms` the node's default counts.
+        s = await client.renew("s/1", expected_version=s.state_version)
+        s = await client.migrate("s/1", expected_version=s.state_version, to="vpn-2")
+        s = await client.resume("s/1", expected_version=s.state_version)
+        s = await client.failover("s/1", expected_version=s.state_version, binding=BINDING)
+        assert s == await client.get("s/1", consistency="local", timeout_ms=50)
+        assert node.calls[-1] == ("get", "s/1", {"consistency": "local", "timeout_ms": 50})
+        s = await client.terminate("s/1", expected_version=s.state_version, operator=True)
+        assert (s.state, s.state_version) == (SessionState.TERMINATED, 9)
+        assert await client.list_sessions(owner="vpn-1", state=SessionState.TERMINATED) == [s]
+        assert await client.list_sessions(state="TERMINATED") == [s]
+        assert await client.list_sessions(after="s/1") == []
 
 
 @pytest.mark.parametrize("session_id", ["a/b", "..", ".", "a%2Fb", "{x}", "a?b#c", "%", "a+b&c=d;e"])
-def test_ids_of_every_kind_arrive_whole(tmp_path: Path, session_id: str) -> None:
+async def test_ids_of_every_kind_arrive_whole(tmp_path: Path, session_id: str) -> None:
     """The client quotes ids, so that the node gets the same id."""
-
-    async def main() -> None:
-        async with connected(tmp_path) as (client, node):
-            await client.create(session_id)
-            assert list(node.sessions) == [session_id]
-            assert (await client.get(session_id)).session_id == session_id
-            assert not await client.owns(session_id, epoch=1)
-            assert await client.owned_epoch(session_id) is None
-
-    asyncio.run(main())
+    async with connected(tmp_path) as (client, node):
+        await client.create(session_id)
+        assert list(node.sessions) == [session_id]
+        assert (await client.get(session_id)).session_id == session_id
+        assert not await client.owns(session_id, epoch=1)
+        assert await client.owned_epoch(session_id) is None
 
 
 WRONG_CALLS: dict[str, tuple[str, Callable[[Any], Awaitable[object]]]] = {
@@ -108,240 +100,197 @@ def test_a_wrong_argument_is_refused_before_anything_is_sent(tmp_path: Path, cal
     assert invalid.value.field == field
 
 
-def test_what_json_turns_into_a_right_argument_is_still_accepted(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with connected(tmp_path) as (client, node):
-            made = await client.op("create", "alice", binding=BINDING._asdict())
-            assert made.session.binding == BINDING
-            await client.detach("alice", expected_version=1, reason=Reason.LEASE_LOST)
-            await client.terminate("alice", expected_version=2, reason=None)  # JSON leaves it out.
-            assert node.sessions["alice"].state_version == 3
-
-    asyncio.run(main())
+async def test_what_json_turns_into_a_right_argument_is_still_accepted(tmp_path: Path) -> None:
+    async with connected(tmp_path) as (client, node):
+        made = await client.op("create", "alice", binding=BINDING._asdict())
+        assert made.session.binding == BINDING
+        await client.detach("alice", expected_version=1, reason=Reason.LEASE_LOST)
+        await client.terminate("alice", expected_version=2, reason=None)  # JSON leaves it out.
+        assert node.sessions["alice"].state_version == 3
 
 
-def test_outcomes_are_raised_as_the_node_raises_them(tmp_path: Path) -> None:
+async def test_outcomes_are_raised_as_the_node_raises_them(tmp_path: Path) -> None:
     """Each exception keeps what the node gave it: session, reason, operation id or field."""
-
-    async def main() -> None:
-        async with connected(tmp_path) as (client, node):
-            created = await client.create("s")
-            with pytest.raises(Rejected) as rejected:
-                await client.detach("s", expected_version=5)
-            assert (rejected.value.reason, rejected.value.session) == (Reason.VERSION_MISMATCH, created)
-            with pytest.raises(Rejected) as rejected:
-                await client.get("none")
-            assert rejected.value.reason is Reason.SESSION_NOT_FOUND
-            with pytest.raises(InvalidArgument) as invalid:
-                await client.create("no spaces")
-            assert invalid.value.field == "session_id"
-            node.failure = Unavailable(Reason.NO_QUORUM, "cut off")
-            with pytest.raises(Unavailable) as unavailable:
-                await client.renew("s", expected_version=1, ttl_ms=1)
-            assert (unavailable.value.reason, unavailable.value.detail) == (Reason.NO_QUORUM, "cut off")
-            node.failure = OutcomeUnknown(OpId("vpn-1", 0xA1, 7), session_id="t")
-            with pytest.raises(OutcomeUnknown) as unknown:
-                await client.create("t")
-            assert (unknown.value.op_id, unknown.value.session_id) == (OpId("vpn-1", 0xA1, 7), "t")
-            node.outcomes[OpId("vpn-1", 0xA1, 7)] = {"outcome": "committed", "session": None}
-            found = await client.outcome(unknown.value.op_id)
-            assert found is not None and found["outcome"] == "committed"
-            assert await client.outcome(OpId("vpn-1", 0xA1, 8)) is None
-
-    asyncio.run(main())
+    async with connected(tmp_path) as (client, node):
+        created = await client.create("s")
+        with pytest.raises(Rejected) as rejected:
+            await client.detach("s", expected_version=5)
+        assert (rejected.value.reason, rejected.value.session) == (Reason.VERSION_MISMATCH, created)
+        with pytest.raises(Rejected) as rejected:
+            await client.get("none")
+        assert rejected.value.reason is Reason.SESSION_NOT_FOUND
+        with pytest.raises(InvalidArgument) as invalid:
+            await client.create("no spaces")
+        assert invalid.value.field == "session_id"
+        node.failure = Unavailable(Reason.NO_QUORUM, "cut off")
+        with pytest.raises(Unavailable) as unavailable:
+            await client.renew("s", expected_version=1, ttl_ms=1)
+        assert (unavailable.value.reason, unavailable.value.detail) == (Reason.NO_QUORUM, "cut off")
+        node.failure = OutcomeUnknown(OpId("vpn-1", 0xA1, 7), session_id="t")
+        with pytest.raises(OutcomeUnknown) as unknown:
+            await client.create("t")
+        assert (unknown.value.op_id, unknown.value.session_id) == (OpId("vpn-1", 0xA1, 7), "t")
+        node.outcomes[OpId("vpn-1", 0xA1, 7)] = {"outcome": "committed", "session": None}
+        found = await client.outcome(unknown.value.op_id)
+        assert found is not None and found["outcome"] == "committed"
+        assert await client.outcome(OpId("vpn-1", 0xA1, 8)) is None
 
 
-def test_the_preferred_owner_comes_with_the_session(tmp_path: Path) -> None:
+async def test_the_preferred_owner_comes_with_the_session(tmp_path: Path) -> None:
     """`op`, `look` and `list_placed` return it beside the session. `preferred_owner` needs no session."""
-
-    async def main() -> None:
-        async with connected(tmp_path) as (client, node):
-            for name in ("s0", "s1", "s2", "s3"):
-                assert await client.preferred_owner(name) == node.preferred_owner(name)
-                made = await client.op("create", name, binding=BINDING, ttl_ms=None)
-                assert made == (node.sessions[name], node.preferred_owner(name))
-                assert await client.look(name, consistency="local") == made
-                assert await client.get(name) == made.session
-                assert await client.preferred_owner(name) == made.preferred_owner
-            assert len({node.preferred_owner(name) for name in node.sessions}) > 1
-            placed = await client.list_placed(owner=None, state=None, limit=3, after=None)
-            assert [p.preferred_owner for p in placed] == [node.preferred_owner(p.session.session_id) for p in placed]
-            assert [p.session for p in placed] == await client.list_sessions(limit=3)
-
-    asyncio.run(main())
+    async with connected(tmp_path) as (client, node):
+        for name in ("s0", "s1", "s2", "s3"):
+            assert await client.preferred_owner(name) == node.preferred_owner(name)
+            made = await client.op("create", name, binding=BINDING, ttl_ms=None)
+            assert made == (node.sessions[name], node.preferred_owner(name))
+            assert await client.look(name, consistency="local") == made
+            assert await client.get(name) == made.session
+            assert await client.preferred_owner(name) == made.preferred_owner
+        assert len({node.preferred_owner(name) for name in node.sessions}) > 1
+        placed = await client.list_placed(owner=None, state=None, limit=3, after=None)
+        assert [p.preferred_owner for p in placed] == [node.preferred_owner(p.session.session_id) for p in placed]
+        assert [p.session for p in placed] == await client.list_sessions(limit=3)
 
 
-def test_a_rejection_brings_every_hint(tmp_path: Path) -> None:
+async def test_a_rejection_brings_every_hint(tmp_path: Path) -> None:
     """The exception names the node to ask instead, the detail and the preferred owner."""
-
-    async def main() -> None:
-        async with connected(tmp_path) as (client, node):
-            with pytest.raises(Rejected) as rejected:
-                await client.get("s1")
-            assert rejected.value.preferred_owner == node.preferred_owner("s1")
-            assert (rejected.value.owner, rejected.value.detail) == (None, "")
+    async with connected(tmp_path) as (client, node):
+        with pytest.raises(Rejected) as rejected:
+            await client.get("s1")
+        assert rejected.value.preferred_owner == node.preferred_owner("s1")
+        assert (rejected.value.owner, rejected.value.detail) == (None, "")
+        await client.create("s1")
+        with pytest.raises(Rejected) as rejected:
             await client.create("s1")
-            with pytest.raises(Rejected) as rejected:
-                await client.create("s1")
-            assert rejected.value.preferred_owner == node.preferred_owner("s1")
-            node.failure = Rejected(Reason.OWNERSHIP_CONFLICT, owner="vpn-2", detail="session maps to vpn-2")
-            with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT: session maps to vpn-2") as rejected:
-                await client.create("s2")
-            assert (rejected.value.owner, rejected.value.session) == ("vpn-2", None)
-            assert rejected.value.preferred_owner == node.preferred_owner("s2")
-
-    asyncio.run(main())
+        assert rejected.value.preferred_owner == node.preferred_owner("s1")
+        node.failure = Rejected(Reason.OWNERSHIP_CONFLICT, owner="vpn-2", detail="session maps to vpn-2")
+        with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT: session maps to vpn-2") as rejected:
+            await client.create("s2")
+        assert (rejected.value.owner, rejected.value.session) == ("vpn-2", None)
+        assert rejected.value.preferred_owner == node.preferred_owner("s2")
 
 
-def test_the_node_can_be_steered(tmp_path: Path) -> None:
+async def test_the_node_can_be_steered(tmp_path: Path) -> None:
     """Covers status, drain, leadership, explanations and faults on demand."""
-
-    async def main() -> None:
-        async with connected(tmp_path) as (client, node):
-            await client.create("s")
-            assert (await client.status())["leader"] == "vpn-1"
-            assert (await client.drain())["moved"] == 1
-            assert (await client.transfer_leadership("vpn-2"))["leader"] == "vpn-2"
-            assert (await client.explain("s"))["owned_since_index"] == 17
-            await client.isolate(["vpn-2"])
-            assert node.isolated == ["vpn-2"]
-
-    asyncio.run(main())
+    async with connected(tmp_path) as (client, node):
+        await client.create("s")
+        assert (await client.status())["leader"] == "vpn-1"
+        assert (await client.drain())["moved"] == 1
+        assert (await client.transfer_leadership("vpn-2"))["leader"] == "vpn-2"
+        assert (await client.explain("s"))["owned_since_index"] == 17
+        await client.isolate(["vpn-2"])
+        assert node.isolated == ["vpn-2"]
 
 
-def test_the_table_is_read_in_pages_and_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_table_is_read_in_pages_and_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If somebody changes the table between two pages, the client begins again. So it never mixes two versions."""
     monkeypatch.setattr(cluster_routes, "TABLE_PAGE", 2)
+    async with connected(tmp_path) as (client, node):
+        assert await client.read_table() == Table()
+        assert await client.change_table(0, {name: name.encode() for name in "dcab"}) == 1
+        read_table = node.read_table
 
-    async def main() -> None:
-        async with connected(tmp_path) as (client, node):
-            assert await client.read_table() == Table()
-            assert await client.change_table(0, {name: name.encode() for name in "dcab"}) == 1
-            read_table = node.read_table
+        async def read_and_change(**options):
+            before = await read_table(**options)
+            node.shared_table = Table(2, {"a": b"new", "b": b"", "e": b"\xff"})
+            return before
 
-            async def read_and_change(**options):
-                before = await read_table(**options)
-                node.shared_table = Table(2, {"a": b"new", "b": b"", "e": b"\xff"})
-                return before
-
-            monkeypatch.setattr(node, "read_table", read_and_change)
-            assert await client.read_table(consistency="local") == node.shared_table
-            monkeypatch.setattr(node, "read_table", read_table)
-            assert node.calls[-1] == ("read_table", "", {"consistency": "local"})
-            assert await client.change_table(2, {"a": None}) == 3 and "a" not in node.shared_table.entries
-            with pytest.raises(Rejected, match="VERSION_MISMATCH: the table has version 3 now"):
-                await client.change_table(2, {"a": b""})
-
-    asyncio.run(main())
+        monkeypatch.setattr(node, "read_table", read_and_change)
+        assert await client.read_table(consistency="local") == node.shared_table
+        monkeypatch.setattr(node, "read_table", read_table)
+        assert node.calls[-1] == ("read_table", "", {"consistency": "local"})
+        assert await client.change_table(2, {"a": None}) == 3 and "a" not in node.shared_table.entries
+        with pytest.raises(Rejected, match="VERSION_MISMATCH: the table has version 3 now"):
+            await client.change_table(2, {"a": b""})
 
 
-def test_events_are_iterated(tmp_path: Path) -> None:
+async def test_events_are_iterated(tmp_path: Path) -> None:
     """Without `follow` the events end with the newest one. With it they continue as they come."""
-
-    async def main() -> None:
-        async with connected(tmp_path) as (client, node):
-            node.add_event()
-            node.add_event()
-            assert [e["number"] async for e in client.events(1, follow=False)] == [2]
-            numbers = []
-            async for event in client.events(0):
-                numbers.append(event["number"])
-                if len(numbers) == 2:
-                    node.add_event()
-                if len(numbers) == 3:
-                    break
-            assert numbers == [1, 2, 3]
-            node.failure = None
-            with pytest.raises(InvalidArgument):
-                await anext(client.events(-1))
-
-    asyncio.run(main())
+    async with connected(tmp_path) as (client, node):
+        node.add_event()
+        node.add_event()
+        assert [e["number"] async for e in client.events(1, follow=False)] == [2]
+        numbers = []
+        async for event in client.events(0):
+            numbers.append(event["number"])
+            if len(numbers) == 2:
+                node.add_event()
+            if len(numbers) == 3:
+                break
+        assert numbers == [1, 2, 3]
+        node.failure = None
+        with pytest.raises(InvalidArgument):
+            await anext(client.events(-1))
 
 
-def test_a_node_that_is_not_there_is_unreachable(tmp_path: Path) -> None:
+async def test_a_node_that_is_not_there_is_unreachable(tmp_path: Path) -> None:
     """Unreachable means that the request was certainly not sent."""
-
-    async def main() -> None:
-        refused = [
-            (f"unix:{tmp_path}/none.sock", None, "No such file or directory"),
-            ("https://127.0.0.1:1", ssl.create_default_context(), "Connection refused"),
-        ]
-        for endpoint, tls, why in refused:
-            async with Client(endpoint, tls) as client:
-                with pytest.raises(Unreachable, match=f": {why}$"):
-                    await client.create("s")
-                with pytest.raises(Unreachable):
-                    await anext(client.events())
-
-    asyncio.run(main())
+    refused = [
+        (f"unix:{tmp_path}/none.sock", None, "No such file or directory"),
+        ("https://127.0.0.1:1", ssl.create_default_context(), "Connection refused"),
+    ]
+    for endpoint, tls, why in refused:
+        async with Client(endpoint, tls) as client:
+            with pytest.raises(Unreachable, match=f": {why}$"):
+                await client.create("s")
+            with pytest.raises(Unreachable):
+                await anext(client.events())
 
 
-def test_silence_after_sending_says_whether_it_may_have_happened(tmp_path: Path) -> None:
+async def test_silence_after_sending_says_whether_it_may_have_happened(tmp_path: Path) -> None:
     """Without an answer, a change may have happened. A read changes nothing."""
-
-    async def main() -> None:
-        node = FakeNode()
-        node.hold = asyncio.Event()
-        async with serving(tmp_path, node) as served:
-            async with Client(f"unix:{served.path}", timeout_s=0.05) as client:
-                with pytest.raises(NoAnswer) as lost:
-                    await client.create("s")
-                assert lost.value.may_have_happened
-                with pytest.raises(NoAnswer) as lost:
-                    await client.get("s")
-                assert not lost.value.may_have_happened
-            node.hold.set()
-            await until(lambda: "s" in node.sessions)
-
-    asyncio.run(main())
+    node = FakeNode()
+    node.hold = asyncio.Event()
+    async with serving(tmp_path, node) as served:
+        async with Client(f"unix:{served.path}", timeout_s=0.05) as client:
+            with pytest.raises(NoAnswer) as lost:
+                await client.create("s")
+            assert lost.value.may_have_happened
+            with pytest.raises(NoAnswer) as lost:
+                await client.get("s")
+            assert not lost.value.may_have_happened
+        node.hold.set()
+        await until(lambda: "s" in node.sessions)
 
 
-def test_calls_beyond_the_bound_wait_their_turn_and_no_longer_than_their_time(
+async def test_calls_beyond_the_bound_wait_their_turn_and_no_longer_than_their_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A call that gave up waiting was certainly not sent. Streams of events do not count towards the bound."""
     monkeypatch.setattr("raftstore.client.client.CALLS_AT_ONCE_MAX", 2)
-
-    async def main() -> None:
-        node = FakeNode()
-        async with serving(tmp_path, node) as served, Client(f"unix:{served.path}") as client:
-            followers = [asyncio.create_task(anext(client.events())) for _ in range(3)]
-            await until(lambda: node.readers == 3)
-            node.hold = asyncio.Event()
-            calls = [asyncio.create_task(client.create(f"s{n}")) for n in range(5)]
-            await until(lambda: node.running == 2)
-            client._timeout_s = 0.02
-            with pytest.raises(Unreachable, match="2 other calls were under way"):
-                await client.get("s0")
-            node.hold.set()
-            await asyncio.gather(*calls)
-            assert (node.running_peak, [call[0] for call in node.calls]) == (2, ["create"] * 5)
-            for follower in followers:
-                follower.cancel()
-
-    asyncio.run(main())
+    node = FakeNode()
+    async with serving(tmp_path, node) as served, Client(f"unix:{served.path}") as client:
+        followers = [asyncio.create_task(anext(client.events())) for _ in range(3)]
+        await until(lambda: node.readers == 3)
+        node.hold = asyncio.Event()
+        calls = [asyncio.create_task(client.create(f"s{n}")) for n in range(5)]
+        await until(lambda: node.running == 2)
+        client._timeout_s = 0.02
+        with pytest.raises(Unreachable, match="2 other calls were under way"):
+            await client.get("s0")
+        node.hold.set()
+        await asyncio.gather(*calls)
+        assert (node.running_peak, [call[0] for call in node.calls]) == (2, ["create"] * 5)
+        for follower in followers:
+            follower.cancel()
 
 
-def test_nobody_starves_where_all_come_back_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nobody_starves_where_all_come_back_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Six callers share two connections, and each calls again at once. All are served equally often."""
     monkeypatch.setattr("raftstore.client.client.CALLS_AT_ONCE_MAX", 2)
+    served_so_far = dict.fromkeys("abcdef", 0)
 
-    async def main() -> None:
-        served_so_far = dict.fromkeys("abcdef", 0)
+    async def caller(client: Client, name: str) -> None:
+        while sum(served_so_far.values()) < 60:
+            await client.get(name)
+            served_so_far[name] += 1
 
-        async def caller(client: Client, name: str) -> None:
-            while sum(served_so_far.values()) < 60:
-                await client.get(name)
-                served_so_far[name] += 1
-
-        async with connected(tmp_path) as (client, node):
-            for name in served_so_far:
-                await client.create(name)
-            await asyncio.gather(*(caller(client, name) for name in served_so_far))
-            assert node.running_peak <= 2
-            assert max(served_so_far.values()) - min(served_so_far.values()) <= 2
-
-    asyncio.run(main())
+    async with connected(tmp_path) as (client, node):
+        for name in served_so_far:
+            await client.create(name)
+        await asyncio.gather(*(caller(client, name) for name in served_so_far))
+        assert node.running_peak <= 2
+        assert max(served_so_far.values()) - min(served_so_far.values()) <= 2
 
 
 ANSWERS = [
@@ -357,7 +306,7 @@ ANSWERS = [
 
 
 @pytest.mark.parametrize("answer", ANSWERS, ids=[a[9:12].decode() + str(i) for i, a in enumerate(ANSWERS)])
-def test_what_is_no_answer_of_a_node_is_not_believed(tmp_path: Path, answer: bytes) -> None:
+async def test_what_is_no_answer_of_a_node_is_not_believed(tmp_path: Path, answer: bytes) -> None:
     """An answer of another program or a proxy raises RequestFailed. The client follows no redirect."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -365,13 +314,10 @@ def test_what_is_no_answer_of_a_node_is_not_believed(tmp_path: Path, answer: byt
         writer.write(answer)
         writer.close()
 
-    async def main() -> None:
-        path = tmp_path / "other.sock"
-        async with await asyncio.start_unix_server(serve, str(path)), Client(f"unix:{path}") as client:
-            with pytest.raises(RequestFailed):
-                await client.create("s")
-
-    asyncio.run(main())
+    path = tmp_path / "other.sock"
+    async with await asyncio.start_unix_server(serve, str(path)), Client(f"unix:{path}") as client:
+        with pytest.raises(RequestFailed):
+            await client.create("s")
 
 
 @pytest.mark.parametrize("endpoint", ["", "unix:", "http://h:1", "/run/x.sock", "https://h:1"])
@@ -399,7 +345,7 @@ def test_sessions_and_op_ids_survive_the_way_there_and_back() -> None:
 
 
 @pytest.mark.parametrize("knows_for_ms", [True, False])
-def test_a_look_at_the_owner_asks_for_no_promise(tmp_path: Path, knows_for_ms: bool) -> None:
+async def test_a_look_at_the_owner_asks_for_no_promise(tmp_path: Path, knows_for_ms: bool) -> None:
     """A move would wait for it. A node of an earlier release refuses the argument, and makes no promise."""
     asked = []
 
@@ -410,11 +356,8 @@ def test_a_look_at_the_owner_asks_for_no_promise(tmp_path: Path, knows_for_ms: b
                 raise InvalidArgument("for_ms", "is an unknown field; known are epoch")
             return await super().promise(session_id, epoch, for_ms=for_ms)
 
-    async def main() -> None:
-        async with connected(tmp_path) as (client, node):
-            node.__class__ = Asked
-            epoch = (await client.create("s", binding=BINDING)).epoch
-            assert await client.owns("s", epoch) and await client.owned_epoch("s") == epoch
-
-    asyncio.run(main())
+    async with connected(tmp_path) as (client, node):
+        node.__class__ = Asked
+        epoch = (await client.create("s", binding=BINDING)).epoch
+        assert await client.owns("s", epoch) and await client.owned_epoch("s") == epoch
     assert asked == ([0, 0] if knows_for_ms else [0, PROMISE_MS] * 2)

@@ -1,6 +1,5 @@
 """`raftstore doctor` warns of a gateway that runs without the reserve of the systemd unit."""
 
-import asyncio
 import os
 
 from raftstore.doctor import Verdict, examine
@@ -9,27 +8,24 @@ from raftstore.system import priority
 from raftstore.testing.processes import LocalProcesses
 
 
-def test_the_process_of_the_node_is_judged_and_not_that_of_the_doctor(monkeypatch):
-    async def main():
-        async with LocalProcesses(1) as cluster:
-            node = cluster.config.node("vpn-1")
-            pid = cluster.pids()["vpn-1"]
-            os.setpriority(os.PRIO_PROCESS, pid, max(1, os.nice(0)))
+async def test_the_process_of_the_node_is_judged_and_not_that_of_the_doctor(monkeypatch):
+    async with LocalProcesses(1) as cluster:
+        node = cluster.config.node("vpn-1")
+        pid = cluster.pids()["vpn-1"]
+        os.setpriority(os.PRIO_PROCESS, pid, max(1, os.nice(0)))
 
-            def found(**options):
-                return [c for c in examine(cluster.config, "vpn-1", **options).checks if c.name == "reserve"]
+        def found(**options):
+            return [c for c in examine(cluster.config, "vpn-1", **options).checks if c.name == "reserve"]
 
-            assert found() == []  # It is no gateway.
-            [check] = found(gated_devices=["lo"])
-            assert check.verdict is Verdict.WARNING and "without CPU priority" in check.detail
+        assert found() == []  # It is no gateway.
+        [check] = found(gated_devices=["lo"])
+        assert check.verdict is Verdict.WARNING and "without CPU priority" in check.detail
 
-            monkeypatch.setattr(priority, "nice", {pid: -15}.get)
-            monkeypatch.setattr(priority, "oom_score_adjust", {pid: 0}.get)
-            assert "without protection from the OOM killer" in next(check_reserve(node)).detail
-            monkeypatch.setattr(priority, "oom_score_adjust", {pid: -900}.get)
-            assert next(check_reserve(node)).verdict is Verdict.OK
+        monkeypatch.setattr(priority, "nice", {pid: -15}.get)
+        monkeypatch.setattr(priority, "oom_score_adjust", {pid: 0}.get)
+        assert "without protection from the OOM killer" in next(check_reserve(node)).detail
+        monkeypatch.setattr(priority, "oom_score_adjust", {pid: -900}.get)
+        assert next(check_reserve(node)).verdict is Verdict.OK
 
-            cluster.kill("vpn-1")
-            assert list(check_reserve(node)) == []
-
-    asyncio.run(main())
+        cluster.kill("vpn-1")
+        assert list(check_reserve(node)) == []

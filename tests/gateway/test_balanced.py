@@ -63,133 +63,106 @@ async def site():
         yield sorted(paths, key=lambda path: path is not carrier(paths))
 
 
-def test_a_proof_moves_a_client_at_once_and_is_used_once():
-    async def main():
-        async with site() as paths:
-            first, second, _ = paths
-            for taker in (second, first):  # The second move comes within the first seconds of an owner.
-                taker.listener.proofs["alice"] = AWAY
-                await until(lambda taker=taker: carrier(paths) is taker)
-                await taker.listener.has_looked()
-                assert taker.places.count(AWAY) == 1  # A second start would throw the session of the proof away.
-                assert not taker.engine.loops.last_errors
-            assert second.next_step("alice", await second.node.get("alice")) is None
-
-    asyncio.run(main())
+async def test_a_proof_moves_a_client_at_once_and_is_used_once():
+    async with site() as paths:
+        first, second, _ = paths
+        for taker in (second, first):  # The second move comes within the first seconds of an owner.
+            taker.listener.proofs["alice"] = AWAY
+            await until(lambda taker=taker: carrier(paths) is taker)
+            await taker.listener.has_looked()
+            assert taker.places.count(AWAY) == 1  # A second start would throw the session of the proof away.
+            assert not taker.engine.loops.last_errors
+        assert second.next_step("alice", await second.node.get("alice")) is None
 
 
-def test_hints_move_nobody_and_cause_one_round_of_calls_for_each_epoch():
-    async def main():
-        async with site() as paths:
-            first, second, third = paths
-            for path in (first, second):
-                path.listener.senders = {HOME, "203.0.113.9:4444"}
-                await path.listener.has_looked()
-            assert (first.listener.calls, second.listener.calls) == ([], [("alice", HOME)])
-            assert first.node.owned_epoch("alice") == 1
-            third.listener.proofs["alice"] = HOME
-            await until(lambda: carrier(paths) is third and len(second.listener.calls) == 2)
-            await second.listener.has_looked()
-            assert len(second.listener.calls) == 2
-
-    asyncio.run(main())
+async def test_hints_move_nobody_and_cause_one_round_of_calls_for_each_epoch():
+    async with site() as paths:
+        first, second, third = paths
+        for path in (first, second):
+            path.listener.senders = {HOME, "203.0.113.9:4444"}
+            await path.listener.has_looked()
+        assert (first.listener.calls, second.listener.calls) == ([], [("alice", HOME)])
+        assert first.node.owned_epoch("alice") == 1
+        third.listener.proofs["alice"] = HOME
+        await until(lambda: carrier(paths) is third and len(second.listener.calls) == 2)
+        await second.listener.has_looked()
+        assert len(second.listener.calls) == 2
 
 
-def test_an_unhealthy_gateway_neither_calls_nor_fetches_and_forgets_the_proof(monkeypatch):
+async def test_an_unhealthy_gateway_neither_calls_nor_fetches_and_forgets_the_proof(monkeypatch):
     monkeypatch.setattr(balanced, "PROOF_NS", 0)
-
-    async def main():
-        async with site() as (first, second, third):
-            second.trouble = "inner has no link"
-            await until(lambda: second.engine.health.fitter.weights)
-            second.listener.senders = {HOME}
-            await second.listener.has_looked()
-            second.listener.senders = set()
-            second.listener.proofs["alice"] = HOME
-            await second.listener.has_looked()
-            await until(lambda: second.engine.mode._proven_at("alice") is None)
-            second.trouble = None
-            await until(lambda: second.node.status()["ready"])
-            assert second.next_step("alice", await second.node.get("alice")) is None
-            assert (second.listener.calls, first.node.owned_epoch("alice")) == ([], 1)
-            third.listener.error = OSError("the device has gone")
-            await until(lambda: "cannot listen for clients: the device" in str(third.node.status()["not_ready"]))
-
-    asyncio.run(main())
+    async with site() as (first, second, third):
+        second.trouble = "inner has no link"
+        await until(lambda: second.engine.health.fitter.weights)
+        second.listener.senders = {HOME}
+        await second.listener.has_looked()
+        second.listener.senders = set()
+        second.listener.proofs["alice"] = HOME
+        await second.listener.has_looked()
+        await until(lambda: second.engine.mode._proven_at("alice") is None)
+        second.trouble = None
+        await until(lambda: second.node.status()["ready"])
+        assert second.next_step("alice", await second.node.get("alice")) is None
+        assert (second.listener.calls, first.node.owned_epoch("alice")) == ([], 1)
+        third.listener.error = OSError("the device has gone")
+        await until(lambda: "cannot listen for clients: the device" in str(third.node.status()["not_ready"]))
 
 
-def test_gateways_whose_checks_all_fail_pass_the_balancers_check_and_fetch():
-    async def main():
-        async with site() as paths:
-            for path in paths:
-                path.trouble = Fault("the health address does not answer")
-            await until(lambda: not any(is_well(path, other) for path in paths for other in paths))
-            await until(lambda: all(passed for path in paths for _, passed, _ in path.node.ready()))
-            for taker in paths:
+async def test_gateways_whose_checks_all_fail_pass_the_balancers_check_and_fetch():
+    async with site() as paths:
+        for path in paths:
+            path.trouble = Fault("the health address does not answer")
+        await until(lambda: not any(is_well(path, other) for path in paths for other in paths))
+        await until(lambda: all(passed for path in paths for _, passed, _ in path.node.ready()))
+        for taker in paths:
 
-                def has_fetched(taker=taker):
-                    taker.listener.proofs["alice"] = AWAY
-                    return carrier(paths) is taker
+            def has_fetched(taker=taker):
+                taker.listener.proofs["alice"] = AWAY
+                return carrier(paths) is taker
 
-                await until(has_fetched)
-
-    asyncio.run(main())
+            await until(has_fetched)
 
 
-def test_a_gateway_whose_probe_fails_is_ready_again_when_a_client_shakes_hands_there():
-    async def main():
-        async with site() as paths:
-            second = paths[1]
-            second.failed_probe = Fault("its probe fails", is_way_in=True)
-            await until(lambda: second.node.status()["not_ready"] == "its probe fails")
-            second.listener.proofs["alice"] = HOME
-            await until(lambda: carrier(paths) is second and second.node.status()["ready"])
-
-    asyncio.run(main())
+async def test_a_gateway_whose_probe_fails_is_ready_again_when_a_client_shakes_hands_there():
+    async with site() as paths:
+        second = paths[1]
+        second.failed_probe = Fault("its probe fails", is_way_in=True)
+        await until(lambda: second.node.status()["not_ready"] == "its probe fails")
+        second.listener.proofs["alice"] = HOME
+        await until(lambda: carrier(paths) is second and second.node.status()["ready"])
 
 
-def test_a_client_that_shakes_hands_before_it_has_a_session_ends_up_there():
-    async def main():
-        async with balanced_gateways() as paths:
-            first, second, _ = paths
-            [name] = names_for(paths, first.node.node_id)
-            await change(second.node, {f"client/{name}": b"key"})
-            await until(lambda: name in second.clients)
-            second.listener.proofs[name] = AWAY
-            await until(lambda: carrier(paths, name) is second)
-
-    asyncio.run(main())
+async def test_a_client_that_shakes_hands_before_it_has_a_session_ends_up_there():
+    async with balanced_gateways() as paths:
+        first, second, _ = paths
+        [name] = names_for(paths, first.node.node_id)
+        await change(second.node, {f"client/{name}": b"key"})
+        await until(lambda: name in second.clients)
+        second.listener.proofs[name] = AWAY
+        await until(lambda: carrier(paths, name) is second)
 
 
-def test_a_drain_serves_a_client_until_it_is_fetched_and_waits_for_none_that_was_never_heard(monkeypatch):
+async def test_a_drain_serves_a_client_until_it_is_fetched_and_waits_for_none_that_was_never_heard(monkeypatch):
     """The drain looks all the time, so it also sees the client in the middle of its move, frozen and unbound."""
     monkeypatch.setattr("raftstore.store.node.drain.FETCH_LOOK_S", 0)
-
-    async def main():
-        async with site() as paths:
-            first, second, _ = paths
-            [idle] = names_for(paths, first.node.node_id)
-            first.hears = False
-            await serve(paths, idle)
-            assert (await first.node.get(idle)).binding == NOWHERE
-            draining = asyncio.ensure_future(drain(first.node))
-            await until(lambda: "drained" in str(first.node.status()["not_ready"]))
-            await first.listener.has_looked()
-            assert carrier(paths) is first
-            second.listener.proofs["alice"] = HOME
-            result = await asyncio.wait_for(draining, balanced.NETWORK_LEAVES_S / 2)
-            assert (result["moved"], result["failed"], result["remaining"]) == (2, 0, 0)
-            await until(lambda: carrier(paths) is second)
-
-    asyncio.run(main())
+    async with site() as paths:
+        first, second, _ = paths
+        [idle] = names_for(paths, first.node.node_id)
+        first.hears = False
+        await serve(paths, idle)
+        assert (await first.node.get(idle)).binding == NOWHERE
+        draining = asyncio.ensure_future(drain(first.node))
+        await until(lambda: "drained" in str(first.node.status()["not_ready"]))
+        await first.listener.has_looked()
+        assert carrier(paths) is first
+        second.listener.proofs["alice"] = HOME
+        result = await asyncio.wait_for(draining, balanced.NETWORK_LEAVES_S / 2)
+        assert (result["moved"], result["failed"], result["remaining"]) == (2, 0, 0)
+        await until(lambda: carrier(paths) is second)
 
 
-def test_a_drain_pushes_the_clients_that_nobody_has_fetched(monkeypatch):
+async def test_a_drain_pushes_the_clients_that_nobody_has_fetched(monkeypatch):
     monkeypatch.setattr(balanced, "NETWORK_LEAVES_S", 0.3)
-
-    async def main():
-        async with site() as paths:
-            assert (await drain(paths[0].node))["moved"] == 1
-            await until(lambda: carrier(paths) in paths[1:])
-
-    asyncio.run(main())
+    async with site() as paths:
+        assert (await drain(paths[0].node))["moved"] == 1
+        await until(lambda: carrier(paths) in paths[1:])

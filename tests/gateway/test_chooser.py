@@ -1,6 +1,5 @@
 """Trials and returns of the virtual IP with real nodes. The test says what each gateway's counters show."""
 
-import asyncio
 import contextlib
 
 import pytest
@@ -66,93 +65,72 @@ async def lose_and_regain(cloud, paths, lost):
     return successor
 
 
-def test_clients_that_get_nothing_are_moved_to_the_gateway_that_answers():
-    async def main():
-        async with site() as (cloud, paths):
-            first, second, third = paths
-            third.traffic = serving
-            first.traffic = second.traffic = starving
-            await until(lambda: holder(cloud, paths) is third)
-            memory = await until_memory(third, lambda memory: memory.home == third.node.node_id)
-            assert memory.tried == ()
-            await until(lambda: third.node.status()["address"].get("home") == third.node.node_id)
-            assert third.node.status()["traffic"] == {"is_answering": True, "unanswered_clients": 0}
-
-    asyncio.run(main())
+async def test_clients_that_get_nothing_are_moved_to_the_gateway_that_answers():
+    async with site() as (cloud, paths):
+        first, second, third = paths
+        third.traffic = serving
+        first.traffic = second.traffic = starving
+        await until(lambda: holder(cloud, paths) is third)
+        memory = await until_memory(third, lambda memory: memory.home == third.node.node_id)
+        assert memory.tried == ()
+        await until(lambda: third.node.status()["address"].get("home") == third.node.node_id)
+        assert third.node.status()["traffic"] == {"is_answering": True, "unanswered_clients": 0}
 
 
-def test_the_address_rests_at_home_when_no_gateway_answers():
-    async def main():
-        async with site() as (cloud, paths):
-            first = paths[0]
-            for path in paths:
-                path.traffic = starving
-            await until_memory(first, lambda memory: len(memory.tried) == 3 and memory.checks)
-            await until(lambda: holder(cloud, paths) is first)
-            await until(lambda: len(first.node.status()["address"]["tried"]) == 3)
-            held_ms = first.node.status()["address"]["held_ms"]
-            await until(lambda: first.node.status()["address"]["held_ms"] > held_ms)
-            assert first.node.status()["traffic"] == {"is_answering": False, "unanswered_clients": len(NAMES)}
-
-    asyncio.run(main())
+async def test_the_address_rests_at_home_when_no_gateway_answers():
+    async with site() as (cloud, paths):
+        first = paths[0]
+        for path in paths:
+            path.traffic = starving
+        await until_memory(first, lambda memory: len(memory.tried) == 3 and memory.checks)
+        await until(lambda: holder(cloud, paths) is first)
+        await until(lambda: len(first.node.status()["address"]["tried"]) == 3)
+        held_ms = first.node.status()["address"]["held_ms"]
+        await until(lambda: first.node.status()["address"]["held_ms"] > held_ms)
+        assert first.node.status()["traffic"] == {"is_answering": False, "unanswered_clients": len(NAMES)}
 
 
-def test_the_address_returns_from_a_successor_that_has_served_nobody():
-    async def main():
-        async with site() as (cloud, paths):
-            await lose_and_regain(cloud, paths, paths[0])
-            await until(lambda: paths[0].node.owns(ADDRESS) and holder(cloud, paths) is paths[0])
-
-    asyncio.run(main())
+async def test_the_address_returns_from_a_successor_that_has_served_nobody():
+    async with site() as (cloud, paths):
+        await lose_and_regain(cloud, paths, paths[0])
+        await until(lambda: paths[0].node.owns(ADDRESS) and holder(cloud, paths) is paths[0])
 
 
 @pytest.mark.parametrize("is_disputed", [False, True])
-def test_a_successor_that_answers_becomes_the_home_unless_a_probe_is_disputed(is_disputed):
-    async def main():
-        async with site() as (cloud, paths):
-            first, *others = paths
-            for path in others:
-                path.traffic = serving
-                path.is_disputed = lambda: is_disputed
-            successor = await lose_and_regain(cloud, paths, first)
-            home = first if is_disputed else successor
-            await until(lambda: home.node.owns(ADDRESS) and holder(cloud, paths) is home)
-            await until_memory(home, lambda memory: memory.home == memory.announcer == home.node.node_id)
-
-    asyncio.run(main())
+async def test_a_successor_that_answers_becomes_the_home_unless_a_probe_is_disputed(is_disputed):
+    async with site() as (cloud, paths):
+        first, *others = paths
+        for path in others:
+            path.traffic = serving
+            path.is_disputed = lambda: is_disputed
+        successor = await lose_and_regain(cloud, paths, first)
+        home = first if is_disputed else successor
+        await until(lambda: home.node.owns(ADDRESS) and holder(cloud, paths) is home)
+        await until_memory(home, lambda memory: memory.home == memory.announcer == home.node.node_id)
 
 
 @pytest.mark.parametrize("order", ["move", "drain"])
-def test_an_operator_makes_a_new_home(order):
-    async def main():
-        async with site() as (cloud, paths):
-            first, second, _ = paths
-            await (move_address(first, second) if order == "move" else drain(first.node))
-            await until(lambda: holder(cloud, paths) not in (None, first))
-            await until_memory(second, lambda memory: memory.home == cloud.at != first.node.node_id)
-
-    asyncio.run(main())
+async def test_an_operator_makes_a_new_home(order):
+    async with site() as (cloud, paths):
+        first, second, _ = paths
+        await (move_address(first, second) if order == "move" else drain(first.node))
+        await until(lambda: holder(cloud, paths) not in (None, first))
+        await until_memory(second, lambda memory: memory.home == cloud.at != first.node.node_id)
 
 
-def test_a_shutdown_makes_no_new_home():
-    async def main():
-        async with site() as (_cloud, paths):
-            first, second, _ = paths
-            await first.stop(drain=True)
-            memory = await until_memory(second, lambda memory: memory.announcer != first.node.node_id)
-            assert memory.home == first.node.node_id
-
-    asyncio.run(main())
+async def test_a_shutdown_makes_no_new_home():
+    async with site() as (_cloud, paths):
+        first, second, _ = paths
+        await first.stop(drain=True)
+        memory = await until_memory(second, lambda memory: memory.announcer != first.node.node_id)
+        assert memory.home == first.node.node_id
 
 
-def test_a_home_that_has_failed_to_announce_is_left_alone():
-    async def main():
-        async with site() as (cloud, paths):
-            first = paths[0]
-            cloud.failing.add(first.node.node_id)
-            await lose_and_regain(cloud, paths, first)
-            memory = await until_memory(paths[1], lambda memory: memory.home_refused_ms)
-            assert memory.home == first.node.node_id
-            await until(lambda: holder(cloud, paths) in paths[1:])
-
-    asyncio.run(main())
+async def test_a_home_that_has_failed_to_announce_is_left_alone():
+    async with site() as (cloud, paths):
+        first = paths[0]
+        cloud.failing.add(first.node.node_id)
+        await lose_and_regain(cloud, paths, first)
+        memory = await until_memory(paths[1], lambda memory: memory.home_refused_ms)
+        assert memory.home == first.node.node_id
+        await until(lambda: holder(cloud, paths) in paths[1:])

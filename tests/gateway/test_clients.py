@@ -33,408 +33,329 @@ from tests.support.data_path import (
 # --- the life of a client --------------------------------------------------------------------------------------------
 
 
-def test_a_client_in_the_table_is_served_before_it_has_sent_anything() -> None:
+async def test_a_client_in_the_table_is_served_before_it_has_sent_anything() -> None:
     """Its session is bound, and renewed for as long as the client is in the table. Then it ends."""
-
-    async def main() -> None:
-        async with gateways(3, sessions={"ttl_default_ms": 3_000, "ttl_max_ms": 3_000}) as paths:
-            await change(paths[0].node, {"client/alice": b"key"})
-            await until(lambda: carrier(paths))
-            owner = carrier(paths)
-            assert owner is not None
-            first = await owner.node.get("alice")
-            assert first.binding == NOWHERE
-            heard = Binding("gateway", "udp", "198.51.100.7:1")
-            await until_session(owner, "alice", lambda session: session.binding == heard)
-            await until_session(owner, "alice", lambda session: session.expires_at_ms > first.expires_at_ms)
-            await change(paths[0].node, {"client/alice": None})
-            await until(lambda: not owner.kernel)
-            await until_session(owner, "alice", lambda session: session.state is SessionState.TERMINATED)
-
-    asyncio.run(main())
+    async with gateways(3, sessions={"ttl_default_ms": 3_000, "ttl_max_ms": 3_000}) as paths:
+        await change(paths[0].node, {"client/alice": b"key"})
+        await until(lambda: carrier(paths))
+        owner = carrier(paths)
+        assert owner is not None
+        first = await owner.node.get("alice")
+        assert first.binding == NOWHERE
+        heard = Binding("gateway", "udp", "198.51.100.7:1")
+        await until_session(owner, "alice", lambda session: session.binding == heard)
+        await until_session(owner, "alice", lambda session: session.expires_at_ms > first.expires_at_ms)
+        await change(paths[0].node, {"client/alice": None})
+        await until(lambda: not owner.kernel)
+        await until_session(owner, "alice", lambda session: session.state is SessionState.TERMINATED)
 
 
-def test_a_wrong_name_in_the_table_concerns_nobody_else() -> None:
+async def test_a_wrong_name_in_the_table_concerns_nobody_else() -> None:
     """An entry is called "client/", so its client has no name and can have no session."""
-
-    async def main() -> None:
-        async with gateways(1) as (path,):
-            await change(path.node, {"client/": b""})
-            await serve([path], "alice")
-
-    asyncio.run(main())
+    async with gateways(1) as (path,):
+        await change(path.node, {"client/": b""})
+        await serve([path], "alice")
 
 
-def test_a_client_that_arrives_during_an_election_waits_for_no_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_that_arrives_during_an_election_waits_for_no_comparison(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """This happens when the leader is drained and then stopped. The next comparison could come a second later."""
-
-    async def main() -> None:
-        async with gateways(3) as paths:
-            first, second, _ = paths
-            (name,) = names_for(paths, "vpn-1")
-            await serve(paths, name)
-            session = await until_session(first, name, lambda session: session.binding != NOWHERE)
-            await until(lambda: second.engine.table.is_settled(name))
-            second.may_look.clear()  # So it compares no more.
-            refusals = [Unavailable(Reason.NO_QUORUM, "an election is under way")] * 3
-            resume = AsyncMock(wraps=second.node.resume, side_effect=chain(refusals, repeat(DEFAULT)))
-            monkeypatch.setattr(second.node, "resume", resume)
-            await first.node.migrate(name, expected_version=session.state_version, to="vpn-2")
-            await until(lambda: name in second.kernel)
-            assert resume.await_count > len(refusals)
-
-    asyncio.run(main())
+    async with gateways(3) as paths:
+        first, second, _ = paths
+        (name,) = names_for(paths, "vpn-1")
+        await serve(paths, name)
+        session = await until_session(first, name, lambda session: session.binding != NOWHERE)
+        await until(lambda: second.engine.table.is_settled(name))
+        second.may_look.clear()  # So it compares no more.
+        refusals = [Unavailable(Reason.NO_QUORUM, "an election is under way")] * 3
+        resume = AsyncMock(wraps=second.node.resume, side_effect=chain(refusals, repeat(DEFAULT)))
+        monkeypatch.setattr(second.node, "resume", resume)
+        await first.node.migrate(name, expected_version=session.state_version, to="vpn-2")
+        await until(lambda: name in second.kernel)
+        assert resume.await_count > len(refusals)
 
 
-def test_the_next_owner_begins_only_after_the_former_one_has_ended() -> None:
+async def test_the_next_owner_begins_only_after_the_former_one_has_ended() -> None:
     """A client is being set up when it is moved. The setup ends first, then the client is released."""
-
-    async def main() -> None:
-        async with gateways(2 + 1) as paths:
-            first, second, _ = paths
-            (name,) = names_for(paths, "vpn-1")
-            first.may_carry.clear()
-            await change(first.node, {f"client/{name}": b"key"})
-            await until(lambda: first.busy)
-            version = (await first.node.get(name)).state_version
-            move = asyncio.create_task(first.node.migrate(name, expected_version=version, to="vpn-2"))
-            await until(lambda: not first.node.owns(name))
-            first.may_carry.set()
-            await move
-            await until(lambda: carrier(paths, name) is second)
-            assert first.calls == [name, name] and not first.kernel
-
-    asyncio.run(main())
+    async with gateways(2 + 1) as paths:
+        first, second, _ = paths
+        (name,) = names_for(paths, "vpn-1")
+        first.may_carry.clear()
+        await change(first.node, {f"client/{name}": b"key"})
+        await until(lambda: first.busy)
+        version = (await first.node.get(name)).state_version
+        move = asyncio.create_task(first.node.migrate(name, expected_version=version, to="vpn-2"))
+        await until(lambda: not first.node.owns(name))
+        first.may_carry.set()
+        await move
+        await until(lambda: carrier(paths, name) is second)
+        assert first.calls == [name, name] and not first.kernel
 
 
-def test_a_release_that_takes_too_long_ends_before_the_client_is_served_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_release_that_takes_too_long_ends_before_the_client_is_served_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The node waits no longer, and keeps the session. The data path is still at it."""
     monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 0.1)
-
-    async def main() -> None:
-        async with gateways(3, timing={**TIMING, "lease_ttl_ms": 5_000}) as paths:
-            await serve(paths, "alice")
-            owner = carrier(paths)
-            assert owner is not None
-            other = next(path.node.node_id for path in paths if path is not owner)
-            owner.may_release.clear()
-            version = (await owner.node.get("alice")).state_version
-            with pytest.raises(Unavailable, match="NOT_RELEASED"):
-                await owner.node.migrate("alice", expected_version=version, to=other)
-            await until(lambda: owner.node.owns("alice"))
-            owner.may_release.set()
-            await until(lambda: len(owner.calls) == 3 and carrier(paths) is owner)
-
-    asyncio.run(main())
+    async with gateways(3, timing={**TIMING, "lease_ttl_ms": 5_000}) as paths:
+        await serve(paths, "alice")
+        owner = carrier(paths)
+        assert owner is not None
+        other = next(path.node.node_id for path in paths if path is not owner)
+        owner.may_release.clear()
+        version = (await owner.node.get("alice")).state_version
+        with pytest.raises(Unavailable, match="NOT_RELEASED"):
+            await owner.node.migrate("alice", expected_version=version, to=other)
+        await until(lambda: owner.node.owns("alice"))
+        owner.may_release.set()
+        await until(lambda: len(owner.calls) == 3 and carrier(paths) is owner)
 
 
 @pytest.mark.parametrize("ending", ["operator", "new key"])
-def test_a_client_that_has_ended_begins_anew(ending: str) -> None:
-    async def main() -> None:
-        async with gateways(3) as paths:
-            (name,) = names_for(paths, "vpn-1")
-            await serve(paths, name)
-            session = await until_session(paths[0], name, lambda session: session.binding != NOWHERE)
-            await paths[0].node.migrate(name, expected_version=session.state_version, to="vpn-2")
-            await until(lambda: any(client.remote for client in paths[1].installed.values()))
-            if ending == "operator":
-                await end(paths[0].node, name)
-            else:
-                await change(paths[0].node, {f"client/{name}": b"new"})
-            await until(lambda: len(paths[1].calls) > 2)  # It comes, leaves and comes.
-            assert carrier(paths, name) is paths[1]
-            assert paths[1].places == ["198.51.100.7:1"] * 2  # It is called where it was.
-            assert ending == "operator" or [path.keys[name] for path in paths if path.kernel] == [b"new"]
-
-    asyncio.run(main())
+async def test_a_client_that_has_ended_begins_anew(ending: str) -> None:
+    async with gateways(3) as paths:
+        (name,) = names_for(paths, "vpn-1")
+        await serve(paths, name)
+        session = await until_session(paths[0], name, lambda session: session.binding != NOWHERE)
+        await paths[0].node.migrate(name, expected_version=session.state_version, to="vpn-2")
+        await until(lambda: any(client.remote for client in paths[1].installed.values()))
+        if ending == "operator":
+            await end(paths[0].node, name)
+        else:
+            await change(paths[0].node, {f"client/{name}": b"new"})
+        await until(lambda: len(paths[1].calls) > 2)  # It comes, leaves and comes.
+        assert carrier(paths, name) is paths[1]
+        assert paths[1].places == ["198.51.100.7:1"] * 2  # It is called where it was.
+        assert ending == "operator" or [path.keys[name] for path in paths if path.kernel] == [b"new"]
 
 
-def test_a_client_with_another_name_waits_for_its_former_gateway() -> None:
+async def test_a_client_with_another_name_waits_for_its_former_gateway() -> None:
     """That gateway is cut off, so it does not know that the client was removed, and serves it until its lease ends."""
-
-    async def main() -> None:
-        async with gateways(3, timing={**TIMING, "lease_ttl_ms": 2_000}) as paths:
-            leader = paths[0].node.status()["leader"]
-            lost = next(path for path in paths if path.node.node_id != leader)
-            other = next(path for path in paths if path is not lost)
-            (name,), (new_name,) = names_for(paths, lost.node.node_id), names_for(paths, other.node.node_id)
-            await serve(paths, name)
-            cut_off(paths, lost)
-            await change(other.node, {f"client/{name}": None, f"client/{new_name}": name.encode()})
-            await until(lambda: new_name in other.kernel)  # The data path notes if the client is served twice.
-
-    asyncio.run(main())
+    async with gateways(3, timing={**TIMING, "lease_ttl_ms": 2_000}) as paths:
+        leader = paths[0].node.status()["leader"]
+        lost = next(path for path in paths if path.node.node_id != leader)
+        other = next(path for path in paths if path is not lost)
+        (name,), (new_name,) = names_for(paths, lost.node.node_id), names_for(paths, other.node.node_id)
+        await serve(paths, name)
+        cut_off(paths, lost)
+        await change(other.node, {f"client/{name}": None, f"client/{new_name}": name.encode()})
+        await until(lambda: new_name in other.kernel)  # The data path notes if the client is served twice.
 
 
 # --- health ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_gateway_that_its_clients_cannot_reach_hands_them_over(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_gateway_that_its_clients_cannot_reach_hands_them_over(monkeypatch: pytest.MonkeyPatch) -> None:
     """When it is well again, it stays empty."""
     monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
-
-    async def main() -> None:
-        async with gateways(3) as paths:
-            await serve(paths, "alice")
-            owner = carrier(paths)
-            assert owner is not None
-            owner.trouble = "the cable is cut"
-            await until(lambda: carrier(paths) not in (None, owner))
-            calls, owner.trouble = len(owner.calls), None
-            await until(lambda: all(is_well(path, owner) for path in paths))
-            assert carrier(paths) not in (None, owner) and len(owner.calls) == calls
-
-    asyncio.run(main())
+    async with gateways(3) as paths:
+        await serve(paths, "alice")
+        owner = carrier(paths)
+        assert owner is not None
+        owner.trouble = "the cable is cut"
+        await until(lambda: carrier(paths) not in (None, owner))
+        calls, owner.trouble = len(owner.calls), None
+        await until(lambda: all(is_well(path, owner) for path in paths))
+        assert carrier(paths) not in (None, owner) and len(owner.calls) == calls
 
 
 @pytest.mark.parametrize("others", ["ill", "not well for long"])
-def test_a_gateway_keeps_its_clients_if_no_other_one_is_well(others: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_gateway_keeps_its_clients_if_no_other_one_is_well(
+    others: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0 if others == "ill" else 10**9)
-
-    async def main() -> None:
-        async with gateways(3) as paths:
-            await serve(paths, "alice")
-            owner = carrier(paths)
-            assert owner is not None
-            for path in sorted(paths, key=lambda path: path is owner) if others == "ill" else [owner]:
-                path.trouble = "the cable is cut"
-                await until(lambda path=path: not is_well(owner, path))  # type: ignore[misc]
-            await owner.engine.reconciler.reconcile_all()
-            await until_session(owner, "alice", lambda session: owner.next_step("alice", session) is None)
-            assert carrier(paths) is owner and set(owner.calls) == {"alice"} and len(owner.calls) == 1
-
-    asyncio.run(main())
+    async with gateways(3) as paths:
+        await serve(paths, "alice")
+        owner = carrier(paths)
+        assert owner is not None
+        for path in sorted(paths, key=lambda path: path is owner) if others == "ill" else [owner]:
+            path.trouble = "the cable is cut"
+            await until(lambda path=path: not is_well(owner, path))  # type: ignore[misc]
+        await owner.engine.reconciler.reconcile_all()
+        await until_session(owner, "alice", lambda session: owner.next_step("alice", session) is None)
+        assert carrier(paths) is owner and set(owner.calls) == {"alice"} and len(owner.calls) == 1
 
 
-def test_the_silence_of_a_sleeping_client_says_nothing_about_a_gateway() -> None:
+async def test_the_silence_of_a_sleeping_client_says_nothing_about_a_gateway() -> None:
     """Its last gateway has heard nothing of it for long, and tells the next one."""
-
-    async def main() -> None:
-        async with gateways(3) as paths:
-            first, second, _ = paths
-            (name,) = names_for(paths, "vpn-1")
-            await serve(paths, name)
-            await until_session(first, name, lambda session: session.binding != NOWHERE)
-            first.kernel[name], second.hears = None, False
-            asleep = await until_session(first, name, lambda s: s.binding is not None and s.binding[0] == ASLEEP)
-            await first.node.migrate(name, expected_version=asleep.state_version, to="vpn-2")
-            await until(lambda: carrier(paths, name) is second and name in second.installed)
-            assert not second.installed[name].handshake_started_ns  # So it expects no answer from this client.
-            second.kernel[name] = "198.51.100.7:2"
-            await until_session(second, name, lambda session: session.binding == ("gateway", "udp", "198.51.100.7:2"))
-
-    asyncio.run(main())
+    async with gateways(3) as paths:
+        first, second, _ = paths
+        (name,) = names_for(paths, "vpn-1")
+        await serve(paths, name)
+        await until_session(first, name, lambda session: session.binding != NOWHERE)
+        first.kernel[name], second.hears = None, False
+        asleep = await until_session(first, name, lambda s: s.binding is not None and s.binding[0] == ASLEEP)
+        await first.node.migrate(name, expected_version=asleep.state_version, to="vpn-2")
+        await until(lambda: carrier(paths, name) is second and name in second.installed)
+        assert not second.installed[name].handshake_started_ns  # So it expects no answer from this client.
+        second.kernel[name] = "198.51.100.7:2"
+        await until_session(second, name, lambda session: session.binding == ("gateway", "udp", "198.51.100.7:2"))
 
 
-def test_the_status_tells_the_last_move_of_a_few_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_status_tells_the_last_move_of_a_few_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     """There may be thousands. Those that have come last are worth most."""
     monkeypatch.setattr(engine, "SHOWN_MAX", 1)
-
-    async def main() -> None:
-        async with gateways(3, takeover="auto") as paths:
-            names = names_for(paths, "vpn-1", 2)
-            await serve(paths, *names)
-            for name in names:
-                await until_session(paths[0], name, lambda session: session.binding != NOWHERE)
-            cut_off(paths, paths[0])
-            await until(lambda: all(carrier(paths[1:], name) for name in names))
-            shown = [path.node.status()["clients"] for path in paths[1:]]
-            assert [len(each) for each in shown] == [min(1, len(path.kernel)) for path in paths[1:]]
-            await until(lambda: all("silent_s" in c.notes for path in paths[1:] for c in path.installed.values()))
-
-    asyncio.run(main())
+    async with gateways(3, takeover="auto") as paths:
+        names = names_for(paths, "vpn-1", 2)
+        await serve(paths, *names)
+        for name in names:
+            await until_session(paths[0], name, lambda session: session.binding != NOWHERE)
+        cut_off(paths, paths[0])
+        await until(lambda: all(carrier(paths[1:], name) for name in names))
+        shown = [path.node.status()["clients"] for path in paths[1:]]
+        assert [len(each) for each in shown] == [min(1, len(path.kernel)) for path in paths[1:]]
+        await until(lambda: all("silent_s" in c.notes for path in paths[1:] for c in path.installed.values()))
 
 
 # --- faults ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_client_is_released_even_if_its_node_has_just_lost_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_is_released_even_if_its_node_has_just_lost_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """The node's event loop hung for a moment, so the node acts for nothing. Its gate is still open."""
-
-    async def main() -> None:
-        async with gateways(3, timing={**TIMING, "lease_ttl_ms": 3_000}) as paths:
-            await serve(paths, "alice")
-            owner = carrier(paths)
-            assert owner is not None
-            other = next(path for path in paths if path is not owner)
-            monkeypatch.setattr(reconciler, "GUARD_S", 3_600)  # The gateway does not bind the session again meanwhile.
-            runtime = owner.node._runtime
-            owner.node._bridge.call(runtime.owned.fence)
-            async with asyncio.timeout(PATIENCE_S):
-                while not other.kernel:
-                    with contextlib.suppress(Unavailable):  # The lease is not renewed yet.
-                        version = (await owner.node.get("alice")).state_version
-                        await owner.node.migrate("alice", expected_version=version, to=other.node.node_id)
-                        await until(lambda: "alice" in other.kernel)
-            assert carrier(paths) is other
-
-    asyncio.run(main())
+    async with gateways(3, timing={**TIMING, "lease_ttl_ms": 3_000}) as paths:
+        await serve(paths, "alice")
+        owner = carrier(paths)
+        assert owner is not None
+        other = next(path for path in paths if path is not owner)
+        monkeypatch.setattr(reconciler, "GUARD_S", 3_600)  # The gateway does not bind the session again meanwhile.
+        runtime = owner.node._runtime
+        owner.node._bridge.call(runtime.owned.fence)
+        async with asyncio.timeout(PATIENCE_S):
+            while not other.kernel:
+                with contextlib.suppress(Unavailable):  # The lease is not renewed yet.
+                    version = (await owner.node.get("alice")).state_version
+                    await owner.node.migrate("alice", expected_version=version, to=other.node.node_id)
+                    await until(lambda: "alice" in other.kernel)
+        assert carrier(paths) is other
 
 
-def test_a_client_that_was_set_up_half_way_is_set_up_again() -> None:
+async def test_a_client_that_was_set_up_half_way_is_set_up_again() -> None:
     """The data path has the client already, so it looks as if all were well."""
-
-    async def main() -> None:
-        async with gateways(1) as (path,):
-            path.fails_after = 1
-            await change(path.node, {"client/alice": b"key"})
-            await until(lambda: path.calls.count("alice") == 3)  # It is set up, removed and set up again.
-            assert carrier([path]) is path
-
-    asyncio.run(main())
+    async with gateways(1) as (path,):
+        path.fails_after = 1
+        await change(path.node, {"client/alice": b"key"})
+        await until(lambda: path.calls.count("alice") == 3)  # It is set up, removed and set up again.
+        assert carrier([path]) is path
 
 
 @pytest.mark.parametrize("others", ["work", "fail"])
-def test_a_client_that_cannot_be_set_up_goes_to_each_other_gateway_once(
+async def test_a_client_that_cannot_be_set_up_goes_to_each_other_gateway_once(
     others: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
-
-    async def main() -> None:
-        async with gateways(3) as paths:
-            (name,) = names_for(paths, "vpn-1")
-            for path in paths if others == "fail" else paths[:1]:
-                path.fails_after = 10**9
-            await change(paths[0].node, {f"client/{name}": b"key"})
-            if others == "work":
-                await until(lambda: carrier(paths[1:], name))
-                return
-            await until(lambda: all(name in path.calls for path in paths))
-            last = await until_session(paths[0], name, lambda session: session.state is SessionState.ATTACHED)
-            owner = next(path for path in paths if path.node.node_id == last.owner)
-            tries = len(owner.calls)
-            await until(lambda: len(owner.calls) > tries + 8)
-            assert (await owner.node.get(name)).epoch == last.epoch
-            assert owner.node.status()["clients"] == {name: {"problem": "the client has no route"}}
-            owner.fails_after = 0
-            await until(lambda: carrier(paths, name) is owner and "problem" not in owner.node.status()["clients"][name])
-
-    asyncio.run(main())
+    async with gateways(3) as paths:
+        (name,) = names_for(paths, "vpn-1")
+        for path in paths if others == "fail" else paths[:1]:
+            path.fails_after = 10**9
+        await change(paths[0].node, {f"client/{name}": b"key"})
+        if others == "work":
+            await until(lambda: carrier(paths[1:], name))
+            return
+        await until(lambda: all(name in path.calls for path in paths))
+        last = await until_session(paths[0], name, lambda session: session.state is SessionState.ATTACHED)
+        owner = next(path for path in paths if path.node.node_id == last.owner)
+        tries = len(owner.calls)
+        await until(lambda: len(owner.calls) > tries + 8)
+        assert (await owner.node.get(name)).epoch == last.epoch
+        assert owner.node.status()["clients"] == {name: {"problem": "the client has no route"}}
+        owner.fails_after = 0
+        await until(lambda: carrier(paths, name) is owner and "problem" not in owner.node.status()["clients"][name])
 
 
 @pytest.mark.parametrize("without_gate", ["", "vpn-1"])
-def test_a_device_is_prepared_again_until_it_works(without_gate: str) -> None:
-    async def main() -> None:
-        async with gateways(1, without_gate=without_gate) as (path,):
-            path.wall.attached = path.works = False
-            path.preparations_that_fail = 2
-            path.kernel.clear()
-            await until(lambda: path.works)
-            await serve([path], "alice")
-
-    asyncio.run(main())
+async def test_a_device_is_prepared_again_until_it_works(without_gate: str) -> None:
+    async with gateways(1, without_gate=without_gate) as (path,):
+        path.wall.attached = path.works = False
+        path.preparations_that_fail = 2
+        path.kernel.clear()
+        await until(lambda: path.works)
+        await serve([path], "alice")
 
 
-def test_a_gateway_without_a_gate_says_no_goodbye_before_its_data_path_is_empty() -> None:
+async def test_a_gateway_without_a_gate_says_no_goodbye_before_its_data_path_is_empty() -> None:
     """The node does not act for the client any more. So it cannot ask for its release."""
-
-    async def main() -> None:
-        async with gateways(3, without_gate="vpn-3") as paths:
-            lost = paths[2]
-            lost.may_release.clear()
-            lost.kernel["peer x"] = None
-            await until(lambda: "peer x" in lost.busy)
-            stop = asyncio.create_task(lost.stop())
-            await until(lambda: not live(paths[0], "vpn-3"))
-            (row,) = (row for row in paths[0].node.status()["nodes"] if row["node"] == "vpn-3")
-            assert not row["left"]
-            lost.may_release.set()
-            await stop
-
-    asyncio.run(main())
+    async with gateways(3, without_gate="vpn-3") as paths:
+        lost = paths[2]
+        lost.may_release.clear()
+        lost.kernel["peer x"] = None
+        await until(lambda: "peer x" in lost.busy)
+        stop = asyncio.create_task(lost.stop())
+        await until(lambda: not live(paths[0], "vpn-3"))
+        (row,) = (row for row in paths[0].node.status()["nodes"] if row["node"] == "vpn-3")
+        assert not row["left"]
+        lost.may_release.set()
+        await stop
 
 
-def test_a_gateway_that_cannot_start_says_no_goodbye() -> None:
+async def test_a_gateway_that_cannot_start_says_no_goodbye() -> None:
     """An earlier process may have left clients in the data path, and without a gate they stay there."""
-
-    async def main() -> None:
-        async with local_cluster(3, timing=TIMING) as nodes:
-            path = DataPath(nodes["vpn-1"], [], has_gate=False)
-            path.preparations_that_fail = 1
-            with pytest.raises(OSError, match="the device is busy"):
-                await path.start()
-            await path.node.stop()
-            await nodes["vpn-2"].read_table()  # This node knows everything now that was committed before the question.
-            (row,) = (row for row in nodes["vpn-2"].status()["nodes"] if row["node"] == "vpn-1")
-            assert not row["left"]
-
-    asyncio.run(main())
+    async with local_cluster(3, timing=TIMING) as nodes:
+        path = DataPath(nodes["vpn-1"], [], has_gate=False)
+        path.preparations_that_fail = 1
+        with pytest.raises(OSError, match="the device is busy"):
+            await path.start()
+        await path.node.stop()
+        await nodes["vpn-2"].read_table()  # This node knows everything now that was committed before the question.
+        (row,) = (row for row in nodes["vpn-2"].status()["nodes"] if row["node"] == "vpn-1")
+        assert not row["left"]
 
 
-def test_a_gateway_whose_data_path_hangs_gives_its_clients_away(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_gateway_whose_data_path_hangs_gives_its_clients_away(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
     monkeypatch.setattr(health, "STALLED_POLLS_MAX", 10)
-
-    async def main() -> None:
-        async with gateways(3, takeover="auto") as paths:
-            await serve(paths, "alice")
-            owner = carrier(paths)
-            assert owner is not None
-            owner.may_release.clear()
-            owner.may_look.clear()
-            assert "does not answer" in await owner.wait_failed()
-            others = [path for path in paths if path is not owner]
-            await until(lambda: carrier(others))
-
-    asyncio.run(main())
+    async with gateways(3, takeover="auto") as paths:
+        await serve(paths, "alice")
+        owner = carrier(paths)
+        assert owner is not None
+        owner.may_release.clear()
+        owner.may_look.clear()
+        assert "does not answer" in await owner.wait_failed()
+        others = [path for path in paths if path is not owner]
+        await until(lambda: carrier(others))
 
 
-def test_a_client_that_comes_back_from_a_lost_gateway_is_called() -> None:
+async def test_a_client_that_comes_back_from_a_lost_gateway_is_called() -> None:
     """This gateway was cut off, and another one took the client over and died. Its old keys are of no use here."""
-
-    async def main() -> None:
-        async with gateways(1) as (path,):
-            await serve([path], "alice")
-            session = await path.node.get("alice")
-            # It is as if all that had happened between two looks.
-            path.node._runtime.dispatcher.assigned(session._replace(epoch=session.epoch + 2), taken_over=True)
-            await until(lambda: len(path.calls) == 3 and carrier([path]))  # It came, leaves and comes.
-
-    asyncio.run(main())
+    async with gateways(1) as (path,):
+        await serve([path], "alice")
+        session = await path.node.get("alice")
+        # It is as if all that had happened between two looks.
+        path.node._runtime.dispatcher.assigned(session._replace(epoch=session.epoch + 2), taken_over=True)
+        await until(lambda: len(path.calls) == 3 and carrier([path]))  # It came, leaves and comes.
 
 
-def test_a_client_whose_setup_hangs_goes_to_another_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_whose_setup_hangs_goes_to_another_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
     """The rest of the data path works. Nobody could even move the client, because its setup would have to end first."""
     monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
     monkeypatch.setattr(installed, "CARRY_MAX_S", 0.1)
-
-    async def main() -> None:
-        async with gateways(3) as paths:
-            (name,) = names_for(paths, "vpn-1")
-            paths[0].may_carry.clear()
-            await change(paths[0].node, {f"client/{name}": b"key"})
-            await until(lambda: carrier(paths[1:], name))
-
-    asyncio.run(main())
+    async with gateways(3) as paths:
+        (name,) = names_for(paths, "vpn-1")
+        paths[0].may_carry.clear()
+        await change(paths[0].node, {f"client/{name}": b"key"})
+        await until(lambda: carrier(paths[1:], name))
 
 
-def test_the_order_of_an_operator_also_frees_clients_whose_sessions_have_ended() -> None:
+async def test_the_order_of_an_operator_also_frees_clients_whose_sessions_have_ended() -> None:
     """Nobody else could know that the lost gateway, which has no gate, has stopped."""
-
-    async def main() -> None:
-        async with gateways(3, without_gate="vpn-3") as paths:
-            (name,), gone = names_for(paths, "vpn-3"), asyncio.Event()
-            await serve(paths, name)
-            paths[0].node.on_node_gone(lambda _: gone.set())
-            cut_off(paths, paths[2])
-            await end(paths[0].node, name)
-            paths[2].kernel.clear()  # The operator has stopped it.
-            await gone.wait()
-            await paths[0].node.failover_all("vpn-3")
-            await until(lambda: carrier(paths[:2], name))
-
-    asyncio.run(main())
+    async with gateways(3, without_gate="vpn-3") as paths:
+        (name,), gone = names_for(paths, "vpn-3"), asyncio.Event()
+        await serve(paths, name)
+        paths[0].node.on_node_gone(lambda _: gone.set())
+        cut_off(paths, paths[2])
+        await end(paths[0].node, name)
+        paths[2].kernel.clear()  # The operator has stopped it.
+        await gone.wait()
+        await paths[0].node.failover_all("vpn-3")
+        await until(lambda: carrier(paths[:2], name))
 
 
-def test_a_gateway_that_is_not_well_gets_no_clients_of_a_lost_one() -> None:
-    async def main() -> None:
-        async with gateways(3, takeover="auto") as paths:
-            names = names_for(paths, "vpn-1", 8)
-            await serve(paths, *names)
-            paths[1].trouble = "the cable is cut"
-            await until(lambda: not is_well(paths[2], paths[1]))
-            cut_off(paths, paths[0])
-            await until(lambda: all(carrier(paths[1:], name) for name in names))
-            assert not paths[1].calls
-
-    asyncio.run(main())
+async def test_a_gateway_that_is_not_well_gets_no_clients_of_a_lost_one() -> None:
+    async with gateways(3, takeover="auto") as paths:
+        names = names_for(paths, "vpn-1", 8)
+        await serve(paths, *names)
+        paths[1].trouble = "the cable is cut"
+        await until(lambda: not is_well(paths[2], paths[1]))
+        cut_off(paths, paths[0])
+        await until(lambda: all(carrier(paths[1:], name) for name in names))
+        assert not paths[1].calls

@@ -32,36 +32,32 @@ def test_only_the_clients_that_were_found_first_count_as_progress() -> None:
     assert counts == [0, 1, 2, 0, 1, 2, 0, 0]
 
 
-def test_the_gate_moves_on_although_some_client_is_always_leaving() -> None:
+async def test_the_gate_moves_on_although_some_client_is_always_leaving() -> None:
     """Each release ends only when the next one has begun, so no look finds the data path free of foreign clients."""
+    async with gateways(1) as (path,):
+        names = [f"c{i}" for i in range(200)]
+        await serve([path], "stays")
+        for i in range(0, len(names), 25):
+            await change(path.node, {f"client/{name}": name.encode() for name in names[i : i + 25]})
+        await until(lambda: len(path.kernel) == len(names) + 1)
+        leaving: dict[str, asyncio.Event] = {}
 
-    async def main() -> None:
-        async with gateways(1) as (path,):
-            names = [f"c{i}" for i in range(200)]
-            await serve([path], "stays")
-            for i in range(0, len(names), 25):
-                await change(path.node, {f"client/{name}": name.encode() for name in names[i : i + 25]})
-            await until(lambda: len(path.kernel) == len(names) + 1)
-            leaving: dict[str, asyncio.Event] = {}
+        async def release(session_id: str) -> None:
+            await leaving.setdefault(session_id, asyncio.Event()).wait()
+            del path.kernel[session_id]
 
-            async def release(session_id: str) -> None:
-                await leaving.setdefault(session_id, asyncio.Event()).wait()
-                del path.kernel[session_id]
-
-            path.release = release
-            opened = path.wall.opened
-            departures = engine_of(path).deadline.departures
-            for name in names:
-                await change(path.node, {f"client/{name}": None})
-                await until(lambda name=name: name in leaving or path.has_given_up)
-                for earlier in leaving.keys() - {name}:
-                    leaving[earlier].set()
-                if path.has_given_up or path.wall.opened >= opened + 5:
-                    break
-                looks = departures._looks
-                await until(lambda looks=looks: departures._looks > looks or path.has_given_up, "the next look")
-            assert path.wall.opened >= opened + 5 and not path.has_given_up and "stays" in path.kernel
-            del path.release
-            leaving[name].set()
-
-    asyncio.run(main())
+        path.release = release
+        opened = path.wall.opened
+        departures = engine_of(path).deadline.departures
+        for name in names:
+            await change(path.node, {f"client/{name}": None})
+            await until(lambda name=name: name in leaving or path.has_given_up)
+            for earlier in leaving.keys() - {name}:
+                leaving[earlier].set()
+            if path.has_given_up or path.wall.opened >= opened + 5:
+                break
+            looks = departures._looks
+            await until(lambda looks=looks: departures._looks > looks or path.has_given_up, "the next look")
+        assert path.wall.opened >= opened + 5 and not path.has_given_up and "stays" in path.kernel
+        del path.release
+        leaving[name].set()

@@ -70,160 +70,123 @@ async def assert_alice_holds_the_gate_back(path, lease):
     assert await follows_a_renewal(path, lease)
 
 
-def test_the_gate_stays_shut_until_the_data_path_has_been_asked():
+async def test_the_gate_stays_shut_until_the_data_path_has_been_asked():
     """The process before this one may have left clients there, whom others serve by now."""
-
-    async def main():
-        async with restarted() as (path, lease, _):
-            await path.engine.look()
-            assert path.wall.deadline_ns == 0
-            await run_round(path)
-            assert await follows_a_renewal(path, lease)
-
-    asyncio.run(main())
+    async with restarted() as (path, lease, _):
+        await path.engine.look()
+        assert path.wall.deadline_ns == 0
+        await run_round(path)
+        assert await follows_a_renewal(path, lease)
 
 
 @pytest.mark.parametrize(
     "changes", [{"client/alice": None, "client/alicia": b"key"}, {"client/alice": b"new key"}], ids=["name", "key"]
 )
-def test_a_client_whose_entry_has_changed_holds_the_gate_back(changes):
+async def test_a_client_whose_entry_has_changed_holds_the_gate_back(changes):
     """The node still owns the session. But another gateway may serve the same key when the present lease has ended."""
-
-    async def main():
-        async with serving_alice() as (path, lease, _):
-            await change(path.node, changes)
-            assert path.node.owns("alice")
-            await assert_alice_holds_the_gate_back(path, lease)
-
-    asyncio.run(main())
+    async with serving_alice() as (path, lease, _):
+        await change(path.node, changes)
+        assert path.node.owns("alice")
+        await assert_alice_holds_the_gate_back(path, lease)
 
 
-def test_a_client_whose_session_another_node_has_ended_holds_the_gate_back():
+async def test_a_client_whose_session_another_node_has_ended_holds_the_gate_back():
     """Its entry is the same as before."""
-
-    async def main():
-        async with serving_alice(3) as (path, lease, other):
-            await end(other, "alice")
-            await until(lambda: not path.node.owns("alice"))
-            await assert_alice_holds_the_gate_back(path, lease)
-
-    asyncio.run(main())
+    async with serving_alice(3) as (path, lease, other):
+        await end(other, "alice")
+        await until(lambda: not path.node.owns("alice"))
+        await assert_alice_holds_the_gate_back(path, lease)
 
 
-def test_a_client_that_others_have_served_meanwhile_holds_the_gate_back():
+async def test_a_client_that_others_have_served_meanwhile_holds_the_gate_back():
     """The node owns the session, and the table has not changed. But the client has to come anew."""
-
-    async def main():
-        async with serving_alice() as (path, lease, _):
-            path.engine.installed.note_takeover(await path.node.get("alice"), silent_ns=0)
-            await assert_alice_holds_the_gate_back(path, lease)
-
-    asyncio.run(main())
+    async with serving_alice() as (path, lease, _):
+        path.engine.installed.note_takeover(await path.node.get("alice"), silent_ns=0)
+        await assert_alice_holds_the_gate_back(path, lease)
 
 
-def test_a_lease_that_is_renewed_during_a_look_waits_for_the_next_look():
+async def test_a_lease_that_is_renewed_during_a_look_waits_for_the_next_look():
     """This look has not seen what stands before the renewal in the log."""
+    async with serving_alice() as (path, lease, _):
+        checked_ns = lease.renew()
 
-    async def main():
-        async with serving_alice() as (path, lease, _):
-            checked_ns = lease.renew()
-
-            def table():
-                read = path.node.table()
-                lease.renew()
-                return read
-
-            lease.table = table
-            await path.engine.look()
-            assert path.wall.deadline_ns == checked_ns < lease.lease_until_ns
-
-    asyncio.run(main())
-
-
-def test_an_old_gate_stays_shut_while_the_node_has_no_lease():
-    """Without a lease, the node may not have heard yet that others have taken its clients over."""
-
-    async def main():
-        async with restarted(has_gate=False) as (path, lease, _):
-            old = path.old_gate = FakeGate()
-            await run_round(path)
-            await until(lambda: not path.kernel and path.engine.health.is_reported())
-            lease.lease_until_ns = 0
-            await path.engine.look()
-            assert old.deadline_ns == 0
+        def table():
+            read = path.node.table()
             lease.renew()
-            await path.engine.look()
-            assert old.deadline_ns == FOR_GOOD
+            return read
 
-    asyncio.run(main())
+        lease.table = table
+        await path.engine.look()
+        assert path.wall.deadline_ns == checked_ns < lease.lease_until_ns
+
+
+async def test_an_old_gate_stays_shut_while_the_node_has_no_lease():
+    """Without a lease, the node may not have heard yet that others have taken its clients over."""
+    async with restarted(has_gate=False) as (path, lease, _):
+        old = path.old_gate = FakeGate()
+        await run_round(path)
+        await until(lambda: not path.kernel and path.engine.health.is_reported())
+        lease.lease_until_ns = 0
+        await path.engine.look()
+        assert old.deadline_ns == 0
+        lease.renew()
+        await path.engine.look()
+        assert old.deadline_ns == FOR_GOOD
 
 
 # --- which clients count as installed ---------------------------------------------------------------------------------
 
 
-def test_a_release_waits_until_the_data_path_has_been_asked():
+async def test_a_release_waits_until_the_data_path_has_been_asked():
     """Otherwise the session could move while the client of an earlier process is still served here."""
-
-    async def main():
-        async with restarted() as (path, _, _):
-            release = asyncio.create_task(path.engine.installed.release("alice"))
-            await asyncio.sleep(0)
-            await path.engine.installed.poll({"alice": b"key"})
-            await release
-            assert not path.kernel
-
-    asyncio.run(main())
+    async with restarted() as (path, _, _):
+        release = asyncio.create_task(path.engine.installed.release("alice"))
+        await asyncio.sleep(0)
+        await path.engine.installed.poll({"alice": b"key"})
+        await release
+        assert not path.kernel
 
 
-def test_a_client_whose_release_has_failed_holds_the_gate_back():
+async def test_a_client_whose_release_has_failed_holds_the_gate_back():
     async def fail(session_id):
         raise OSError("the device is busy")
 
-    async def main():
-        async with serving_alice() as (path, lease, _):
-            path.release = fail
-            await change(path.node, {"client/alice": None})
-            await until(lambda: "alice" in path.engine.loops.last_errors)
-            del path.release
-            await assert_alice_holds_the_gate_back(path, lease)
-
-    asyncio.run(main())
+    async with serving_alice() as (path, lease, _):
+        path.release = fail
+        await change(path.node, {"client/alice": None})
+        await until(lambda: "alice" in path.engine.loops.last_errors)
+        del path.release
+        await assert_alice_holds_the_gate_back(path, lease)
 
 
-def test_a_client_is_not_installed_if_its_session_has_left_while_it_waited_for_the_lock():
-    async def main():
-        async with serving_alice() as (path, _, _):
-            path.may_release.set()
-            session = await path.node.get("alice")
-            async with path.engine.sessions.lock("alice"):
-                install = asyncio.create_task(path.engine.installed.install(session, b"key"))
-                await asyncio.sleep(0)
-                ending = asyncio.create_task(end(path.node, "alice"))
-                await until(lambda: not path.node.owns("alice"))
-            await install
-            assert path.places == []
-            await ending
-
-    asyncio.run(main())
+async def test_a_client_is_not_installed_if_its_session_has_left_while_it_waited_for_the_lock():
+    async with serving_alice() as (path, _, _):
+        path.may_release.set()
+        session = await path.node.get("alice")
+        async with path.engine.sessions.lock("alice"):
+            install = asyncio.create_task(path.engine.installed.install(session, b"key"))
+            await asyncio.sleep(0)
+            ending = asyncio.create_task(end(path.node, "alice"))
+            await until(lambda: not path.node.owns("alice"))
+        await install
+        assert path.places == []
+        await ending
 
 
-def test_a_client_that_comes_during_a_poll_is_released_although_the_answer_lacks_it():
-    async def main():
-        async with serving_alice() as (path, _, _):
-            installed = path.engine.installed
-            path.may_release.set()
-            await installed.release("alice")
+async def test_a_client_that_comes_during_a_poll_is_released_although_the_answer_lacks_it():
+    async with serving_alice() as (path, _, _):
+        installed = path.engine.installed
+        path.may_release.set()
+        await installed.release("alice")
 
-            async def endpoints():
-                found = dict(path.kernel)
-                await installed.install(await path.node.get("alice"), b"key")
-                return found
+        async def endpoints():
+            found = dict(path.kernel)
+            await installed.install(await path.node.get("alice"), b"key")
+            return found
 
-            path.endpoints = endpoints
-            await installed.poll({})
-            del path.endpoints
-            assert "alice" in path.kernel
-            await installed.release("alice")
-            assert not path.kernel
-
-    asyncio.run(main())
+        path.endpoints = endpoints
+        await installed.poll({})
+        del path.endpoints
+        assert "alice" in path.kernel
+        await installed.release("alice")
+        assert not path.kernel

@@ -1,7 +1,5 @@
 """What a failed probe does to a gateway's rank and to its clients. The test says which probes fail."""
 
-import asyncio
-
 import pytest
 
 from raftstore.gateway import NOWHERE, evidence, health
@@ -45,70 +43,58 @@ def fall_silent(path, monkeypatch):
     path.engine.health.note_heard()
 
 
-def test_a_failed_probe_takes_clients_only_from_a_gateway_that_hears_none(monkeypatch):
-    async def main():
-        async with gateways(3) as paths:
-            first = paths[0]
-            name = await fail_probe_while_heard(paths)
-            first.engine.health.check()
-            assert first.next_step(name, await first.node.get(name)) is None
-            views = {path.node.node_id: path.node.status() for path in paths}
-            assert views["vpn-1"]["ready"]  # A balancer asks this.
-            assert views["vpn-1"]["warnings"] == [f"it goes on, because it hears its clients, although {FAILED}"]
-            assert verdict(views).condition is Condition.DEGRADED
+async def test_a_failed_probe_takes_clients_only_from_a_gateway_that_hears_none(monkeypatch):
+    async with gateways(3) as paths:
+        first = paths[0]
+        name = await fail_probe_while_heard(paths)
+        first.engine.health.check()
+        assert first.next_step(name, await first.node.get(name)) is None
+        views = {path.node.node_id: path.node.status() for path in paths}
+        assert views["vpn-1"]["ready"]  # A balancer asks this.
+        assert views["vpn-1"]["warnings"] == [f"it goes on, because it hears its clients, although {FAILED}"]
+        assert verdict(views).condition is Condition.DEGRADED
 
-            fall_silent(first, monkeypatch)
-            await until(lambda: carrier(paths, name) in paths[1:])
-            await until(lambda: first.node.status()["not_ready"] == FAILED)
-            first.failed_probe = None
-            await until(lambda: first.node.status()["ready"] and report_of(first).fitness is Fitness.HEALTHY)
-
-    asyncio.run(main())
+        fall_silent(first, monkeypatch)
+        await until(lambda: carrier(paths, name) in paths[1:])
+        await until(lambda: first.node.status()["not_ready"] == FAILED)
+        first.failed_probe = None
+        await until(lambda: first.node.status()["ready"] and report_of(first).fitness is Fitness.HEALTHY)
 
 
-def test_a_client_that_is_heard_does_not_excuse_a_failed_forwarding_probe():
-    async def main():
-        async with gateways(3) as paths:
-            first = paths[0]
-            name = await fail_probe_while_heard(paths)
-            first.trouble = Fault("its probe fails at forwarding")
-            await until(lambda: carrier(paths, name) in paths[1:])
-            assert first.engine.health.evidence.is_heard()
-
-    asyncio.run(main())
+async def test_a_client_that_is_heard_does_not_excuse_a_failed_forwarding_probe():
+    async with gateways(3) as paths:
+        first = paths[0]
+        name = await fail_probe_while_heard(paths)
+        first.trouble = Fault("its probe fails at forwarding")
+        await until(lambda: carrier(paths, name) in paths[1:])
+        assert first.engine.health.evidence.is_heard()
 
 
-def test_answers_from_the_time_when_the_probe_began_to_fail_move_no_client_later():
-    async def main():
-        async with gateways(3) as paths:
-            first, *others = paths
-            name = await fail_probe_while_heard(paths)
-            asked_ms = report_of(first).ill_since_ms
-            for other in others:
+async def test_answers_from_the_time_when_the_probe_began_to_fail_move_no_client_later():
+    async with gateways(3) as paths:
+        first, *others = paths
+        name = await fail_probe_while_heard(paths)
+        asked_ms = report_of(first).ill_since_ms
+        for other in others:
 
-                async def finds_the_same(poll, path=other):
-                    path.trouble = Fault("the router does not answer")
+            async def finds_the_same(poll, path=other):
+                path.trouble = Fault("the router does not answer")
 
-                other.run_checks = finds_the_same
-            first.trouble = Fault("the router does not answer")
-            await until(lambda: all(report_of(other).fitness is Fitness.DOUBTFUL for other in others))
-            assert report_of(first).ill_since_ms > asked_ms
-            assert first.node.owned_epoch(name) == 1
-
-    asyncio.run(main())
+            other.run_checks = finds_the_same
+        first.trouble = Fault("the router does not answer")
+        await until(lambda: all(report_of(other).fitness is Fitness.DOUBTFUL for other in others))
+        assert report_of(first).ill_since_ms > asked_ms
+        assert first.node.owned_epoch(name) == 1
 
 
-def test_a_takeover_prefers_the_gateway_whose_probe_passes():
-    async def main():
-        async with gateways(3, takeover="auto") as paths:
-            first, second, third = paths
-            names = names_for(paths, "vpn-1", 8)
-            await serve(paths, *names)
-            second.engine.health.note_heard()
-            second.failed_probe = Fault(FAILED, is_way_in=True)
-            await until(lambda: all(report_of(second, path).fitness is Fitness.DOUBTFUL for path in paths))
-            cut_off(paths, first)
-            await until(lambda: third.kernel.keys() == set(names))
-            assert not second.calls
-
-    asyncio.run(main())
+async def test_a_takeover_prefers_the_gateway_whose_probe_passes():
+    async with gateways(3, takeover="auto") as paths:
+        first, second, third = paths
+        names = names_for(paths, "vpn-1", 8)
+        await serve(paths, *names)
+        second.engine.health.note_heard()
+        second.failed_probe = Fault(FAILED, is_way_in=True)
+        await until(lambda: all(report_of(second, path).fitness is Fitness.DOUBTFUL for path in paths))
+        cut_off(paths, first)
+        await until(lambda: third.kernel.keys() == set(names))
+        assert not second.calls

@@ -1,7 +1,6 @@
 """What a gateway may use of its node, and a mode of its gateway. The import contract checks the imports."""
 
 import ast
-import asyncio
 from dataclasses import fields
 from pathlib import Path
 
@@ -41,17 +40,13 @@ def test_the_check_sees_a_private_name():
     assert private_names_of_others("self._node._runtime.owned; self._node.owns") == ["self._node._runtime"]
 
 
-def test_a_mode_gets_nothing_but_plain_functions():
+async def test_a_mode_gets_nothing_but_plain_functions():
     """A bound method or another object would lead on to the parts of the gateway."""
-
-    async def main():
-        async with gateways(1) as [path]:
-            context = path.engine.mode._context
-            given = {field.name: getattr(context, field.name) for field in fields(context)}
-            assert given.pop("node_id") == "vpn-1"
-            assert {type(function) for function in given.values()} == {type(lambda: None)}
-
-    asyncio.run(main())
+    async with gateways(1) as [path]:
+        context = path.engine.mode._context
+        given = {field.name: getattr(context, field.name) for field in fields(context)}
+        assert given.pop("node_id") == "vpn-1"
+        assert {type(function) for function in given.values()} == {type(lambda: None)}
 
 
 class Greedy(Mode):
@@ -67,39 +62,33 @@ class Greedy(Mode):
         raise AssertionError("a client is released by the data path, and the mode is not asked")
 
 
-def test_modes_that_wish_wrongly_never_serve_a_client_twice():
-    async def main():
-        async with gateways(3, mode=Greedy) as paths:
-            node = paths[0].node
-            await node.change_table(node.table().version, {"client/alice": b"alice"})
-            served_by = []
+async def test_modes_that_wish_wrongly_never_serve_a_client_twice():
+    async with gateways(3, mode=Greedy) as paths:
+        node = paths[0].node
+        await node.change_table(node.table().version, {"client/alice": b"alice"})
+        served_by = []
 
-            def has_moved_twice():
-                passing = [path for path in paths if path.passes(b"alice")]
-                assert len(passing) <= 1
-                if passing and served_by[-1:] != passing:
-                    served_by.extend(passing)
-                return len(served_by) > 2
+        def has_moved_twice():
+            passing = [path for path in paths if path.passes(b"alice")]
+            assert len(passing) <= 1
+            if passing and served_by[-1:] != passing:
+                served_by.extend(passing)
+            return len(served_by) > 2
 
-            await until(has_moved_twice)
-
-    asyncio.run(main())
+        await until(has_moved_twice)
 
 
-def test_a_node_shows_its_gateway_under_the_released_names():
-    async def main():
-        async with local_cluster(1, timing=TIMING) as nodes:
-            node = nodes["vpn-1"]
-            assert (node.more_status(), node.why_not_serving(), node.may_say_goodbye) == ({}, None, True)
-            path = DataPath(node, [])
-            assert node.more_status()["mode"] == "shared"
-            assert node.why_not_serving() == path.why_not_serving() is not None
-            assert not node.asked_by("alice").may_say_goodbye
-            with pytest.raises(InvalidArgument, match="has a gateway already"):
-                DataPath(node, [])
-            node.more_status = lambda: {"warnings": ["of the program"]}
-            node.why_not_serving = lambda: "the program says so"
-            assert node.status()["warnings"] == ["of the program"]
-            assert ("gateway", False, "the program says so") in node.ready()
-
-    asyncio.run(main())
+async def test_a_node_shows_its_gateway_under_the_released_names():
+    async with local_cluster(1, timing=TIMING) as nodes:
+        node = nodes["vpn-1"]
+        assert (node.more_status(), node.why_not_serving(), node.may_say_goodbye) == ({}, None, True)
+        path = DataPath(node, [])
+        assert node.more_status()["mode"] == "shared"
+        assert node.why_not_serving() == path.why_not_serving() is not None
+        assert not node.asked_by("alice").may_say_goodbye
+        with pytest.raises(InvalidArgument, match="has a gateway already"):
+            DataPath(node, [])
+        node.more_status = lambda: {"warnings": ["of the program"]}
+        node.why_not_serving = lambda: "the program says so"
+        assert node.status()["warnings"] == ["of the program"]
+        assert ("gateway", False, "the program says so") in node.ready()

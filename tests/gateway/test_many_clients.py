@@ -58,7 +58,7 @@ def test_a_client_stays_in_each_round_until_it_is_at_rest():
     assert set(first) < set(made.next_round(CLIENTS, 10))
 
 
-def test_many_repairs_leave_the_loop_its_turns_and_none_overlaps_with_its_own():
+async def test_many_repairs_leave_the_loop_its_turns_and_none_overlaps_with_its_own():
     begun = []
 
     async def repair(session_id):
@@ -66,50 +66,40 @@ def test_many_repairs_leave_the_loop_its_turns_and_none_overlaps_with_its_own():
         await asyncio.sleep(0)
         return True
 
-    async def main():
-        made = Repairs(repair)
-        for session_id in (*CLIENTS[:1_000], "c0", "c0", "c999"):
-            made.ask(session_id)
-        counts = [0]
-        while made.running:
-            await asyncio.sleep(0)
-            counts.append(len(begun))
-        assert max(later - former for former, later in pairwise(counts)) <= reconciler.REPAIRS_PER_TURN
-        assert sorted(begun) == sorted((*CLIENTS[:1_000], "c0"))
-
-    asyncio.run(main())
+    made = Repairs(repair)
+    for session_id in (*CLIENTS[:1_000], "c0", "c0", "c999"):
+        made.ask(session_id)
+    counts = [0]
+    while made.running:
+        await asyncio.sleep(0)
+        counts.append(len(begun))
+    assert max(later - former for former, later in pairwise(counts)) <= reconciler.REPAIRS_PER_TURN
+    assert sorted(begun) == sorted((*CLIENTS[:1_000], "c0"))
 
 
 @pytest.mark.parametrize("journal", [0, 1_024])
-def test_what_happens_to_a_client_is_followed_without_a_sweep(monkeypatch, journal):
+async def test_what_happens_to_a_client_is_followed_without_a_sweep(monkeypatch, journal):
     monkeypatch.setattr(reconciler.Agenda, "next_round", lambda self, *_: list(self._open))
     monkeypatch.setattr(table_journal, "JOURNAL_CHANGES_MAX", journal)
-
-    async def main():
-        async with gateways(1) as (path,):
-            await serve([path], "roams", "vanishes", "ends", "changes", "leaves", "stays")
-            await until(lambda: not path.engine.reconciler._agenda._open)
-            before = path.clients
-            path.kernel["roams"] = "198.51.100.9:9"
-            del path.kernel["vanishes"]
-            await end(path.node, "ends")
-            await change(path.node, {"client/changes": b"new", "client/leaves": None, "other/name": b""})
-            await until(lambda: path.keys["changes"] == b"new" and path.node.owned_epoch("ends") == 2)
-            await until(lambda: path.kernel.keys() == {"roams", "vanishes", "ends", "changes", "stays"})
-            await until(lambda: not path.engine.reconciler._agenda._open)
-            assert (await path.node.get("roams")).binding.remote == "198.51.100.9:9"
-            assert path.clients.keys() == path.kernel.keys() and len(before) == 6
-
-    asyncio.run(main())
+    async with gateways(1) as (path,):
+        await serve([path], "roams", "vanishes", "ends", "changes", "leaves", "stays")
+        await until(lambda: not path.engine.reconciler._agenda._open)
+        before = path.clients
+        path.kernel["roams"] = "198.51.100.9:9"
+        del path.kernel["vanishes"]
+        await end(path.node, "ends")
+        await change(path.node, {"client/changes": b"new", "client/leaves": None, "other/name": b""})
+        await until(lambda: path.keys["changes"] == b"new" and path.node.owned_epoch("ends") == 2)
+        await until(lambda: path.kernel.keys() == {"roams", "vanishes", "ends", "changes", "stays"})
+        await until(lambda: not path.engine.reconciler._agenda._open)
+        assert (await path.node.get("roams")).binding.remote == "198.51.100.9:9"
+        assert path.clients.keys() == path.kernel.keys() and len(before) == 6
 
 
-def test_the_gate_follows_each_renewal_without_waiting_for_a_look():
-    async def main():
-        async with gateways(1) as (path,):
-            loops = path.engine.loops
-            loops.cancel()
-            loops.repeat(engine.GATE, path.engine.look, 600)
-            opened = path.wall.opened
-            await until(lambda: path.wall.opened >= opened + 3)
-
-    asyncio.run(main())
+async def test_the_gate_follows_each_renewal_without_waiting_for_a_look():
+    async with gateways(1) as (path,):
+        loops = path.engine.loops
+        loops.cancel()
+        loops.repeat(engine.GATE, path.engine.look, 600)
+        opened = path.wall.opened
+        await until(lambda: path.wall.opened >= opened + 3)

@@ -27,132 +27,110 @@ from tests.support.data_path import (
 pytestmark = pytest.mark.slow
 
 
-def test_clients_leave_a_gateway_that_is_short_of_space_and_no_new_ones_come(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clients_leave_a_gateway_that_is_short_of_space_and_no_new_ones_come(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
-
-    async def main() -> None:
-        async with gateways(3) as paths:
-            short = paths[2]
-            old, new = names_for(paths, "vpn-3", 2)
-            await serve(paths, old)
-            await fill_disk(short.node)
-            await until(lambda: carrier(paths, old) in paths[:2])
-            await until(lambda: not any(is_well(path, short) for path in paths))
-            await serve(paths, new)
-            await until(lambda: carrier(paths, new) in paths[:2])
-            assert not short.has_given_up
-
-    asyncio.run(main())
+    async with gateways(3) as paths:
+        short = paths[2]
+        old, new = names_for(paths, "vpn-3", 2)
+        await serve(paths, old)
+        await fill_disk(short.node)
+        await until(lambda: carrier(paths, old) in paths[:2])
+        await until(lambda: not any(is_well(path, short) for path in paths))
+        await serve(paths, new)
+        await until(lambda: carrier(paths, new) in paths[:2])
+        assert not short.has_given_up
 
 
-def test_gateways_stay_ready_and_fetch_clients_when_all_disks_are_short():
-    async def main():
-        async with gateways(3) as paths:
-            (name,) = names_for(paths, "vpn-3")
-            await serve(paths, name)
-            for path in paths:
-                await fill_disk(path.node)
-            await until(lambda: all("disk is short" in str(path.node.status()["warnings"]) for path in paths))
-            await until(lambda: all(passed for path in paths for _, passed, _ in path.node.ready()))
-            assert all(path.node.status()["ready"] for path in paths)
-            await paths[0].engine.store.fetch(name, NOWHERE)
-            await until(lambda: carrier(paths, name) is paths[0])
-
-    asyncio.run(main())
+async def test_gateways_stay_ready_and_fetch_clients_when_all_disks_are_short():
+    async with gateways(3) as paths:
+        (name,) = names_for(paths, "vpn-3")
+        await serve(paths, name)
+        for path in paths:
+            await fill_disk(path.node)
+        await until(lambda: all("disk is short" in str(path.node.status()["warnings"]) for path in paths))
+        await until(lambda: all(passed for path in paths for _, passed, _ in path.node.ready()))
+        assert all(path.node.status()["ready"] for path in paths)
+        await paths[0].engine.store.fetch(name, NOWHERE)
+        await until(lambda: carrier(paths, name) is paths[0])
 
 
 @pytest.mark.parametrize("fill", [fill_disk, fill_queue])
-def test_an_overloaded_gateway_renews_its_sessions_and_can_be_drained(fill, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_overloaded_gateway_renews_its_sessions_and_can_be_drained(
+    fill, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 3_600_000)  # The client does not leave by itself.
-
-    async def main() -> None:
-        async with gateways(3, sessions={"ttl_default_ms": 4_000, "ttl_max_ms": 4_000}) as paths:
-            (name,) = names_for(paths, "vpn-3")
-            await serve(paths, name)
-            owner = carrier(paths, name)
-            await fill(owner.node)
-            before = await until_session(owner, name, lambda session: True)
-            await until_session(owner, name, lambda session: session.expires_at_ms > before.expires_at_ms)
-            with pytest.raises(Unavailable) as refusal:
-                await owner.node.create("stranger")
-            assert refusal.value.reason is Reason.OVERLOADED
-            assert (await owner.node.drain())["failed"] == 0
-            await until(lambda: carrier(paths, name) not in (None, owner))
-
-    asyncio.run(main())
+    async with gateways(3, sessions={"ttl_default_ms": 4_000, "ttl_max_ms": 4_000}) as paths:
+        (name,) = names_for(paths, "vpn-3")
+        await serve(paths, name)
+        owner = carrier(paths, name)
+        await fill(owner.node)
+        before = await until_session(owner, name, lambda session: True)
+        await until_session(owner, name, lambda session: session.expires_at_ms > before.expires_at_ms)
+        with pytest.raises(Unavailable) as refusal:
+            await owner.node.create("stranger")
+        assert refusal.value.reason is Reason.OVERLOADED
+        assert (await owner.node.drain())["failed"] == 0
+        await until(lambda: carrier(paths, name) not in (None, owner))
 
 
-def test_a_program_can_keep_and_end_its_sessions_on_a_short_disk() -> None:
-    async def main() -> None:
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
-            await node.create("alice")
-            await fill_disk(node)
-            await node.reattach("alice", expected_version=1, binding=NOWHERE)
-            await node.renew("alice", expected_version=2)
-            await node.detach("alice", expected_version=3)
-            await node.terminate("alice", expected_version=4)
-            with pytest.raises(Unavailable, match="disk space is short"):
-                await node.create("alice", expected_version=5)
-            with pytest.raises(Unavailable, match="disk space is short"):
-                await node.change_table(node.table().version, {"name": b"value"})
-
-    asyncio.run(main())
+async def test_a_program_can_keep_and_end_its_sessions_on_a_short_disk() -> None:
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        await node.create("alice")
+        await fill_disk(node)
+        await node.reattach("alice", expected_version=1, binding=NOWHERE)
+        await node.renew("alice", expected_version=2)
+        await node.detach("alice", expected_version=3)
+        await node.terminate("alice", expected_version=4)
+        with pytest.raises(Unavailable, match="disk space is short"):
+            await node.create("alice", expected_version=5)
+        with pytest.raises(Unavailable, match="disk space is short"):
+            await node.change_table(node.table().version, {"name": b"value"})
 
 
-def test_attach_fetches_no_session_to_a_node_that_is_short_of_space() -> None:
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            session = await nodes["vpn-1"].create("alice", binding=NOWHERE)
-            await fill_disk(nodes["vpn-2"])
-            with pytest.raises(Unavailable, match="disk space is short"):
-                await nodes["vpn-2"].attach("alice", binding=NOWHERE, nonce=1, timeout_ms=30_000)
-            assert await nodes["vpn-1"].get("alice") == session
-
-    asyncio.run(main())
+async def test_attach_fetches_no_session_to_a_node_that_is_short_of_space() -> None:
+    async with local_cluster(3) as nodes:
+        session = await nodes["vpn-1"].create("alice", binding=NOWHERE)
+        await fill_disk(nodes["vpn-2"])
+        with pytest.raises(Unavailable, match="disk space is short"):
+            await nodes["vpn-2"].attach("alice", binding=NOWHERE, nonce=1, timeout_ms=30_000)
+        assert await nodes["vpn-1"].get("alice") == session
 
 
-def test_gateways_that_are_all_short_of_space_take_over_from_a_lost_one() -> None:
-    async def main() -> None:
-        async with gateways(3) as paths:
-            (name,) = names_for(paths, "vpn-3")
-            await serve(paths, name)
-            lost = carrier(paths, name)
-            others = [path for path in paths if path is not lost]
-            for path in others:
-                await fill_disk(path.node)
-            cut_off(paths, lost)
-            await asyncio.wait_for(order_failover(others[0].node, lost.node.node_id), 60)
-            await until(lambda: carrier(others, name))
-
-    asyncio.run(main())
+async def test_gateways_that_are_all_short_of_space_take_over_from_a_lost_one() -> None:
+    async with gateways(3) as paths:
+        (name,) = names_for(paths, "vpn-3")
+        await serve(paths, name)
+        lost = carrier(paths, name)
+        others = [path for path in paths if path is not lost]
+        for path in others:
+            await fill_disk(path.node)
+        cut_off(paths, lost)
+        await asyncio.wait_for(order_failover(others[0].node, lost.node.node_id), 60)
+        await until(lambda: carrier(others, name))
 
 
-def test_the_reserve_has_a_limit_too() -> None:
-    async def main() -> None:
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
-            await fill_queue(node)
-            node._runtime.core.proposals._pending_ops_max = -proposals.UPKEEP_OPS_MAX
-            with pytest.raises(Unavailable, match="too many operations"):
-                await node._for_upkeep().create("alice")
-
-    asyncio.run(main())
+async def test_the_reserve_has_a_limit_too() -> None:
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        await fill_queue(node)
+        node._runtime.core.proposals._pending_ops_max = -proposals.UPKEEP_OPS_MAX
+        with pytest.raises(Unavailable, match="too many operations"):
+            await node._for_upkeep().create("alice")
 
 
 @pytest.mark.parametrize("count", [1, 100], ids=["few", "bulk"])
-def test_a_short_disk_refuses_only_those_changes_of_the_table_that_need_room(count):
-    async def main():
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
-            on, off = ([f"{prefix}/{number}" for number in range(count)] for prefix in ("on", "off"))
-            await node.change_table(0, dict.fromkeys(on, b"x"))
-            await fill_disk(node)
-            await node.change_table(1, dict.fromkeys(on) | dict.fromkeys(off, b"x"))
-            await node.change_table(2, {"wireguard-key": b"new"} | dict.fromkeys(off, b"y"))
-            with pytest.raises(Unavailable, match="disk space is short"):
-                await node.change_table(3, dict.fromkeys(on) | {"new": b"x"})  # It removes only what is not there.
-            await node.change_table(3, dict.fromkeys(off))
-            assert list(node.table().entries) == ["wireguard-key"]
-
-    asyncio.run(main())
+async def test_a_short_disk_refuses_only_those_changes_of_the_table_that_need_room(count):
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        on, off = ([f"{prefix}/{number}" for number in range(count)] for prefix in ("on", "off"))
+        await node.change_table(0, dict.fromkeys(on, b"x"))
+        await fill_disk(node)
+        await node.change_table(1, dict.fromkeys(on) | dict.fromkeys(off, b"x"))
+        await node.change_table(2, {"wireguard-key": b"new"} | dict.fromkeys(off, b"y"))
+        with pytest.raises(Unavailable, match="disk space is short"):
+            await node.change_table(3, dict.fromkeys(on) | {"new": b"x"})  # It removes only what is not there.
+        await node.change_table(3, dict.fromkeys(off))
+        assert list(node.table().entries) == ["wireguard-key"]

@@ -82,111 +82,93 @@ async def is_marked(path, name):
 
 
 @both_modes
-def test_a_deaf_gateway_hands_its_clients_back_each_time_that_they_have_answered_since(mode):
-    async def main():
-        async with pair(mode) as paths:
-            names, first, deaf = await known_clients(paths)
-            deaf.hears = False
-            for _ in range(2):
-                await move(names, first, deaf)
-                await until(lambda: serves_all(paths, names) is first)
-                for name in (*names, *first.engine.mode.own_entries):
-                    await until_session(first, name, lambda session: session.last_binding.proto == NOWHERE.proto)
-                await until(lambda: deaf.node.status()["not_ready"] == NO_ANSWER)
-                deaf.engine.health.note_heard()
-                await until(lambda: deaf.node.status()["ready"])
-
-    asyncio.run(main())
+async def test_a_deaf_gateway_hands_its_clients_back_each_time_that_they_have_answered_since(mode):
+    async with pair(mode) as paths:
+        names, first, deaf = await known_clients(paths)
+        deaf.hears = False
+        for _ in range(2):
+            await move(names, first, deaf)
+            await until(lambda: serves_all(paths, names) is first)
+            for name in (*names, *first.engine.mode.own_entries):
+                await until_session(first, name, lambda session: session.last_binding.proto == NOWHERE.proto)
+            await until(lambda: deaf.node.status()["not_ready"] == NO_ANSWER)
+            deaf.engine.health.note_heard()
+            await until(lambda: deaf.node.status()["ready"])
 
 
 @both_modes
-def test_clients_that_have_gone_move_once_and_then_only_warn(mode, monkeypatch):
-    async def main():
-        async with pair(mode) as paths:
-            names, first, second = await known_clients(paths)
-            first.hears = second.hears = False
-            await move(names, first, second)
-            await until(lambda: serves_all(paths, names) is first and warns_of_silence(first))
+async def test_clients_that_have_gone_move_once_and_then_only_warn(mode, monkeypatch):
+    async with pair(mode) as paths:
+        names, first, second = await known_clients(paths)
+        first.hears = second.hears = False
+        await move(names, first, second)
+        await until(lambda: serves_all(paths, names) is first and warns_of_silence(first))
 
-            monkeypatch.setattr(evidence, "ANSWER_ELSEWHERE_NS", 0)
-            await until(lambda: second.node.status()["ready"])  # It was not its fault.
-            await first.engine.health.note_warnings()
-            assert first.engine.health.find_trouble() is None
-            assert serves_all(paths, names) is first
+        monkeypatch.setattr(evidence, "ANSWER_ELSEWHERE_NS", 0)
+        await until(lambda: second.node.status()["ready"])  # It was not its fault.
+        await first.engine.health.note_warnings()
+        assert first.engine.health.find_trouble() is None
+        assert serves_all(paths, names) is first
 
-            first.kernel[names[0]] = HOME
-            await until(lambda: not first.node.status()["warnings"])
-
-    asyncio.run(main())
+        first.kernel[names[0]] = HOME
+        await until(lambda: not first.node.status()["warnings"])
 
 
-def test_the_mark_of_the_virtual_ip_outlasts_a_takeover():
-    async def main():
-        async with gateways(3, mode=floating, takeover="auto") as paths:
-            names, first, second, _ = await known_clients(paths)
-            for path in paths:
-                path.hears = False
-            await move(names, first, second)
-            lost = await until(lambda: next(filter(warns_of_silence, paths), None))
-            cut_off(paths, lost)
-            [last] = {*paths} - {lost, second}
-            await until(lambda: warns_of_silence(last))
-            assert await is_marked(last, ADDRESS)
-            assert last.engine.health.find_trouble() is None
-
-    asyncio.run(main())
+async def test_the_mark_of_the_virtual_ip_outlasts_a_takeover():
+    async with gateways(3, mode=floating, takeover="auto") as paths:
+        names, first, second, _ = await known_clients(paths)
+        for path in paths:
+            path.hears = False
+        await move(names, first, second)
+        lost = await until(lambda: next(filter(warns_of_silence, paths), None))
+        cut_off(paths, lost)
+        [last] = {*paths} - {lost, second}
+        await until(lambda: warns_of_silence(last))
+        assert await is_marked(last, ADDRESS)
+        assert last.engine.health.find_trouble() is None
 
 
-def test_the_end_of_another_trouble_ends_the_doubt_that_silence_has_left():
-    async def main():
-        async with pair() as paths:
-            names, first, deaf = await known_clients(paths)
-            deaf.hears = False
-            await move(names, first, deaf)
-            await until(lambda: serves_all(paths, names) is first)
-            deaf.trouble = Fault("the router does not answer")
-            await until(lambda: deaf.node.status()["not_ready"] == deaf.trouble.why)
-            deaf.trouble = None
-            await until(lambda: deaf.node.status()["ready"])
-
-    asyncio.run(main())
+async def test_the_end_of_another_trouble_ends_the_doubt_that_silence_has_left():
+    async with pair() as paths:
+        names, first, deaf = await known_clients(paths)
+        deaf.hears = False
+        await move(names, first, deaf)
+        await until(lambda: serves_all(paths, names) is first)
+        deaf.trouble = Fault("the router does not answer")
+        await until(lambda: deaf.node.status()["not_ready"] == deaf.trouble.why)
+        deaf.trouble = None
+        await until(lambda: deaf.node.status()["ready"])
 
 
-def test_clients_that_get_no_response_leave_only_if_there_are_several():
-    async def main():
-        async with pair() as paths:
-            names, mute, other = await known_clients(paths, STUCK_CLIENTS)
-            await until(lambda: not any(client.handshake_started_ns for client in mute.installed.values()))
-            mute.engine.health.evidence.note_stuck(names[1:])
-            await mute.engine.health.note_warnings()
-            assert mute.engine.health.find_trouble() is None and not mute.engine.health.warnings
+async def test_clients_that_get_no_response_leave_only_if_there_are_several():
+    async with pair() as paths:
+        names, mute, other = await known_clients(paths, STUCK_CLIENTS)
+        await until(lambda: not any(client.handshake_started_ns for client in mute.installed.values()))
+        mute.engine.health.evidence.note_stuck(names[1:])
+        await mute.engine.health.note_warnings()
+        assert mute.engine.health.find_trouble() is None and not mute.engine.health.warnings
 
-            other.hears = False  # The trouble is on the clients' side.
-            mute.engine.health.evidence.note_stuck(names)
-            await until(lambda: serves_all(paths, names) is other)
-            other.engine.health.evidence.note_stuck(names)
-            await other.engine.health.note_warnings()
-            assert other.engine.health.find_trouble() is None
-            assert "repeat their handshake initiations" in other.engine.health.warnings[0]
-
-    asyncio.run(main())
+        other.hears = False  # The trouble is on the clients' side.
+        mute.engine.health.evidence.note_stuck(names)
+        await until(lambda: serves_all(paths, names) is other)
+        other.engine.health.evidence.note_stuck(names)
+        await other.engine.health.note_warnings()
+        assert other.engine.health.find_trouble() is None
+        assert "repeat their handshake initiations" in other.engine.health.warnings[0]
 
 
-def test_nobody_owes_an_answer_while_initiations_wait_in_the_data_path():
-    async def main():
-        async with pair() as paths:
-            names, first, second = await known_clients(paths)
-            second.hears = False
-            found = second.engine.health.evidence
-            found.note_calls_delayed(SystemClock.now_ns() + 600 * 10**9)
-            await move(names, first, second)
-            installed = second.engine.installed.clients
-            await until(lambda: all(installed[name].handshake_started_ns for name in names))
-            found.note_poll(SystemClock.now_ns() + 500 * 10**9)
-            await found.review()
-            assert found.why_cut_off() is None and not found.warnings()
+async def test_nobody_owes_an_answer_while_initiations_wait_in_the_data_path():
+    async with pair() as paths:
+        names, first, second = await known_clients(paths)
+        second.hears = False
+        found = second.engine.health.evidence
+        found.note_calls_delayed(SystemClock.now_ns() + 600 * 10**9)
+        await move(names, first, second)
+        installed = second.engine.installed.clients
+        await until(lambda: all(installed[name].handshake_started_ns for name in names))
+        found.note_poll(SystemClock.now_ns() + 500 * 10**9)
+        await found.review()
+        assert found.why_cut_off() is None and not found.warnings()
 
-            found.note_calls_delayed(SystemClock.now_ns())
-            await until(lambda: serves_all(paths, names) is first)
-
-    asyncio.run(main())
+        found.note_calls_delayed(SystemClock.now_ns())
+        await until(lambda: serves_all(paths, names) is first)

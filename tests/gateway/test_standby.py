@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 
 import pytest
@@ -95,91 +94,72 @@ def has_endpoints(path):
     return path.has_warm(NAMES) and {client.remote for client in path.warm_clients.values()} == {"198.51.100.7:1"}
 
 
-def test_a_takeover_is_one_switch_and_the_former_holder_stands_by():
-    async def main():
-        async with site() as (cloud, (first, *others)):
-            await until(lambda: all(has_endpoints(path) and path.why_not_serving() is None for path in others))
-            assert all(path.wall.deadline_ns == 0 < path.probes_until_ns for path in others)
-            await until(lambda: all(path.engine.table.is_settled(name) for path in others for name in NAMES))
-            cut_off([first, *others], first)
-            successor = await until(lambda: next((path for path in others if path.called), None))
-            assert cloud.at == successor.node.node_id and successor.calls == []
-            assert sorted(successor.called) == [(name, "198.51.100.7:1") for name in NAMES]
-            assert all(successor.passes(name.encode()) for name in NAMES) and successor.probes_until_ns == 0
-            cut_off([first, *others])
-            await until(lambda: first.has_warm(NAMES) and not first.kernel)
-
-    asyncio.run(main())
+async def test_a_takeover_is_one_switch_and_the_former_holder_stands_by():
+    async with site() as (cloud, (first, *others)):
+        await until(lambda: all(has_endpoints(path) and path.why_not_serving() is None for path in others))
+        assert all(path.wall.deadline_ns == 0 < path.probes_until_ns for path in others)
+        await until(lambda: all(path.engine.table.is_settled(name) for path in others for name in NAMES))
+        cut_off([first, *others], first)
+        successor = await until(lambda: next((path for path in others if path.called), None))
+        assert cloud.at == successor.node.node_id and successor.calls == []
+        assert sorted(successor.called) == [(name, "198.51.100.7:1") for name in NAMES]
+        assert all(successor.passes(name.encode()) for name in NAMES) and successor.probes_until_ns == 0
+        cut_off([first, *others])
+        await until(lambda: first.has_warm(NAMES) and not first.kernel)
 
 
-def test_a_client_whose_entry_has_not_settled_leaves_before_the_gate_opens_and_holds_nobody_up():
-    async def main():
-        async with site() as (_, (first, *others)):
-            await until(lambda: all(map(has_endpoints, others)))
-            for path in others:
-                await until(lambda path=path: all(map(path.engine.table.is_settled, NAMES)))
-                path.engine.table.settled_ns[NAMES[0]] += 10**15
-            cut_off([first, *others], first)
-            successor = await until(lambda: next((path for path in others if path.called), None))
-            assert sorted(successor.kernel) == sorted(name for name, _ in successor.called) == NAMES[1:]
-
-    asyncio.run(main())
+async def test_a_client_whose_entry_has_not_settled_leaves_before_the_gate_opens_and_holds_nobody_up():
+    async with site() as (_, (first, *others)):
+        await until(lambda: all(map(has_endpoints, others)))
+        for path in others:
+            await until(lambda path=path: all(map(path.engine.table.is_settled, NAMES)))
+            path.engine.table.settled_ns[NAMES[0]] += 10**15
+        cut_off([first, *others], first)
+        successor = await until(lambda: next((path for path in others if path.called), None))
+        assert sorted(successor.kernel) == sorted(name for name, _ in successor.called) == NAMES[1:]
 
 
 @pytest.mark.parametrize("cools", [True, False])
-def test_in_a_planned_move_the_gate_opens_before_the_address_is_announced(cools):
+async def test_in_a_planned_move_the_gate_opens_before_the_address_is_announced(cools):
     """So no client waits for the warm ones to leave. If the quick way fails, they are released one by one."""
-
-    async def main():
-        async with site() as (cloud, paths):
-            first, second, _ = paths
-            await until(lambda: second.has_warm(NAMES))
-            second.cools = cools
-            cloud.hanging.add(second.node.node_id)
-            await move_address(first, second)
-            await until(lambda: second.node.node_id in cloud.asked)
-            assert second.wall.deadline_ns and not second.kernel and not second.warm_clients
-            assert sorted(set(second.calls)) == ([] if cools else NAMES) and holder(cloud, paths) is first
-            cloud.hanging.clear()
-            await until(lambda: holder(cloud, paths) is second and first.has_warm(NAMES))
-
-    asyncio.run(main())
+    async with site() as (cloud, paths):
+        first, second, _ = paths
+        await until(lambda: second.has_warm(NAMES))
+        second.cools = cools
+        cloud.hanging.add(second.node.node_id)
+        await move_address(first, second)
+        await until(lambda: second.node.node_id in cloud.asked)
+        assert second.wall.deadline_ns and not second.kernel and not second.warm_clients
+        assert sorted(set(second.calls)) == ([] if cools else NAMES) and holder(cloud, paths) is first
+        cloud.hanging.clear()
+        await until(lambda: holder(cloud, paths) is second and first.has_warm(NAMES))
 
 
-def test_a_standby_follows_the_table():
-    async def main():
-        async with site() as (_, (first, second, _)):
-            await change(first.node, {"client/c0": None, "client/c1": b"changed", "client/new": b"new"})
-            await until(lambda: second.has_warm([*NAMES[1:], "new"]) and second.warm_clients["c1"].entry == b"changed")
-
-    asyncio.run(main())
+async def test_a_standby_follows_the_table():
+    async with site() as (_, (first, second, _)):
+        await change(first.node, {"client/c0": None, "client/c1": b"changed", "client/new": b"new"})
+        await until(lambda: second.has_warm([*NAMES[1:], "new"]) and second.warm_clients["c1"].entry == b"changed")
 
 
 @pytest.mark.parametrize("lacks", ["a gate", "the level"])
-def test_there_is_no_warm_standby_without(lacks, monkeypatch):
-    async def main():
-        async with site(has_gate=lacks != "a gate") as (cloud, paths):
-            first, second, third = paths
-            await move_address(first, second)
-            await until(lambda: holder(cloud, paths) is second)
-            assert third.engine.standby.stage is Stage.SERVING and third.engine.deadline.why_shut() is None
-            assert not third.warm_clients and "warm_clients" not in third.node.status()
-
+async def test_there_is_no_warm_standby_without(lacks, monkeypatch):
     monkeypatch.setattr(standby, "WARM_LEVEL", LEVEL_MAX + (lacks == "the level"))
-    asyncio.run(main())
+    async with site(has_gate=lacks != "a gate") as (cloud, paths):
+        first, second, third = paths
+        await move_address(first, second)
+        await until(lambda: holder(cloud, paths) is second)
+        assert third.engine.standby.stage is Stage.SERVING and third.engine.deadline.why_shut() is None
+        assert not third.warm_clients and "warm_clients" not in third.node.status()
 
 
-def test_a_takeover_leaves_out_a_warm_client_whose_date_has_passed():
-    async def main():
-        async with site() as (_, (first, *others)):
-            expired, *valid = NAMES
-            await until(lambda: all(has_endpoints(path) for path in others))
-            await until(lambda: all(path.engine.table.is_settled(name) for path in others for name in NAMES))
-            for path in others:
-                path.has_expired = lambda session_id: session_id == expired
-            cut_off([first, *others], first)
-            successor = await until(lambda: next((path for path in others if path.called), None))
-            assert all(successor.passes(name.encode()) for name in valid)
-            assert not successor.passes(expired.encode()) and expired not in dict(successor.called)
-
-    asyncio.run(main())
+async def test_a_takeover_leaves_out_a_warm_client_whose_date_has_passed():
+    async with site() as (_, (first, *others)):
+        expired, *valid = NAMES
+        await until(lambda: all(has_endpoints(path) for path in others))
+        await until(lambda: all(path.engine.table.is_settled(name) for path in others for name in NAMES))
+        for path in others:
+            path.has_expired = lambda session_id: session_id == expired
+        cut_off([first, *others], first)
+        successor = await until(lambda: next((path for path in others if path.called), None))
+        assert all(successor.passes(name.encode()) for name in valid)
+        assert not successor.passes(expired.encode()) and expired not in dict(successor.called)

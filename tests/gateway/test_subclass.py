@@ -45,14 +45,11 @@ def test_a_gateway_has_one_private_name():
     assert names == {"_Gateway__engine"}
 
 
-def test_a_subclass_with_any_private_names_serves_its_clients():
-    async def main():
-        async with local_cluster(1, timing=TIMING) as nodes:
-            async with Crowded(nodes["vpn-1"]) as path:
-                await serve([path], "alice")
-                await until(lambda: path.passes(b"alice") and path.node.status()["ready"])
-                assert path.clients == {"alice": b"alice"}
-            assert not path.passes(b"alice") and not path.mistakes and not path.has_given_up
-            assert {name: getattr(path, name) for name in path.own} == path.own
-
-    asyncio.run(main())
+async def test_a_subclass_with_any_private_names_serves_its_clients():
+    async with local_cluster(1, timing=TIMING) as nodes:
+        async with Crowded(nodes["vpn-1"]) as path:
+            await serve([path], "alice")
+            await until(lambda: path.passes(b"alice") and path.node.status()["ready"])
+            assert path.clients == {"alice": b"alice"}
+        assert not path.passes(b"alice") and not path.mistakes and not path.has_given_up
+        assert {name: getattr(path, name) for name in path.own} == path.own

@@ -49,45 +49,36 @@ async def serving_alice(size):
         yield paths, first
 
 
-def test_the_others_take_over_from_a_gateway_that_is_cut_off():
-    async def main():
-        async with serving_alice(3) as (paths, first):
-            first.may_release.clear()  # So only the gate can stop alice there.
-            cut_off(paths, first)
-            await until(lambda: any("alice" in path.peers for path in paths if path is not first))
-            assert "alice" in first.peers
-            assert not first.passes("alice")
-            await until(lambda: any(path.passes("alice") for path in paths))
-
-    asyncio.run(main())
+async def test_the_others_take_over_from_a_gateway_that_is_cut_off():
+    async with serving_alice(3) as (paths, first):
+        first.may_release.clear()  # So only the gate can stop alice there.
+        cut_off(paths, first)
+        await until(lambda: any("alice" in path.peers for path in paths if path is not first))
+        assert "alice" in first.peers
+        assert not first.passes("alice")
+        await until(lambda: any(path.passes("alice") for path in paths))
 
 
-def test_a_renamed_client_stops_under_its_old_name_although_its_release_hangs():
-    async def main():
-        async with serving_alice(3) as (paths, first):
-            first.may_release.clear()
-            await change(first.node, {"client/alice": None, "client/alicia": b"key"})
-            await until(lambda: any("alicia" in path.peers for path in paths))
-            assert "alice" in first.peers
-            assert not first.passes("alice")
-
-    asyncio.run(main())
+async def test_a_renamed_client_stops_under_its_old_name_although_its_release_hangs():
+    async with serving_alice(3) as (paths, first):
+        first.may_release.clear()
+        await change(first.node, {"client/alice": None, "client/alicia": b"key"})
+        await until(lambda: any("alicia" in path.peers for path in paths))
+        assert "alice" in first.peers
+        assert not first.passes("alice")
 
 
-def test_a_graceful_shutdown_waits_for_a_packet_that_is_under_way():
-    async def main():
-        async with serving_alice(1) as (_, first):
-            first.may_release.clear()
-            stopping = asyncio.create_task(first.stop())
-            await until(lambda: first.releasing or stopping.done())
-            assert not first.passes("alice")
-            assert not first.node.may_say_goodbye
-            first.may_release.set()
-            await stopping
-            assert first.node.may_say_goodbye
-            assert not first.peers
-
-    asyncio.run(main())
+async def test_a_graceful_shutdown_waits_for_a_packet_that_is_under_way():
+    async with serving_alice(1) as (_, first):
+        first.may_release.clear()
+        stopping = asyncio.create_task(first.stop())
+        await until(lambda: first.releasing or stopping.done())
+        assert not first.passes("alice")
+        assert not first.node.may_say_goodbye
+        first.may_release.set()
+        await stopping
+        assert first.node.may_say_goodbye
+        assert not first.peers
 
 
 def test_it_begins_shut_and_refuses_a_device():
@@ -97,19 +88,15 @@ def test_it_begins_shut_and_refuses_a_device():
         gate.attach_tunnel("wg0")
 
 
-def test_it_allows_no_packet_of_another_epoch():
+async def test_it_allows_no_packet_of_another_epoch():
     """A thread may still hold a packet from before the session has left and come back."""
-
-    async def main():
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
-            epoch = (await node.create("alice", binding=NOWHERE)).epoch
-            gate = UserSpaceGate(node)
-            gate.open_until(now() + OPEN_MAX_NS)
-            assert gate.allows("alice", epoch)
-            assert not gate.allows("alice", epoch - 1)
-
-    asyncio.run(main())
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        epoch = (await node.create("alice", binding=NOWHERE)).epoch
+        gate = UserSpaceGate(node)
+        gate.open_until(now() + OPEN_MAX_NS)
+        assert gate.allows("alice", epoch)
+        assert not gate.allows("alice", epoch - 1)
 
 
 def test_the_gate_of_another_node_is_refused():

@@ -37,48 +37,35 @@ async def balanced_with_proof():
     return mode, context
 
 
-def test_a_proof_does_not_outlive_the_key_with_which_it_was_made():
+async def test_a_proof_does_not_outlive_the_key_with_which_it_was_made():
     """Otherwise whoever has stolen the former key could draw the client away from its gateway."""
-
-    async def main():
-        mode, _ = await balanced_with_proof()
-        mode.forget("alice")
-        assert mode.fetch_with(ALICE) is None
-        assert mode.install_with("alice") is None
-
-    asyncio.run(main())
+    mode, _ = await balanced_with_proof()
+    mode.forget("alice")
+    assert mode.fetch_with(ALICE) is None
+    assert mode.install_with("alice") is None
 
 
-def test_a_proof_fetches_once_even_if_the_client_is_gone_before_it_is_installed():
-    async def main():
-        mode, _ = await balanced_with_proof()
-        mode.note_fetched("alice", AWAY._replace(remote="192.0.2.77:1"))  # a fetch by an earlier proof
-        assert mode.fetch_with(ALICE) == AWAY
-        mode.note_fetched("alice", AWAY)
-        assert mode.fetch_with(ALICE) is None
-
-    asyncio.run(main())
+async def test_a_proof_fetches_once_even_if_the_client_is_gone_before_it_is_installed():
+    mode, _ = await balanced_with_proof()
+    mode.note_fetched("alice", AWAY._replace(remote="192.0.2.77:1"))  # a fetch by an earlier proof
+    assert mode.fetch_with(ALICE) == AWAY
+    mode.note_fetched("alice", AWAY)
+    assert mode.fetch_with(ALICE) is None
 
 
-def test_a_drained_gateway_fetches_no_client_that_the_balancer_still_sends():
-    async def main():
-        mode, context = await balanced_with_proof()
-        context.is_leaving = lambda: True
-        assert mode.fetch_with(ALICE) is None
-
-    asyncio.run(main())
+async def test_a_drained_gateway_fetches_no_client_that_the_balancer_still_sends():
+    mode, context = await balanced_with_proof()
+    context.is_leaving = lambda: True
+    assert mode.fetch_with(ALICE) is None
 
 
-def test_a_drained_holder_of_the_virtual_ip_fetches_no_client():
-    async def main():
-        announced = asyncio.Event()
-        context = context_of_healthy_gateway(owned_epoch=lambda session_id: 1, look_at_all=announced.set)
-        mode = Floating(context, announce=AsyncMock())
-        mode.carry_own(ADDRESS)
-        await announced.wait()
-        assert mode.fetch_with(ALICE) == AWAY
-        context.is_leaving = lambda: True
-        assert mode.fetch_with(ALICE) is None
-        mode.close()
-
-    asyncio.run(main())
+async def test_a_drained_holder_of_the_virtual_ip_fetches_no_client():
+    announced = asyncio.Event()
+    context = context_of_healthy_gateway(owned_epoch=lambda session_id: 1, look_at_all=announced.set)
+    mode = Floating(context, announce=AsyncMock())
+    mode.carry_own(ADDRESS)
+    await announced.wait()
+    assert mode.fetch_with(ALICE) == AWAY
+    context.is_leaving = lambda: True
+    assert mode.fetch_with(ALICE) is None
+    mode.close()

@@ -42,127 +42,106 @@ async def outlive_fence(node: Node, session_id: str) -> None:
 
 
 @pytest.mark.usefixtures("level")
-def test_every_way_to_the_clients_of_a_lost_gateway_needs_the_order(tmp_path: Path) -> None:
+async def test_every_way_to_the_clients_of_a_lost_gateway_needs_the_order(tmp_path: Path) -> None:
     """An operator has ended the session of bob, and the gateway is lost before it has released him."""
-
-    async def main() -> None:
-        async with ungated(tmp_path) as (vpn, other):
-            lost = vpn.node.node_id
-            vpn.hook._loops.cancel()
-            await end(other, "bob")
-            await outlive_fence(other, "bob")
-            alice, bob = await other.get("alice"), await other.get("bob")
-            with pytest.raises(Rejected, match="does not know yet that it has released"):
-                await other.attach("bob", binding=PHONE, timeout_ms=300)
-            # The lease could end between this look and the commit.
-            with pytest.raises(Rejected, match="has no gate"):
-                await other.failover("alice", expected_version=alice.state_version)
-            vpn.node.isolate(set(other.config.node_ids) - {lost})
-            await until(lambda: lost in other._runtime.core.replica.gone)
-            for caller in (other, other.asked_by("radius")):
-                for work in (
-                    caller.attach("alice", binding=PHONE),
-                    caller.attach("bob", binding=PHONE),
-                    caller.failover("alice", expected_version=alice.state_version, automatic=True),
-                    caller.create("bob", expected_version=bob.state_version),
-                    caller.create("carol"),
-                ):
-                    with pytest.raises(Rejected, match=f"`raftstore failover --from {lost}`") as refused:
-                        await work
-                    assert (refused.value.reason, refused.value.owner) == (Reason.OWNERSHIP_CONFLICT, lost)
-            with pytest.raises(InvalidArgument, match="is the report of a gateway"):
-                await other.change_table(other.table().version, {GATEWAYS + lost: None})
-            await order_failover(other, lost)
-            assert (await other.get("alice")).owner != lost
-            for name in ("bob", "carol"):
-                assert (await other.attach(name, binding=PHONE)).owner == other.node_id
-
-    asyncio.run(main())
+    async with ungated(tmp_path) as (vpn, other):
+        lost = vpn.node.node_id
+        vpn.hook._loops.cancel()
+        await end(other, "bob")
+        await outlive_fence(other, "bob")
+        alice, bob = await other.get("alice"), await other.get("bob")
+        with pytest.raises(Rejected, match="does not know yet that it has released"):
+            await other.attach("bob", binding=PHONE, timeout_ms=300)
+        # The lease could end between this look and the commit.
+        with pytest.raises(Rejected, match="has no gate"):
+            await other.failover("alice", expected_version=alice.state_version)
+        vpn.node.isolate(set(other.config.node_ids) - {lost})
+        await until(lambda: lost in other._runtime.core.replica.gone)
+        for caller in (other, other.asked_by("radius")):
+            for work in (
+                caller.attach("alice", binding=PHONE),
+                caller.attach("bob", binding=PHONE),
+                caller.failover("alice", expected_version=alice.state_version, automatic=True),
+                caller.create("bob", expected_version=bob.state_version),
+                caller.create("carol"),
+            ):
+                with pytest.raises(Rejected, match=f"`raftstore failover --from {lost}`") as refused:
+                    await work
+                assert (refused.value.reason, refused.value.owner) == (Reason.OWNERSHIP_CONFLICT, lost)
+        with pytest.raises(InvalidArgument, match="is the report of a gateway"):
+            await other.change_table(other.table().version, {GATEWAYS + lost: None})
+        await order_failover(other, lost)
+        assert (await other.get("alice")).owner != lost
+        for name in ("bob", "carol"):
+            assert (await other.attach(name, binding=PHONE)).owner == other.node_id
 
 
 @pytest.mark.usefixtures("level")
-def test_nobody_advises_the_order_without_saying_that_the_vpn_must_stop_first(tmp_path: Path) -> None:
+async def test_nobody_advises_the_order_without_saying_that_the_vpn_must_stop_first(tmp_path: Path) -> None:
     """The order is taken on trust. Whoever follows a bare hint lets two gateways serve one client."""
-
-    async def main() -> None:
-        async with ungated(tmp_path) as (vpn, other):
-            lost = vpn.node.node_id
-            vpn.node.isolate(set(other.config.node_ids) - {lost})
-            await until(lambda: other._runtime.takeovers.is_gone(lost))
-            status = other.status()
-            assert [lease["node"] for lease in status["nodes"] if lease["is_ungated"]] == [lost]
-            told = verdict({other.node_id: status, lost: Unanswered("timed out")})
-            assert str(told) == (
-                f"{lost} is gone; 2 sessions wait. It has no gate, so stop its VPN first, and then type: "
-                f"raftstore failover --from {lost}"
-            )
-            assert "stop that VPN, and then type" in other.explain("alice")["detail"]
-
-    asyncio.run(main())
+    async with ungated(tmp_path) as (vpn, other):
+        lost = vpn.node.node_id
+        vpn.node.isolate(set(other.config.node_ids) - {lost})
+        await until(lambda: other._runtime.takeovers.is_gone(lost))
+        status = other.status()
+        assert [lease["node"] for lease in status["nodes"] if lease["is_ungated"]] == [lost]
+        told = verdict({other.node_id: status, lost: Unanswered("timed out")})
+        assert str(told) == (
+            f"{lost} is gone; 2 sessions wait. It has no gate, so stop its VPN first, and then type: "
+            f"raftstore failover --from {lost}"
+        )
+        assert "stop that VPN, and then type" in other.explain("alice")["detail"]
 
 
-def test_an_ended_session_begins_elsewhere_when_its_living_gateway_has_released_it(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with ungated(tmp_path) as (vpn, other):
-            with vpn.when("release-waits"):
-                await end(other, "alice")
-                arrival = asyncio.create_task(other.attach("alice", binding=PHONE, timeout_ms=PATIENCE_MS))
-                await outlive_fence(other, "alice")
-            assert (await arrival).owner == other.node_id
-            assert "release alice" in vpn.calls() and vpn.node.owns("bob")
-
-    asyncio.run(main())
+async def test_an_ended_session_begins_elsewhere_when_its_living_gateway_has_released_it(tmp_path: Path) -> None:
+    async with ungated(tmp_path) as (vpn, other):
+        with vpn.when("release-waits"):
+            await end(other, "alice")
+            arrival = asyncio.create_task(other.attach("alice", binding=PHONE, timeout_ms=PATIENCE_MS))
+            await outlive_fence(other, "alice")
+        assert (await arrival).owner == other.node_id
+        assert "release alice" in vpn.calls() and vpn.node.owns("bob")
 
 
-def test_no_client_comes_in_before_the_others_know_that_there_is_no_gate(
+async def test_no_client_comes_in_before_the_others_know_that_there_is_no_gate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the gateway were lost in that time, the others would take its clients over by themselves."""
+    async with local_cluster(3, timing=TIMING) as nodes:
+        vpn, other = Vpn(nodes["vpn-1"], tmp_path, has_gate=False), nodes["vpn-2"]
+        may_report, write = asyncio.Event(), vpn.hook._store.report._write
 
-    async def main() -> None:
-        async with local_cluster(3, timing=TIMING) as nodes:
-            vpn, other = Vpn(nodes["vpn-1"], tmp_path, has_gate=False), nodes["vpn-2"]
-            may_report, write = asyncio.Event(), vpn.hook._store.report._write
+        async def write_later(report: GatewayReport) -> None:
+            await may_report.wait()
+            await write(report)
 
-            async def write_later(report: GatewayReport) -> None:
-                await may_report.wait()
-                await write(report)
-
-            monkeypatch.setattr(vpn.hook._store.report, "_write", write_later)
-            await vpn.hook.start()
-            await other.create("alice", binding=PHONE)
-            await other.migrate("alice", expected_version=1, to="vpn-1")
-            await until(lambda: vpn.node.owns("alice"))
-            with pytest.raises(Rejected, match="do not know yet that vpn-1 has no gate"):
-                await vpn.node.attach("bob", binding=PHONE, timeout_ms=500)
-            assert vpn.calls("begin") == ["reset"]
-            may_report.set()
-            await vpn.node.attach("bob", binding=PHONE, timeout_ms=PATIENCE_MS)
-            await until(lambda: "acquire alice" in vpn.calls())
-            await vpn.hook.stop()
-
-    asyncio.run(main())
+        monkeypatch.setattr(vpn.hook._store.report, "_write", write_later)
+        await vpn.hook.start()
+        await other.create("alice", binding=PHONE)
+        await other.migrate("alice", expected_version=1, to="vpn-1")
+        await until(lambda: vpn.node.owns("alice"))
+        with pytest.raises(Rejected, match="do not know yet that vpn-1 has no gate"):
+            await vpn.node.attach("bob", binding=PHONE, timeout_ms=500)
+        assert vpn.calls("begin") == ["reset"]
+        may_report.set()
+        await vpn.node.attach("bob", binding=PHONE, timeout_ms=PATIENCE_MS)
+        await until(lambda: "acquire alice" in vpn.calls())
+        await vpn.hook.stop()
 
 
-def test_a_stray_entry_of_an_earlier_release_keeps_no_new_client_waiting() -> None:
-    async def main() -> None:
-        async with gateways(1) as paths:
-            await write_reserved(paths[0].node, "dns", b"10.0.0.53")
-            await serve(paths, "alice")
-            assert paths[0].node.status()["waits_for"] == []
-
-    asyncio.run(main())
+async def test_a_stray_entry_of_an_earlier_release_keeps_no_new_client_waiting() -> None:
+    async with gateways(1) as paths:
+        await write_reserved(paths[0].node, "dns", b"10.0.0.53")
+        await serve(paths, "alice")
+        assert paths[0].node.status()["waits_for"] == []
 
 
-def test_callers_cannot_write_under_the_names_of_gateways_but_can_delete_a_stray_entry() -> None:
-    async def main() -> None:
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
-            with pytest.raises(InvalidArgument, match="reserved for gateways"):
-                await node.change_table(0, {GATEWAYS + "dns": b"10.0.0.53"})
-            await write_reserved(node, "dns", b"10.0.0.53")
-            await node.attach("alice", binding=PHONE)
-            await node.change_table(1, {GATEWAYS + "dns": None})
-            assert not node.table().entries
-
-    asyncio.run(main())
+async def test_callers_cannot_write_under_the_names_of_gateways_but_can_delete_a_stray_entry() -> None:
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        with pytest.raises(InvalidArgument, match="reserved for gateways"):
+            await node.change_table(0, {GATEWAYS + "dns": b"10.0.0.53"})
+        await write_reserved(node, "dns", b"10.0.0.53")
+        await node.attach("alice", binding=PHONE)
+        await node.change_table(1, {GATEWAYS + "dns": None})
+        assert not node.table().entries

@@ -85,36 +85,33 @@ async def go_worker(program, cluster, node_id):
         process.kill()
 
 
-def test_it_serves_a_session_only_with_its_handle_and_before_its_deadline(program):
-    async def main():
-        async with (
-            LocalProcesses(3, timing=TIMING) as cluster,
-            go_worker(program, cluster, "vpn-1") as first,
-            go_worker(program, cluster, "vpn-2") as second,
-        ):
-            assert await first.ask("packet alice") == "dropped"
-            assert await first.ask("login alice") == "serving alice in epoch 1"
-            await first.wait_for_packet("passed")
+async def test_it_serves_a_session_only_with_its_handle_and_before_its_deadline(program):
+    async with (
+        LocalProcesses(3, timing=TIMING) as cluster,
+        go_worker(program, cluster, "vpn-1") as first,
+        go_worker(program, cluster, "vpn-2") as second,
+    ):
+        assert await first.ask("packet alice") == "dropped"
+        assert await first.ask("login alice") == "serving alice in epoch 1"
+        await first.wait_for_packet("passed")
 
-            # The first worker keeps renewing its deadline, so only its confirmation lets the session move.
-            moved_in = await second.reconnect()
-            assert moved_in > 1
-            assert await first.ask("packet alice") == "dropped"
-            assert "REPLAY_DETECTED" in await first.ask("reconnect alice 1")
+        # The first worker keeps renewing its deadline, so only its confirmation lets the session move.
+        moved_in = await second.reconnect()
+        assert moved_in > 1
+        assert await first.ask("packet alice") == "dropped"
+        assert "REPLAY_DETECTED" in await first.ask("reconnect alice 1")
 
-            second.process.pause()
-            assert await first.reconnect() > moved_in
-            second.type("packet alice")  # It competes with the node's event when the worker wakes up.
-            second.process.resume()
-            assert await second.read() == "dropped"
-            await second.reconnect()
+        second.process.pause()
+        assert await first.reconnect() > moved_in
+        second.type("packet alice")  # It competes with the node's event when the worker wakes up.
+        second.process.resume()
+        assert await second.read() == "dropped"
+        await second.reconnect()
 
-            cluster.freeze("vpn-2")  # No event can arrive, so only the deadline stops the packets.
-            await asyncio.sleep(TIMING["loop_stall_max_ms"] / 1_000)
-            assert await second.ask("packet alice") == "dropped"
+        cluster.freeze("vpn-2")  # No event can arrive, so only the deadline stops the packets.
+        await asyncio.sleep(TIMING["loop_stall_max_ms"] / 1_000)
+        assert await second.ask("packet alice") == "dropped"
 
-            cluster.kill("vpn-2")
-            assert await asyncio.to_thread(second.process.wait, ANSWER_WAIT_S) == 1
-            assert "the connection to the node has ended" in program.with_name("vpn-2.log").read_text()
-
-    asyncio.run(main())
+        cluster.kill("vpn-2")
+        assert await asyncio.to_thread(second.process.wait, ANSWER_WAIT_S) == 1
+        assert "the connection to the node has ended" in program.with_name("vpn-2.log").read_text()

@@ -92,107 +92,88 @@ async def gateways(directory: Path, size: int = 3, **settings: Any) -> AsyncIter
             await vpn.hook.stop()
 
 
-def test_a_session_moves_only_after_its_release(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with gateways(tmp_path) as (first, second, third):
-            session = await first.node.create("alice", binding=PHONE)
-            with first.when("release-waits"):
-                move = asyncio.create_task(first.node.migrate("alice", expected_version=1, to="vpn-2"))
-                await until(lambda: "release alice" in first.calls("begin"))
-                for i in range(20):  # The move would end during that.
-                    await third.node.create(f"c{i}")
-                assert await third.node.get("alice") == session and not first.node.owns("alice")
-            await move
-            await until(lambda: "acquire alice" in second.calls())
-            assert second.node.owns("alice") and first.calls() == ["reset", "release alice"]
-
-    asyncio.run(main())
+async def test_a_session_moves_only_after_its_release(tmp_path: Path) -> None:
+    async with gateways(tmp_path) as (first, second, third):
+        session = await first.node.create("alice", binding=PHONE)
+        with first.when("release-waits"):
+            move = asyncio.create_task(first.node.migrate("alice", expected_version=1, to="vpn-2"))
+            await until(lambda: "release alice" in first.calls("begin"))
+            for i in range(20):  # The move would end during that.
+                await third.node.create(f"c{i}")
+            assert await third.node.get("alice") == session and not first.node.owns("alice")
+        await move
+        await until(lambda: "acquire alice" in second.calls())
+        assert second.node.owns("alice") and first.calls() == ["reset", "release alice"]
 
 
-def test_a_release_that_fails_keeps_the_session(tmp_path: Path) -> None:
+async def test_a_release_that_fails_keeps_the_session(tmp_path: Path) -> None:
     """Then the program is told to serve the client again."""
-
-    async def main() -> None:
-        async with gateways(tmp_path) as (first, second, _):
-            await first.node.create("alice", binding=PHONE)
-            with first.when("release-fails"), pytest.raises(Unavailable, match="failed with exit status 3"):
-                await first.node.migrate("alice", expected_version=1, to="vpn-2")
-            await until(lambda: "acquire alice" in first.calls())
-            assert first.node.owns("alice") and second.calls() == ["reset"]
-
-    asyncio.run(main())
+    async with gateways(tmp_path) as (first, second, _):
+        await first.node.create("alice", binding=PHONE)
+        with first.when("release-fails"), pytest.raises(Unavailable, match="failed with exit status 3"):
+            await first.node.migrate("alice", expected_version=1, to="vpn-2")
+        await until(lambda: "acquire alice" in first.calls())
+        assert first.node.owns("alice") and second.calls() == ["reset"]
 
 
-def test_a_program_that_always_fails_is_not_called_without_a_pause(
+async def test_a_program_that_always_fails_is_not_called_without_a_pause(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a session that can be neither served nor released would keep the whole machine busy."""
     monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 1.0)
-
-    async def main() -> None:
-        async with gateways(tmp_path) as (first, _, _):
-            await first.node.create("alice", binding=PHONE)
-            monkeypatch.setattr(hook, "COMPARE_S", 3_600)
-            with first.when("release-fails"), pytest.raises(Unavailable, match="did not end within"):
-                await first.node.migrate("alice", expected_version=1, to="vpn-2")
-
-    asyncio.run(main())
+    async with gateways(tmp_path) as (first, _, _):
+        await first.node.create("alice", binding=PHONE)
+        monkeypatch.setattr(hook, "COMPARE_S", 3_600)
+        with first.when("release-fails"), pytest.raises(Unavailable, match="did not end within"):
+            await first.node.migrate("alice", expected_version=1, to="vpn-2")
 
 
-def test_a_session_that_cannot_be_served_goes_to_each_other_gateway_once(
+async def test_a_session_that_cannot_be_served_goes_to_each_other_gateway_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If no gateway can serve it, it waits for its client."""
     monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
     monkeypatch.setattr(hook, "COMPARE_S", 0.1)
-
-    async def main() -> None:
-        async with gateways(tmp_path) as vpns:
-            first, second, third = vpns
-            await until(lambda: all(len(vpn.node.successors(well_for_ms=0).weights) == 2 for vpn in vpns))
-            for name in ("alice", "bob"):
-                await first.node.create(name, binding=PHONE)
-            with second.when("acquire-fails"):
-                await first.node.migrate("bob", expected_version=1, to="vpn-2")
-                await until(lambda: "acquire bob" in first.calls() + third.calls())
-                with first.when("acquire-fails"), third.when("acquire-fails"):
-                    await first.node.migrate("alice", expected_version=1, to="vpn-2")
-                    await until(lambda: any(vpn.node.status()["clients"] for vpn in vpns))
-            assert [vpn.calls("begin").count("acquire alice") for vpn in vpns] == [1, 1, 1]
-            (last,) = (vpn.node for vpn in vpns if vpn.node.status()["clients"])
-            assert "failed with exit status 3" in last.status()["clients"]["alice"]["problem"]
-            assert (last.status()["fitness"], last.status()["trouble"]) == ("healthy", None)
-            session = await last.get("alice")
-            assert (session.owner, session.state) == (last.node_id, SessionState.RECOVERING)
-            await last.attach("alice", binding=PHONE)
-            await until(lambda: not last.status()["clients"])
-
-    asyncio.run(main())
+    async with gateways(tmp_path) as vpns:
+        first, second, third = vpns
+        await until(lambda: all(len(vpn.node.successors(well_for_ms=0).weights) == 2 for vpn in vpns))
+        for name in ("alice", "bob"):
+            await first.node.create(name, binding=PHONE)
+        with second.when("acquire-fails"):
+            await first.node.migrate("bob", expected_version=1, to="vpn-2")
+            await until(lambda: "acquire bob" in first.calls() + third.calls())
+            with first.when("acquire-fails"), third.when("acquire-fails"):
+                await first.node.migrate("alice", expected_version=1, to="vpn-2")
+                await until(lambda: any(vpn.node.status()["clients"] for vpn in vpns))
+        assert [vpn.calls("begin").count("acquire alice") for vpn in vpns] == [1, 1, 1]
+        (last,) = (vpn.node for vpn in vpns if vpn.node.status()["clients"])
+        assert "failed with exit status 3" in last.status()["clients"]["alice"]["problem"]
+        assert (last.status()["fitness"], last.status()["trouble"]) == ("healthy", None)
+        session = await last.get("alice")
+        assert (session.owner, session.state) == (last.node_id, SessionState.RECOVERING)
+        await last.attach("alice", binding=PHONE)
+        await until(lambda: not last.status()["clients"])
 
 
-def test_nothing_passes_after_a_restart_before_the_reset(tmp_path: Path) -> None:
+async def test_nothing_passes_after_a_restart_before_the_reset(tmp_path: Path) -> None:
     """The former process has left its clients in the VPN, and an open gate."""
-
-    async def main() -> None:
-        async with local_cluster(2 + 1, timing=TIMING) as nodes:
-            vpn = Vpn(nodes["vpn-2"], tmp_path)
-            vpn.wall.deadline_ns = now() + 60 * 10**9
-            await nodes["vpn-1"].create("alice", binding=PHONE)
-            with vpn.when("reset-waits"):
-                start = asyncio.create_task(vpn.hook.start())
-                await until(lambda: vpn.calls("begin"))
-                await nodes["vpn-1"].migrate("alice", expected_version=1, to="vpn-2")
-                for i in range(20):
-                    await nodes["vpn-3"].create(f"c{i}")
-                assert vpn.calls("begin") == ["reset"] and vpn.wall.deadline_ns == 0
-            await start
-            await until(lambda: now() < vpn.wall.deadline_ns)
-            await until(lambda: vpn.calls() == ["reset", "acquire alice"])
-            assert vpn.wall.places == [("tun0",), ("eth0", 1194, "udp")]
-            await vpn.hook.stop()
-            assert vpn.wall.deadline_ns == 0 and vpn.calls()[-1] == "reset"
-
-    asyncio.run(main())
+    async with local_cluster(2 + 1, timing=TIMING) as nodes:
+        vpn = Vpn(nodes["vpn-2"], tmp_path)
+        vpn.wall.deadline_ns = now() + 60 * 10**9
+        await nodes["vpn-1"].create("alice", binding=PHONE)
+        with vpn.when("reset-waits"):
+            start = asyncio.create_task(vpn.hook.start())
+            await until(lambda: vpn.calls("begin"))
+            await nodes["vpn-1"].migrate("alice", expected_version=1, to="vpn-2")
+            for i in range(20):
+                await nodes["vpn-3"].create(f"c{i}")
+            assert vpn.calls("begin") == ["reset"] and vpn.wall.deadline_ns == 0
+        await start
+        await until(lambda: now() < vpn.wall.deadline_ns)
+        await until(lambda: vpn.calls() == ["reset", "acquire alice"])
+        assert vpn.wall.places == [("tun0",), ("eth0", 1194, "udp")]
+        await vpn.hook.stop()
+        assert vpn.wall.deadline_ns == 0 and vpn.calls()[-1] == "reset"
 
 
 def test_a_node_does_not_start_if_the_reset_fails() -> None:
@@ -207,187 +188,152 @@ def test_a_node_does_not_start_if_the_reset_fails() -> None:
         runner.run(main())
 
 
-def test_the_gate_shuts_while_a_lost_session_is_not_released(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with gateways(tmp_path) as (first, second, _):
-            await first.node.create("alice", binding=PHONE)
-            await until(lambda: now() < first.wall.deadline_ns)
-            with first.when("release-waits"):
-                await second.node.terminate("alice", expected_version=1, operator=True)
-                await until(lambda: first.wall.deadline_ns < now())
-            await until(lambda: now() < first.wall.deadline_ns)
-            assert "release alice" in first.calls()
-
-    asyncio.run(main())
+async def test_the_gate_shuts_while_a_lost_session_is_not_released(tmp_path: Path) -> None:
+    async with gateways(tmp_path) as (first, second, _):
+        await first.node.create("alice", binding=PHONE)
+        await until(lambda: now() < first.wall.deadline_ns)
+        with first.when("release-waits"):
+            await second.node.terminate("alice", expected_version=1, operator=True)
+            await until(lambda: first.wall.deadline_ns < now())
+        await until(lambda: now() < first.wall.deadline_ns)
+        assert "release alice" in first.calls()
 
 
-def test_the_status_tells_that_the_gate_was_shut_in_an_outage(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with gateways(tmp_path) as (first, second, _):
-            await first.node.create("alice", binding=PHONE)
-            opened_until_ns = first.node.lease_until_ns
-            await until(lambda: first.wall.deadline_ns > opened_until_ns)  # A look has seen alice.
-            first.node.isolate({"vpn-2", "vpn-3"})
-            await until(lambda: first.node.status()["gate_closures"]["total_ms"] >= 300)
-            first.node.isolate(set())
-            await until(lambda: first.node.owns("alice"))
-            assert first.node.status()["gate_closures"]["longest_ms"] >= 300
-            assert second.node.status()["gate_closures"]["count"] == 0
-
-    asyncio.run(main())
+async def test_the_status_tells_that_the_gate_was_shut_in_an_outage(tmp_path: Path) -> None:
+    async with gateways(tmp_path) as (first, second, _):
+        await first.node.create("alice", binding=PHONE)
+        opened_until_ns = first.node.lease_until_ns
+        await until(lambda: first.wall.deadline_ns > opened_until_ns)  # A look has seen alice.
+        first.node.isolate({"vpn-2", "vpn-3"})
+        await until(lambda: first.node.status()["gate_closures"]["total_ms"] >= 300)
+        first.node.isolate(set())
+        await until(lambda: first.node.owns("alice"))
+        assert first.node.status()["gate_closures"]["longest_ms"] >= 300
+        assert second.node.status()["gate_closures"]["count"] == 0
 
 
-def test_a_node_gives_up_if_a_lost_session_stays_in_the_vpn(tmp_path: Path) -> None:
+async def test_a_node_gives_up_if_a_lost_session_stays_in_the_vpn(tmp_path: Path) -> None:
     """Its gate stays as it is until then."""
-
-    async def main() -> None:
-        async with gateways(tmp_path) as (first, second, _):
-            await first.node.create("alice", binding=PHONE)
-            with first.when("release-fails"):
-                await second.node.terminate("alice", expected_version=1, operator=True)
-                await until(lambda: "release alice" in first.calls("begin"))
-                opened = first.wall.opened
-                assert "session alice cannot be released" in await first.hook.wait_failed()
-                assert first.wall.opened == opened
-            assert first.calls("begin").count("release alice") >= hook.RELEASE_TRIES
-
-    asyncio.run(main())
+    async with gateways(tmp_path) as (first, second, _):
+        await first.node.create("alice", binding=PHONE)
+        with first.when("release-fails"):
+            await second.node.terminate("alice", expected_version=1, operator=True)
+            await until(lambda: "release alice" in first.calls("begin"))
+            opened = first.wall.opened
+            assert "session alice cannot be released" in await first.hook.wait_failed()
+            assert first.wall.opened == opened
+        assert first.calls("begin").count("release alice") >= hook.RELEASE_TRIES
 
 
-def test_a_failing_check_warns_and_costs_no_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_failing_check_warns_and_costs_no_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A program that does not declare the word never gets it."""
     monkeypatch.setattr(hook, "CHECK_INTERVAL_S", 0.05)
-
-    async def main() -> None:
-        async with local_cluster(3, timing=TIMING) as nodes:
-            new = Vpn(nodes["vpn-1"], tmp_path, script=f"{SCRIPT}# raftstore-hook-words: check\n")
-            released = Vpn(nodes["vpn-2"], tmp_path)
-            await asyncio.gather(new.hook.start(), released.hook.start())
-            await new.node.create("alice", binding=PHONE)
-            with new.when("check-fails"):
-                await until(lambda: new.node.status().get("warnings"))
-                [warning] = new.node.status()["warnings"]
-                assert "cannot reach the VPN" in warning and "check` failed with exit status 3" in warning
-                assert new.node.status()["fitness"] == "healthy"
-                await until(lambda: new.node.status()["ready"] and new.node.owns("alice"))
-            await until(lambda: not new.node.status().get("warnings"))
-            assert "release alice" not in new.calls("begin") and released.calls("begin") == ["reset"]
-            await asyncio.gather(new.hook.stop(), released.hook.stop())
-
-    asyncio.run(main())
+    async with local_cluster(3, timing=TIMING) as nodes:
+        new = Vpn(nodes["vpn-1"], tmp_path, script=f"{SCRIPT}# raftstore-hook-words: check\n")
+        released = Vpn(nodes["vpn-2"], tmp_path)
+        await asyncio.gather(new.hook.start(), released.hook.start())
+        await new.node.create("alice", binding=PHONE)
+        with new.when("check-fails"):
+            await until(lambda: new.node.status().get("warnings"))
+            [warning] = new.node.status()["warnings"]
+            assert "cannot reach the VPN" in warning and "check` failed with exit status 3" in warning
+            assert new.node.status()["fitness"] == "healthy"
+            await until(lambda: new.node.status()["ready"] and new.node.owns("alice"))
+        await until(lambda: not new.node.status().get("warnings"))
+        assert "release alice" not in new.calls("begin") and released.calls("begin") == ["reset"]
+        await asyncio.gather(new.hook.stop(), released.hook.stop())
 
 
-def test_a_node_whose_reset_fails_votes_behind_a_shut_gate_until_it_succeeds(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with local_cluster(3, timing=TIMING) as nodes:
-            vpn = Vpn(nodes["vpn-1"], tmp_path)
-            vpn.hook._lifecycle.keeps_vote = True
-            vpn.wall.deadline_ns = now() + 60 * 10**9
-            with vpn.when("reset-fails"):
-                await vpn.hook.start()
-                await nodes["vpn-3"].stop()
-                await until(lambda: not vpn.node.lease_until_ns and vpn.calls("begin").count("reset") > 1)
-                await until(
-                    lambda: nodes["vpn-2"].attach("alice", binding=PHONE), forgiven=(RaftstoreError,)
-                )  # needs both votes
-                assert "reset` failed" in vpn.hook.why_not_serving() and vpn.wall.deadline_ns == 0
-            await until(lambda: now() < vpn.wall.deadline_ns and vpn.node.status()["ready"])
-            await vpn.hook.stop()
-
-    asyncio.run(main())
-
-
-def test_a_node_that_cannot_release_a_lost_session_votes_until_it_can(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with gateways(tmp_path) as (first, second, _):
-            first.hook._lifecycle.keeps_vote = True
-            await first.node.create("alice", binding=PHONE)
-            with first.when("release-fails"):
-                await second.node.terminate("alice", expected_version=1, operator=True)
-                await until(lambda: "goes on voting" in (first.hook.why_not_serving() or ""))
-                await until(lambda: first.calls("begin").count("release alice") > hook.RELEASE_TRIES)
-                assert first.wall.deadline_ns == 0 and not first.hook.has_given_up
-            await until(lambda: now() < first.wall.deadline_ns and first.node.status()["ready"])
-            assert "release alice" in first.calls()
-
-    asyncio.run(main())
-
-
-def test_a_stop_waits_for_no_release_because_the_gate_is_shut(tmp_path: Path) -> None:
-    """So the others can take over at once, however many clients there are."""
-
-    async def main() -> None:
-        async with gateways(tmp_path) as (first, second, _):
-            await first.node.create("alice", binding=PHONE)
-            with first.when("release-fails"):
-                await first.hook.stop()
-            await second.node.read_table()  # This node knows everything now that was committed before the question.
-            (row,) = (row for row in second.node.status()["nodes"] if row["node"] == "vpn-1")
-            assert row["left"] and first.calls() == ["reset", "reset"]
-
-    asyncio.run(main())
-
-
-def test_a_session_lives_as_long_as_its_client_is_here(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with gateways(tmp_path, 1, sessions={"ttl_default_ms": 2_000}) as (vpn,):
-            session = await vpn.node.create("alice", binding=PHONE)
-
-            async def is_renewed() -> bool:
-                return (await vpn.node.get("alice")).expires_at_ms != session.expires_at_ms
-
-            await until(is_renewed)
-            assert (await vpn.node.get("alice")).expires_at_ms > session.expires_at_ms + 6 * 86_400_000
-
-    asyncio.run(main())
-
-
-def test_others_know_that_a_node_has_no_gate(tmp_path: Path) -> None:
-    """Then they do not take its sessions over by themselves."""
-
-    async def main() -> None:
-        async with local_cluster(1, timing=TIMING) as nodes:
-            vpn = Vpn(nodes["vpn-1"], tmp_path, has_gate=False)
+async def test_a_node_whose_reset_fails_votes_behind_a_shut_gate_until_it_succeeds(tmp_path: Path) -> None:
+    async with local_cluster(3, timing=TIMING) as nodes:
+        vpn = Vpn(nodes["vpn-1"], tmp_path)
+        vpn.hook._lifecycle.keeps_vote = True
+        vpn.wall.deadline_ns = now() + 60 * 10**9
+        with vpn.when("reset-fails"):
             await vpn.hook.start()
-            assert not vpn.node.status()["ready"]
-            await until(lambda: vpn.node.status()["ready"])
-            assert not GatewayReport.read(vpn.node.table(), "vpn-1").has_gate
-            await vpn.hook.stop()
+            await nodes["vpn-3"].stop()
+            await until(lambda: not vpn.node.lease_until_ns and vpn.calls("begin").count("reset") > 1)
+            await until(
+                lambda: nodes["vpn-2"].attach("alice", binding=PHONE), forgiven=(RaftstoreError,)
+            )  # needs both votes
+            assert "reset` failed" in vpn.hook.why_not_serving() and vpn.wall.deadline_ns == 0
+        await until(lambda: now() < vpn.wall.deadline_ns and vpn.node.status()["ready"])
+        await vpn.hook.stop()
 
-    asyncio.run(main())
+
+async def test_a_node_that_cannot_release_a_lost_session_votes_until_it_can(tmp_path: Path) -> None:
+    async with gateways(tmp_path) as (first, second, _):
+        first.hook._lifecycle.keeps_vote = True
+        await first.node.create("alice", binding=PHONE)
+        with first.when("release-fails"):
+            await second.node.terminate("alice", expected_version=1, operator=True)
+            await until(lambda: "goes on voting" in (first.hook.why_not_serving() or ""))
+            await until(lambda: first.calls("begin").count("release alice") > hook.RELEASE_TRIES)
+            assert first.wall.deadline_ns == 0 and not first.hook.has_given_up
+        await until(lambda: now() < first.wall.deadline_ns and first.node.status()["ready"])
+        assert "release alice" in first.calls()
+
+
+async def test_a_stop_waits_for_no_release_because_the_gate_is_shut(tmp_path: Path) -> None:
+    """So the others can take over at once, however many clients there are."""
+    async with gateways(tmp_path) as (first, second, _):
+        await first.node.create("alice", binding=PHONE)
+        with first.when("release-fails"):
+            await first.hook.stop()
+        await second.node.read_table()  # This node knows everything now that was committed before the question.
+        (row,) = (row for row in second.node.status()["nodes"] if row["node"] == "vpn-1")
+        assert row["left"] and first.calls() == ["reset", "reset"]
+
+
+async def test_a_session_lives_as_long_as_its_client_is_here(tmp_path: Path) -> None:
+    async with gateways(tmp_path, 1, sessions={"ttl_default_ms": 2_000}) as (vpn,):
+        session = await vpn.node.create("alice", binding=PHONE)
+
+        async def is_renewed() -> bool:
+            return (await vpn.node.get("alice")).expires_at_ms != session.expires_at_ms
+
+        await until(is_renewed)
+        assert (await vpn.node.get("alice")).expires_at_ms > session.expires_at_ms + 6 * 86_400_000
+
+
+async def test_others_know_that_a_node_has_no_gate(tmp_path: Path) -> None:
+    """Then they do not take its sessions over by themselves."""
+    async with local_cluster(1, timing=TIMING) as nodes:
+        vpn = Vpn(nodes["vpn-1"], tmp_path, has_gate=False)
+        await vpn.hook.start()
+        assert not vpn.node.status()["ready"]
+        await until(lambda: vpn.node.status()["ready"])
+        assert not GatewayReport.read(vpn.node.table(), "vpn-1").has_gate
+        await vpn.hook.stop()
 
 
 @pytest.mark.parametrize("forgotten", ["nothing", "session", "node"])
 @pytest.mark.usefixtures("forgetful_leader")
-def test_a_client_of_a_lost_node_without_a_gate_waits_for_an_operator(forgotten: str) -> None:
+async def test_a_client_of_a_lost_node_without_a_gate_waits_for_an_operator(forgotten: str) -> None:
     """Its VPN may go on for ever. So no other gateway lets the client in, even if the client comes by itself.
 
     The cluster may have forgotten the client's ended session. Then nobody knows which node has served the client. It
     may have forgotten that node too, because an operator has removed it.
     """
-
-    async def main() -> None:
-        short = {"timing": {**TIMING, "lease_ttl_ms": 2_000}, "sessions": {"tombstone_keep_ms": 100}}
-        async with local_cluster(3, **short) as nodes:
-            leader = nodes["vpn-1"].status()["leader"]
-            lost, other = (node for node in nodes.values() if node.node_id != leader)
-            await write_reserved(other, lost.node_id, b'{"run": "", "well_since_ms": 0, "has_gate": false}')
-            await lost.create("alice", binding=PHONE)
-            gone: list[str] = []
-            other.on_node_gone(gone.append)
-            for node in nodes.values():
-                node.isolate(nodes.keys() - {lost.node_id} if node is lost else {lost.node_id})
-            await until(lambda: gone)
-            if forgotten != "nothing":
-                await end(other, "alice")
-                await until(lambda: not other.status()["sessions_total"])
-            if forgotten == "node":
-                await remove_member(other, lost.node_id)
-            with pytest.raises(Rejected, match="because it has no gate") as refusal:
-                await other.attach("alice", binding=PHONE, timeout_ms=5_000)
-            assert (refusal.value.reason, refusal.value.owner) == (Reason.OWNERSHIP_CONFLICT, lost.node_id)
-            assert f"`raftstore failover --from {lost.node_id}`" in refusal.value.detail
-            await other.failover_all(lost.node_id)
-            assert (await other.attach("alice", binding=PHONE, nonce=1)).owner == other.node_id
-
-    asyncio.run(main())
+    short = {"timing": {**TIMING, "lease_ttl_ms": 2_000}, "sessions": {"tombstone_keep_ms": 100}}
+    async with local_cluster(3, **short) as nodes:
+        leader = nodes["vpn-1"].status()["leader"]
+        lost, other = (node for node in nodes.values() if node.node_id != leader)
+        await write_reserved(other, lost.node_id, b'{"run": "", "well_since_ms": 0, "has_gate": false}')
+        await lost.create("alice", binding=PHONE)
+        gone: list[str] = []
+        other.on_node_gone(gone.append)
+        for node in nodes.values():
+            node.isolate(nodes.keys() - {lost.node_id} if node is lost else {lost.node_id})
+        await until(lambda: gone)
+        if forgotten != "nothing":
+            await end(other, "alice")
+            await until(lambda: not other.status()["sessions_total"])
+        if forgotten == "node":
+            await remove_member(other, lost.node_id)
+        with pytest.raises(Rejected, match="because it has no gate") as refusal:
+            await other.attach("alice", binding=PHONE, timeout_ms=5_000)
+        assert (refusal.value.reason, refusal.value.owner) == (Reason.OWNERSHIP_CONFLICT, lost.node_id)
+        assert f"`raftstore failover --from {lost.node_id}`" in refusal.value.detail
+        await other.failover_all(lost.node_id)
+        assert (await other.attach("alice", binding=PHONE, nonce=1)).owner == other.node_id

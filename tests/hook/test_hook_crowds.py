@@ -101,154 +101,125 @@ async def lose_lease(vpns: list[Vpn], vpn: Vpn) -> None:
     await until(lambda: not vpn.node.lease_until_ns)
 
 
-def test_the_gate_moves_on_although_some_session_is_always_being_released() -> None:
-    async def main() -> None:
-        async with gateways() as (first, second, _):
-            names = await first.connect(200)
-            first.holds_releases, opened = True, first.wall.opened
-            for earlier, name in zip(["", *names], names, strict=False):
-                await end(second.node, name)
-                await until(lambda name=name: f"release {name}" in first.calls)
-                first.may_end[earlier].set()
-                if first.wall.opened >= opened + 5:
-                    break
-            assert first.wall.opened >= opened + 5
-            first.let_releases_end()
-
-    asyncio.run(main())
+async def test_the_gate_moves_on_although_some_session_is_always_being_released() -> None:
+    async with gateways() as (first, second, _):
+        names = await first.connect(200)
+        first.holds_releases, opened = True, first.wall.opened
+        for earlier, name in zip(["", *names], names, strict=False):
+            await end(second.node, name)
+            await until(lambda name=name: f"release {name}" in first.calls)
+            first.may_end[earlier].set()
+            if first.wall.opened >= opened + 5:
+                break
+        assert first.wall.opened >= opened + 5
+        first.let_releases_end()
 
 
-def test_a_burst_of_lost_sessions_does_not_wait_for_the_usual_turns() -> None:
-    async def main() -> None:
-        async with gateways() as (first, second, _):
-            stays, *names = await first.connect(201)
-            first.holds_releases = True
-            await asyncio.gather(*(end(second.node, name) for name in names))
-            await until(lambda: len(first.may_end) == len(names))
-            first.let_releases_end()
-            await until(lambda: first.clients == {stays} and first.is_open)
-
-    asyncio.run(main())
+async def test_a_burst_of_lost_sessions_does_not_wait_for_the_usual_turns() -> None:
+    async with gateways() as (first, second, _):
+        stays, *names = await first.connect(201)
+        first.holds_releases = True
+        await asyncio.gather(*(end(second.node, name) for name in names))
+        await until(lambda: len(first.may_end) == len(names))
+        first.let_releases_end()
+        await until(lambda: first.clients == {stays} and first.is_open)
 
 
-def test_a_short_outage_disconnects_only_the_clients_that_others_have_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_short_outage_disconnects_only_the_clients_that_others_have_taken(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The gate stays shut until those are released, and the node is not ready for so long."""
     monkeypatch.setattr(hook, "KEEP_S", 3_600)
-
-    async def main() -> None:
-        async with gateways() as vpns:
-            first, second, _ = vpns
-            taken, ended, *names = await first.connect(50)
-            await lose_lease(vpns, first)
-            await end(second.node, ended)
-            await second.node.attach(taken, binding=PHONE, timeout_ms=30_000)
-            first.holds_releases = True
-            cut_off(vpns)
-            await until(lambda: all(map(first.node.owns, names)) and len(first.may_end) == 2)
-            await until(lambda: "gate is shut" in str(first.node.status()["not_ready"]))
-            assert not first.is_open
-            first.let_releases_end()
-            await until(lambda: first.node.status()["ready"])
-            assert first.clients == set(names)
-            assert sorted(first.calls) == [f"release {taken}", f"release {ended}", "reset"]
-
-    asyncio.run(main())
+    async with gateways() as vpns:
+        first, second, _ = vpns
+        taken, ended, *names = await first.connect(50)
+        await lose_lease(vpns, first)
+        await end(second.node, ended)
+        await second.node.attach(taken, binding=PHONE, timeout_ms=30_000)
+        first.holds_releases = True
+        cut_off(vpns)
+        await until(lambda: all(map(first.node.owns, names)) and len(first.may_end) == 2)
+        await until(lambda: "gate is shut" in str(first.node.status()["not_ready"]))
+        assert not first.is_open
+        first.let_releases_end()
+        await until(lambda: first.node.status()["ready"])
+        assert first.clients == set(names)
+        assert sorted(first.calls) == [f"release {taken}", f"release {ended}", "reset"]
 
 
 @pytest.mark.parametrize("why", ["all are taken over", "the outage lasts", "there is no gate"])
-def test_one_reset_releases_all_clients_if_all_are_lost(why: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_reset_releases_all_clients_if_all_are_lost(why: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hook, "KEEP_S", 0.5 if why == "the outage lasts" else 3_600)
-
-    async def main() -> None:
-        async with gateways(has_gate=why != "there is no gate") as vpns:
-            first, second, _ = vpns
-            await first.connect(2 * PROGRAMS_AT_ONCE)
-            await lose_lease(vpns, first)
-            if why == "all are taken over":
-                await order_failover(second.node, "vpn-1")
-                cut_off(vpns)
-            await until(lambda: not first.clients)
-            assert first.calls == ["reset", "reset"]
+    async with gateways(has_gate=why != "there is no gate") as vpns:
+        first, second, _ = vpns
+        await first.connect(2 * PROGRAMS_AT_ONCE)
+        await lose_lease(vpns, first)
+        if why == "all are taken over":
+            await order_failover(second.node, "vpn-1")
             cut_off(vpns)
+        await until(lambda: not first.clients)
+        assert first.calls == ["reset", "reset"]
+        cut_off(vpns)
 
-    asyncio.run(main())
 
-
-def test_a_drain_serves_each_client_until_its_release_has_its_turn() -> None:
+async def test_a_drain_serves_each_client_until_its_release_has_its_turn() -> None:
     """So the time that a release may take is not spent in a queue. A caller does not wait behind the whole drain."""
-
-    async def main() -> None:
-        async with gateways(lease_ms=10_000) as (first, second, third):
-            names = await first.connect(1_000)
-            first.holds_releases = True
-            drain = asyncio.create_task(first.node.drain())
-            await until(lambda: len(first.may_end) == PROGRAMS_AT_ONCE)
-            served = [name for name in names if first.node.owns(name)]
-            assert len(served) == len(names) - PROGRAMS_AT_ONCE
-            detach = asyncio.create_task(first.node.detach(served[-1], expected_version=1))
-            await until(lambda: first.node._runtime.releases._turns._waiters)
-            first.may_end[next(iter(first.may_end))].set()
-            await until(lambda: served[-1] in first.may_end)
-            first.let_releases_end()
-            await detach
-            done = await drain
-            assert (done["moved"], done["failed"]) == (len(names), 0) and not first.clients
-            await until(lambda: len(second.clients | third.clients) >= len(names) - 1)
-
-    asyncio.run(main())
+    async with gateways(lease_ms=10_000) as (first, second, third):
+        names = await first.connect(1_000)
+        first.holds_releases = True
+        drain = asyncio.create_task(first.node.drain())
+        await until(lambda: len(first.may_end) == PROGRAMS_AT_ONCE)
+        served = [name for name in names if first.node.owns(name)]
+        assert len(served) == len(names) - PROGRAMS_AT_ONCE
+        detach = asyncio.create_task(first.node.detach(served[-1], expected_version=1))
+        await until(lambda: first.node._runtime.releases._turns._waiters)
+        first.may_end[next(iter(first.may_end))].set()
+        await until(lambda: served[-1] in first.may_end)
+        first.let_releases_end()
+        await detach
+        done = await drain
+        assert (done["moved"], done["failed"]) == (len(names), 0) and not first.clients
+        await until(lambda: len(second.clients | third.clients) >= len(names) - 1)
 
 
-def test_a_drain_that_is_taken_back_releases_none_of_the_clients_that_wait_for_their_turn() -> None:
-    async def main() -> None:
-        async with gateways(lease_ms=10_000) as (first, _, _):
-            names = await first.connect(3 * PROGRAMS_AT_ONCE)
-            first.holds_releases = True
-            drain = asyncio.create_task(first.node.drain())
-            await until(lambda: len(first.may_end) == PROGRAMS_AT_ONCE)
-            undrain = asyncio.create_task(first.node.undrain())
-            await until(lambda: not any(row["draining"] for row in first.node.status()["nodes"]))
-            first.let_releases_end()
-            await undrain
-            done = await drain
-            assert (done["moved"], done["failed"]) == (PROGRAMS_AT_ONCE, len(names) - PROGRAMS_AT_ONCE)
-            assert sum(map(first.node.owns, names)) == len(first.clients) == done["failed"]
-
-    asyncio.run(main())
+async def test_a_drain_that_is_taken_back_releases_none_of_the_clients_that_wait_for_their_turn() -> None:
+    async with gateways(lease_ms=10_000) as (first, _, _):
+        names = await first.connect(3 * PROGRAMS_AT_ONCE)
+        first.holds_releases = True
+        drain = asyncio.create_task(first.node.drain())
+        await until(lambda: len(first.may_end) == PROGRAMS_AT_ONCE)
+        undrain = asyncio.create_task(first.node.undrain())
+        await until(lambda: not any(row["draining"] for row in first.node.status()["nodes"]))
+        first.let_releases_end()
+        await undrain
+        done = await drain
+        assert (done["moved"], done["failed"]) == (PROGRAMS_AT_ONCE, len(names) - PROGRAMS_AT_ONCE)
+        assert sum(map(first.node.owns, names)) == len(first.clients) == done["failed"]
 
 
-def test_a_stop_without_a_gate_needs_no_release_for_each_client() -> None:
-    async def main() -> None:
-        async with gateways(has_gate=False, lease_ms=10_000) as (first, second, _):
-            await first.connect(1_000)
-            first.holds_releases = True
-            await asyncio.wait_for(first.hook.stop(), 30)
-            await second.node.read_table()
-            (row,) = (row for row in second.node.status()["nodes"] if row["node"] == "vpn-1")
-            assert row["left"] and set(first.calls) == {"reset"} and not first.clients
-
-    asyncio.run(main())
+async def test_a_stop_without_a_gate_needs_no_release_for_each_client() -> None:
+    async with gateways(has_gate=False, lease_ms=10_000) as (first, second, _):
+        await first.connect(1_000)
+        first.holds_releases = True
+        await asyncio.wait_for(first.hook.stop(), 30)
+        await second.node.read_table()
+        (row,) = (row for row in second.node.status()["nodes"] if row["node"] == "vpn-1")
+        assert row["left"] and set(first.calls) == {"reset"} and not first.clients
 
 
-def test_a_session_that_is_bound_shortly_before_its_end_is_renewed() -> None:
-    async def main() -> None:
-        async with gateways(1, sessions={"ttl_default_ms": 3_600_000}) as (vpn,):
-            await vpn.node.create("alice", ttl_ms=20_000)
-            bound = await vpn.node.attach("alice", binding=PHONE)
-            await until(lambda: vpn.node.explain("alice")["session"]["expires_at_ms"] > bound.expires_at_ms)
-            assert (await vpn.node.get("alice")).state is SessionState.ATTACHED
-
-    asyncio.run(main())
+async def test_a_session_that_is_bound_shortly_before_its_end_is_renewed() -> None:
+    async with gateways(1, sessions={"ttl_default_ms": 3_600_000}) as (vpn,):
+        await vpn.node.create("alice", ttl_ms=20_000)
+        bound = await vpn.node.attach("alice", binding=PHONE)
+        await until(lambda: vpn.node.explain("alice")["session"]["expires_at_ms"] > bound.expires_at_ms)
+        assert (await vpn.node.get("alice")).state is SessionState.ATTACHED
 
 
-def test_clients_leave_a_gateway_that_is_short_of_space(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clients_leave_a_gateway_that_is_short_of_space(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
-
-    async def main() -> None:
-        async with gateways(lease_ms=10_000) as (first, second, third):
-            names = await first.connect(50)
-            await fill_disk(first.node)
-            await until(lambda: second.clients | third.clients == set(names))
-            await until(lambda: "vpn-1" not in second.node.successors().weights)
-            assert not first.clients
-
-    asyncio.run(main())
+    async with gateways(lease_ms=10_000) as (first, second, third):
+        names = await first.connect(50)
+        await fill_disk(first.node)
+        await until(lambda: second.clients | third.clients == set(names))
+        await until(lambda: "vpn-1" not in second.node.successors().weights)
+        assert not first.clients

@@ -35,42 +35,31 @@ def post_loss(node, epoch, reason):
     node._call(lambda runtime: runtime.dispatcher.fenced([("alice", epoch)], reason))
 
 
-def test_a_lease_that_is_renewed_during_a_look_waits_for_the_next_look(tmp_path):
+async def test_a_lease_that_is_renewed_during_a_look_waits_for_the_next_look(tmp_path):
     """This look has not seen what stands before the renewal in the log."""
-
-    async def main():
-        async with one_gateway(tmp_path) as (vpn, lease):
-            checked_ns = lease.renew()
-            asyncio.get_running_loop().call_soon(lease.renew)
-            await vpn.hook._guard()
-            assert vpn.wall.deadline_ns == checked_ns < lease.lease_until_ns
-
-    asyncio.run(main())
+    async with one_gateway(tmp_path) as (vpn, lease):
+        checked_ns = lease.renew()
+        asyncio.get_running_loop().call_soon(lease.renew)
+        await vpn.hook._guard()
+        assert vpn.wall.deadline_ns == checked_ns < lease.lease_until_ns
 
 
-def test_a_loss_whose_news_is_still_on_its_way_holds_the_gate_back(tmp_path):
-    async def main():
-        async with one_gateway(tmp_path) as (vpn, lease):
-            post_loss(vpn.node, 1, "TERMINATED")
-            assert not await follows_a_renewal(vpn, lease)
-            await until(lambda: follows_a_renewal(vpn, lease))
-            assert vpn.calls() == ["reset", "release alice"]
-
-    asyncio.run(main())
+async def test_a_loss_whose_news_is_still_on_its_way_holds_the_gate_back(tmp_path):
+    async with one_gateway(tmp_path) as (vpn, lease):
+        post_loss(vpn.node, 1, "TERMINATED")
+        assert not await follows_a_renewal(vpn, lease)
+        await until(lambda: follows_a_renewal(vpn, lease))
+        assert vpn.calls() == ["reset", "release alice"]
 
 
 @pytest.mark.parametrize("is_same_epoch", [True, False])
-def test_a_client_stays_through_an_outage_only_if_its_session_has_the_same_epoch(tmp_path, is_same_epoch):
+async def test_a_client_stays_through_an_outage_only_if_its_session_has_the_same_epoch(tmp_path, is_same_epoch):
     """With another epoch, somebody else may have served the client in between."""
-
-    async def main():
-        async with one_gateway(tmp_path) as (vpn, lease):
-            node = vpn.node
-            former = await node.create("alice", binding=PHONE)
-            await end(node, "alice")
-            present = await node.attach("alice", binding=PHONE)
-            node._call(lambda runtime: runtime.owned.fence())
-            post_loss(node, (present if is_same_epoch else former).epoch, LEASE_LAPSED)
-            assert await follows_a_renewal(vpn, lease) is is_same_epoch
-
-    asyncio.run(main())
+    async with one_gateway(tmp_path) as (vpn, lease):
+        node = vpn.node
+        former = await node.create("alice", binding=PHONE)
+        await end(node, "alice")
+        present = await node.attach("alice", binding=PHONE)
+        node._call(lambda runtime: runtime.owned.fence())
+        post_loss(node, (present if is_same_epoch else former).epoch, LEASE_LAPSED)
+        assert await follows_a_renewal(vpn, lease) is is_same_epoch

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import itertools
 import os
@@ -98,7 +97,7 @@ class OpenVpnGateways(LocalProcesses):
         super().close()
 
 
-def test_a_client_of_openvpn_is_moved_and_survives_the_death_of_its_node() -> None:
+async def test_a_client_of_openvpn_is_moved_and_survives_the_death_of_its_node() -> None:
     """The OpenVPN of the killed node lives on. Only the gate makes the client leave it."""
     if missing := [name for name in ("openvpn", "openssl", "nc", "pgrep", "tc") if which(name) is None]:
         pytest.skip(f"{' and '.join(missing)} must be installed")
@@ -153,9 +152,6 @@ def test_a_client_of_openvpn_is_moved_and_survives_the_death_of_its_node() -> No
         assert "OpenVPN Version" in run("sh", "-c", ask, "-")
         assert "OpenVPN Version" not in run("sh", "-c", ask, "-", *NOBODY)
 
-    async def on_site() -> None:
-        async with OpenVpnGateways() as site:
-            with contextlib.ExitStack() as sockets:
-                await main(site, sockets)
-
-    asyncio.run(on_site())
+    async with OpenVpnGateways() as site:
+        with contextlib.ExitStack() as sockets:
+            await main(site, sockets)

@@ -34,7 +34,7 @@ def test_each_replaced_key_stays_and_only_root_may_read_it(desk, host):
     assert {stat.S_IMODE(path.stat().st_mode) for path in kept} == {0o600}
 
 
-def test_a_stale_key_in_a_new_bundle_is_refused(desk, host):
+async def test_a_stale_key_in_a_new_bundle_is_refused(desk, host):
     stale, live, following = (new_key() for _ in range(3))
     host.install(bundle_with(desk, live))
 
@@ -43,26 +43,23 @@ def test_a_stale_key_in_a_new_bundle_is_refused(desk, host):
         async with manage.Cluster(desk.path, timeout_s=60).connect() as client:
             await client.change_table((await client.read_table()).version, {CLIENTS + "alice": entry.pack()})
 
-    async def story():
-        config = ClusterConfig.load(desk.path)
-        nodes = [Node(config, node_id, api=True) for node_id in config.node_ids]
-        try:
-            for node in nodes:
-                await node.start(wait_ms=None)
-            await nodes[0].bootstrap()
-            await until(lambda: all(node.status()["ready"] for node in nodes), "all nodes serve")
-            await let_client_expect(live)
-            before = host.everything()
-            with pytest.raises(InstallError, match="no client expects"):
-                await asyncio.to_thread(host.install, bundle_with(desk, stale))
-            assert host.everything() == before
-            await let_client_expect(following)
-            await asyncio.to_thread(host.install, bundle_with(desk, following))
-            assert read_key(host.etc / "server.key") == following
-            await asyncio.to_thread(host.install, bundle_with(desk, stale), allow_older=True)
-            assert read_key(host.etc / "server.key") == stale
-        finally:
-            for node in nodes:
-                await node.stop()
-
-    asyncio.run(story())
+    config = ClusterConfig.load(desk.path)
+    nodes = [Node(config, node_id, api=True) for node_id in config.node_ids]
+    try:
+        for node in nodes:
+            await node.start(wait_ms=None)
+        await nodes[0].bootstrap()
+        await until(lambda: all(node.status()["ready"] for node in nodes), "all nodes serve")
+        await let_client_expect(live)
+        before = host.everything()
+        with pytest.raises(InstallError, match="no client expects"):
+            await asyncio.to_thread(host.install, bundle_with(desk, stale))
+        assert host.everything() == before
+        await let_client_expect(following)
+        await asyncio.to_thread(host.install, bundle_with(desk, following))
+        assert read_key(host.etc / "server.key") == following
+        await asyncio.to_thread(host.install, bundle_with(desk, stale), allow_older=True)
+        assert read_key(host.etc / "server.key") == stale
+    finally:
+        for node in nodes:
+            await node.stop()

@@ -190,28 +190,26 @@ async def balancer(program: str, directory: Path, weights: dict[str, int]) -> As
     ],
 )
 @pytest.mark.parametrize("resting_weight", [1, 0], ids=["all take sessions", "one takes none"])
-def test_a_load_balancer_sends_minted_sessions_to_their_node(program: str, resting_weight: int, tmp_path: Path) -> None:
+async def test_a_load_balancer_sends_minted_sessions_to_their_node(
+    program: str, resting_weight: int, tmp_path: Path
+) -> None:
     """An id goes to its node, even if that takes no new sessions. Other requests go to all nodes in turn."""
     weights = dict.fromkeys(NODES, 1) | {RESTING: resting_weight}
     rng = random.Random(11)
-
-    async def main() -> None:
-        async with balancer(program, tmp_path, weights) as running:
-            for node in NODES:
-                for session_id in (mint(node, rng.randbytes) for _ in range(4)):
-                    assert await running.nodes_for(session_id) == {node}
-                    assert await running.nodes_for(session_id + CHECK) == {node}
-            minted = mint("vpn-1", rng.randbytes)
-            others = [
-                None,
-                "alice",
-                minted[:-1],
-                minted + "0",
-                minted.upper(),
-                f"x,{minted}",
-                mint("vpn-9", rng.randbytes),
-            ]
-            for other in others:
-                assert await running.nodes_for(other) == set(NODES), other
-
-    asyncio.run(main())
+    async with balancer(program, tmp_path, weights) as running:
+        for node in NODES:
+            for session_id in (mint(node, rng.randbytes) for _ in range(4)):
+                assert await running.nodes_for(session_id) == {node}
+                assert await running.nodes_for(session_id + CHECK) == {node}
+        minted = mint("vpn-1", rng.randbytes)
+        others = [
+            None,
+            "alice",
+            minted[:-1],
+            minted + "0",
+            minted.upper(),
+            f"x,{minted}",
+            mint("vpn-9", rng.randbytes),
+        ]
+        for other in others:
+            assert await running.nodes_for(other) == set(NODES), other

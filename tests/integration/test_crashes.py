@@ -54,66 +54,58 @@ class Load:
 
 
 @pytest.mark.parametrize("round_number", [1, 2])
-def test_nothing_acknowledged_is_lost_when_all_are_killed_at_once(cluster, round_number):
+async def test_nothing_acknowledged_is_lost_when_all_are_killed_at_once(cluster, round_number):
     """After kill -9 of all three nodes and a restart, every version that a caller was told is there exactly once."""
-
-    async def main():
-        async with cluster.connect() as nodes:
-            load = Load(nodes, round_number)
-            await load.run_until_cut(lambda: cluster.kill(*cluster.node_ids))
-            cluster.start(*cluster.node_ids)
-            await cluster.wait_ready(*cluster.node_ids)
-            reports = await cluster.audit_settled()
-            assert all(r.first == 1 and not r.gaps for r in reports) and len({r.head for r in reports}) == 1
-            for name, version in load.acknowledged.items():
-                seen = await nodes["vpn-1"].get(name, consistency="local")
-                # One operation may have been on its way, and one sweep may have followed.
-                assert 0 <= seen.state_version - version <= 2, (name, version, seen)
-            for name, version in list(load.acknowledged.items())[::5]:
-                versions = [version for _, _, version in cluster.audit_history("vpn-2", name)]
-                assert versions == list(range(1, len(versions) + 1)) and len(versions) >= version, (name, versions)
-
-    asyncio.run(main())
+    async with cluster.connect() as nodes:
+        load = Load(nodes, round_number)
+        await load.run_until_cut(lambda: cluster.kill(*cluster.node_ids))
+        cluster.start(*cluster.node_ids)
+        await cluster.wait_ready(*cluster.node_ids)
+        reports = await cluster.audit_settled()
+        assert all(r.first == 1 and not r.gaps for r in reports) and len({r.head for r in reports}) == 1
+        for name, version in load.acknowledged.items():
+            seen = await nodes["vpn-1"].get(name, consistency="local")
+            # One operation may have been on its way, and one sweep may have followed.
+            assert 0 <= seen.state_version - version <= 2, (name, version, seen)
+        for name, version in list(load.acknowledged.items())[::5]:
+            versions = [version for _, _, version in cluster.audit_history("vpn-2", name)]
+            assert versions == list(range(1, len(versions) + 1)) and len(versions) >= version, (name, versions)
 
 
-def test_a_node_that_lost_its_disk_has_no_vote_until_it_has_caught_up(cluster):
+async def test_a_node_that_lost_its_disk_has_no_vote_until_it_has_caught_up(cluster):
     """An empty node and one other are no majority. After it has caught up with both others, it votes again."""
+    async with cluster.connect() as nodes:
+        await created(nodes["vpn-1"], "before-the-loss")
+        cluster.kill("vpn-3")
+        cluster.wipe("vpn-3")
+        await created(nodes["vpn-2"], "during-the-loss")  # The cluster keeps serving meanwhile.
+        cluster.freeze("vpn-1")
+        cluster.start("vpn-3")
 
-    async def main():
-        async with cluster.connect() as nodes:
-            await created(nodes["vpn-1"], "before-the-loss")
-            cluster.kill("vpn-3")
-            cluster.wipe("vpn-3")
-            await created(nodes["vpn-2"], "during-the-loss")  # The cluster keeps serving meanwhile.
-            cluster.freeze("vpn-1")
-            cluster.start("vpn-3")
+        async def empty_node_is_up():
+            peers = {row["node"]: row for row in (await nodes["vpn-2"].status())["peers"]}
+            return peers["vpn-3"]["connected"] and (await nodes["vpn-3"].status())["role"] in NO_VOTE
 
-            async def empty_node_is_up():
-                peers = {row["node"]: row for row in (await nodes["vpn-2"].status())["peers"]}
-                return peers["vpn-3"]["connected"] and (await nodes["vpn-3"].status())["role"] in NO_VOTE
+        await until(empty_node_is_up, "vpn-3 has no vote and is connected to vpn-2")
 
-            await until(empty_node_is_up, "vpn-3 has no vote and is connected to vpn-2")
+        async def lease_is_over():
+            status = await nodes["vpn-2"].status()
+            assert not (status["ready"] and status["lease_remaining_ms"] == 0)
+            return status["lease_remaining_ms"] == 0 and not status["quorum"]
 
-            async def lease_is_over():
-                status = await nodes["vpn-2"].status()
-                assert not (status["ready"] and status["lease_remaining_ms"] == 0)
-                return status["lease_remaining_ms"] == 0 and not status["quorum"]
+        await until(lease_is_over, "vpn-2 has found no majority for a whole lease")
+        assert (await nodes["vpn-3"].status())["role"] in NO_VOTE
+        cluster.thaw("vpn-1")
+        await cluster.wait_ready(*cluster.node_ids)
 
-            await until(lease_is_over, "vpn-2 has found no majority for a whole lease")
-            assert (await nodes["vpn-3"].status())["role"] in NO_VOTE
-            cluster.thaw("vpn-1")
-            await cluster.wait_ready(*cluster.node_ids)
+        async def votes():
+            return (await nodes["vpn-3"].status())["role"] in ("follower", "leader")
 
-            async def votes():
-                return (await nodes["vpn-3"].status())["role"] in ("follower", "leader")
-
-            await until(votes, "vpn-3 is a voter again")
-            assert (await nodes["vpn-3"].get("during-the-loss")).owner == "vpn-2"
-            cluster.kill("vpn-1")
-            # Two of three nodes run, and vpn-3 is one of them, so its vote counts.
-            await created(nodes["vpn-3"], "with-its-vote")
-            cluster.start("vpn-1")
-            await cluster.wait_ready("vpn-1")
-            await cluster.audit_settled()
-
-    asyncio.run(main())
+        await until(votes, "vpn-3 is a voter again")
+        assert (await nodes["vpn-3"].get("during-the-loss")).owner == "vpn-2"
+        cluster.kill("vpn-1")
+        # Two of three nodes run, and vpn-3 is one of them, so its vote counts.
+        await created(nodes["vpn-3"], "with-its-vote")
+        cluster.start("vpn-1")
+        await cluster.wait_ready("vpn-1")
+        await cluster.audit_settled()

@@ -17,39 +17,35 @@ FILE_BYTES_MAX = 65_536  # If a file would get larger, the write fails, as on a 
 SHORT_OF_BYTES = 1 << 40
 
 
-def test_a_node_that_cannot_write_its_log_stops_and_the_others_go_on(cluster):
+async def test_a_node_that_cannot_write_its_log_stops_and_the_others_go_on(cluster):
     """The leader ends with STORAGE_FAILED, another node leads, and no acknowledged session is lost."""
+    async with cluster.connect() as nodes:
+        victim = await cluster.leader()
+        left = [n for n in cluster.node_ids if n != victim]
+        resource.prlimit(cluster.pid(victim), resource.RLIMIT_FSIZE, (FILE_BYTES_MAX, FILE_BYTES_MAX))
+        acknowledged = 0
+        remote = binding("t" * 128)._replace(remote="r" * 128)
 
-    async def main():
-        async with cluster.connect() as nodes:
-            victim = await cluster.leader()
-            left = [n for n in cluster.node_ids if n != victim]
-            resource.prlimit(cluster.pid(victim), resource.RLIMIT_FSIZE, (FILE_BYTES_MAX, FILE_BYTES_MAX))
-            acknowledged = 0
-            remote = binding("t" * 128)._replace(remote="r" * 128)
+        async def one_more():
+            if victim not in cluster.running():
+                raise NodeFailed(f"{victim} has ended")
+            return await nodes[victim].create(f"disk-{acknowledged}", binding=remote)
 
-            async def one_more():
-                if victim not in cluster.running():
-                    raise NodeFailed(f"{victim} has ended")
-                return await nodes[victim].create(f"disk-{acknowledged}", binding=remote)
-
-            with contextlib.suppress(RaftstoreError):  # The disk is full, and the node has stopped.
-                while acknowledged < 10_000:
-                    await until(one_more, "one more session is created")
-                    acknowledged += 1
-            assert await asyncio.to_thread(cluster.wait_exit, victim) == 1
-            said = cluster.log(victim)
-            assert "STORAGE_FAILED" in said and "Traceback" not in said, said
-            await created(nodes[left[0]], "without-it")
-            # This node has applied everything before its own session. The other one may learn of that a little later.
-            kept = [s async for s in sessions(nodes[left[0]]) if s.session_id.startswith("disk-")]
-            assert 0 <= len(kept) - acknowledged <= 1 and acknowledged > 10
-            cluster.start(victim)  # The disk works again.
-            await cluster.wait_ready(victim)
-            assert (await nodes[victim].get("without-it")).owner == left[0]
-            await cluster.audit_settled()
-
-    asyncio.run(main())
+        with contextlib.suppress(RaftstoreError):  # The disk is full, and the node has stopped.
+            while acknowledged < 10_000:
+                await until(one_more, "one more session is created")
+                acknowledged += 1
+        assert await asyncio.to_thread(cluster.wait_exit, victim) == 1
+        said = cluster.log(victim)
+        assert "STORAGE_FAILED" in said and "Traceback" not in said, said
+        await created(nodes[left[0]], "without-it")
+        # This node has applied everything before its own session. The other one may learn of that a little later.
+        kept = [s async for s in sessions(nodes[left[0]]) if s.session_id.startswith("disk-")]
+        assert 0 <= len(kept) - acknowledged <= 1 and acknowledged > 10
+        cluster.start(victim)  # The disk works again.
+        await cluster.wait_ready(victim)
+        assert (await nodes[victim].get("without-it")).owner == left[0]
+        await cluster.audit_settled()
 
 
 async def sessions(client):
@@ -61,32 +57,28 @@ async def sessions(client):
         after = page[-1].session_id
 
 
-def test_a_node_whose_disk_is_nearly_full_refuses_and_does_not_lead(cluster):
+async def test_a_node_whose_disk_is_nearly_full_refuses_and_does_not_lead(cluster):
     """With less free space than `disk_free_min_bytes` it answers OVERLOADED, and another node leads."""
     config = cluster.write_config("short.conf", storage={"disk_free_min_bytes": SHORT_OF_BYTES})
     short = "vpn-3"
+    async with cluster.connect() as nodes:
+        assert await asyncio.to_thread(cluster.stop, short) == 0
+        cluster.start(short, config=config)
 
-    async def main():
-        async with cluster.connect() as nodes:
-            assert await asyncio.to_thread(cluster.stop, short) == 0
-            cluster.start(short, config=config)
+        async def refuses():
+            status = await nodes[short].status()
+            return status["quorum"] and "disk space is short" in str(status["not_ready"])
 
-            async def refuses():
-                status = await nodes[short].status()
-                return status["quorum"] and "disk space is short" in str(status["not_ready"])
-
-            await until(refuses, "the node is short of space")
-            refused, _ = await outcome_of(nodes[short].create("no-room", binding=binding()))
-            assert refused == "OVERLOADED"
-            await created(nodes["vpn-1"], "room-here")
-            assert await cluster.leader(["vpn-1", "vpn-2"]) != short
-            kinds = [e["kind"] for e in (await nodes[short].status())["security_events"]]
-            assert kinds.count("DISK_SHORT") == 1
-            assert await asyncio.to_thread(cluster.stop, short) == 0
-            cluster.start(short)
-            await cluster.wait_ready(short)
-
-    asyncio.run(main())
+        await until(refuses, "the node is short of space")
+        refused, _ = await outcome_of(nodes[short].create("no-room", binding=binding()))
+        assert refused == "OVERLOADED"
+        await created(nodes["vpn-1"], "room-here")
+        assert await cluster.leader(["vpn-1", "vpn-2"]) != short
+        kinds = [e["kind"] for e in (await nodes[short].status())["security_events"]]
+        assert kinds.count("DISK_SHORT") == 1
+        assert await asyncio.to_thread(cluster.stop, short) == 0
+        cluster.start(short)
+        await cluster.wait_ready(short)
 
 
 def test_a_node_starts_again_on_another_directory_but_not_on_a_copy(cluster):

@@ -162,29 +162,25 @@ def test_the_timing_changes_while_the_cluster_serves(own):
     under_load(own, change)
 
 
-def test_a_removed_leader_ends_and_cannot_come_back_by_itself(own):
+async def test_a_removed_leader_ends_and_cannot_come_back_by_itself(own):
     """Its sessions and the leadership have moved. Added again, it may use the directory that it has."""
-
-    async def main():
-        async with own.connect() as nodes:
-            gone = await own.leader()
-            stays = next(n for n in own.node_ids if n != gone)
-            await created(nodes[gone], "moved")
-            before = own.config_path.read_text()
-            await typed(own, "member", "remove", gone)
-            assert await asyncio.to_thread(own.wait_exit, gone) == 1
-            assert f'"{gone}"' not in own.config_path.read_text()
-            own.config_path.write_text(before)  # The machine of that node has a file of its own, which still names it.
-            assert f"NODE_REMOVED: {gone} was removed from the cluster" in own.log(gone)
-            assert (await nodes[stays].get("moved")).owner != gone
-            said = await asyncio.to_thread(own.refused_start, gone)
-            assert "NODE_REMOVED" in said and "raftstore member add" in said
-            await typed(own, "member", "add", gone, str(own.config.node(gone).peer))
-            own.start(gone)
-            await own.wait_ready(gone)
-            await has_votes(own, *own.node_ids)
-
-    asyncio.run(main())
+    async with own.connect() as nodes:
+        gone = await own.leader()
+        stays = next(n for n in own.node_ids if n != gone)
+        await created(nodes[gone], "moved")
+        before = own.config_path.read_text()
+        await typed(own, "member", "remove", gone)
+        assert await asyncio.to_thread(own.wait_exit, gone) == 1
+        assert f'"{gone}"' not in own.config_path.read_text()
+        own.config_path.write_text(before)  # The machine of that node has a file of its own, which still names it.
+        assert f"NODE_REMOVED: {gone} was removed from the cluster" in own.log(gone)
+        assert (await nodes[stays].get("moved")).owner != gone
+        said = await asyncio.to_thread(own.refused_start, gone)
+        assert "NODE_REMOVED" in said and "raftstore member add" in said
+        await typed(own, "member", "add", gone, str(own.config.node(gone).peer))
+        own.start(gone)
+        await own.wait_ready(gone)
+        await has_votes(own, *own.node_ids)
 
 
 def test_a_command_that_was_interrupted_goes_on_when_it_is_typed_again(own):

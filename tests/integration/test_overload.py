@@ -1,6 +1,5 @@
 """Ten thousand callers ask a node that takes few operations at once. Each gets an answer, and memory stays bounded."""
 
-import asyncio
 import contextlib
 import json
 import resource
@@ -89,21 +88,17 @@ def ask_all(path: str) -> Counter[str]:
     return answers
 
 
-def test_callers_beyond_the_bound_are_refused_and_the_node_goes_on(cluster):
+async def test_callers_beyond_the_bound_are_refused_and_the_node_goes_on(cluster):
     """Each caller gets a commit or OVERLOADED. Afterwards the node still serves."""
     pid = cluster.pid("vpn-1")
     before = memory_kib(pid)
     answers = ask_all(f"{cluster.directory}/run/vpn-1.sock")
     assert set(answers) == {"200", "OVERLOADED"} and answers.total() == CALLERS, answers
     assert memory_kib(pid) - before < GROWTH_MAX_KIB
-
-    async def main():
-        async with cluster.connect() as nodes:
-            await cluster.wait_ready("vpn-1")
-            status = await nodes["vpn-1"].status()
-            assert status["sessions_total"] == answers["200"] > 0
-            # The bound on operations refused some, and not only the bound on connections.
-            assert status["counters"]["refused:OVERLOADED"] > 0
-            await created(nodes["vpn-1"], "after-the-rush")
-
-    asyncio.run(main())
+    async with cluster.connect() as nodes:
+        await cluster.wait_ready("vpn-1")
+        status = await nodes["vpn-1"].status()
+        assert status["sessions_total"] == answers["200"] > 0
+        # The bound on operations refused some, and not only the bound on connections.
+        assert status["counters"]["refused:OVERLOADED"] > 0
+        await created(nodes["vpn-1"], "after-the-rush")

@@ -71,31 +71,27 @@ async def all_vote(cluster: LocalProcesses) -> None:
     await until(all_seated, "all nodes have a vote")
 
 
-def test_one_survivor_goes_on_and_the_others_come_back(cluster):
+async def test_one_survivor_goes_on_and_the_others_come_back(cluster):
     """The sessions of the lost nodes are there too. When all have votes again, the survivor may fail in turn."""
-
-    async def story() -> None:
-        async with cluster:
-            owners = await fill(cluster)
-            lose(cluster, "vpn-2", "vpn-3")
-            cluster.kill("vpn-1")
-            done = await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)
-            assert done.returncode == 0, done.stderr
-            assert len(list(cluster.config.node("vpn-1").data_dir.parent.glob("vpn-1.before-*"))) == 1
-            cluster.start("vpn-1")
-            await cluster.wait_ready("vpn-1")  # It serves alone.
-            cluster.start("vpn-2", "vpn-3")
-            await cluster.wait_ready("vpn-2", "vpn-3")
-            await all_vote(cluster)
-            await check_kept(cluster, owners)
-            events = [event["event"] async for event in cluster.clients["vpn-1"].events(follow=False)]
-            assert events.count("Restored") == 1
-            cluster.kill("vpn-1")
-            trail = json.loads((await run(cluster, "audit", "verify", "--node", "vpn-1", "-o", "json")).stdout)
-            assert (trail["trails"][0]["first"], trail["trails"][0]["gaps"]) == (1, [])  # The old events are there too.
-            await created(cluster.clients[await cluster.leader(["vpn-2", "vpn-3"])], "new")
-
-    asyncio.run(story())
+    async with cluster:
+        owners = await fill(cluster)
+        lose(cluster, "vpn-2", "vpn-3")
+        cluster.kill("vpn-1")
+        done = await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)
+        assert done.returncode == 0, done.stderr
+        assert len(list(cluster.config.node("vpn-1").data_dir.parent.glob("vpn-1.before-*"))) == 1
+        cluster.start("vpn-1")
+        await cluster.wait_ready("vpn-1")  # It serves alone.
+        cluster.start("vpn-2", "vpn-3")
+        await cluster.wait_ready("vpn-2", "vpn-3")
+        await all_vote(cluster)
+        await check_kept(cluster, owners)
+        events = [event["event"] async for event in cluster.clients["vpn-1"].events(follow=False)]
+        assert events.count("Restored") == 1
+        cluster.kill("vpn-1")
+        trail = json.loads((await run(cluster, "audit", "verify", "--node", "vpn-1", "-o", "json")).stdout)
+        assert (trail["trails"][0]["first"], trail["trails"][0]["gaps"]) == (1, [])  # The old events are there too.
+        await created(cluster.clients[await cluster.leader(["vpn-2", "vpn-3"])], "new")
 
 
 def test_former_nodes_that_come_back_stop_and_stay_stopped(cluster):
@@ -129,128 +125,107 @@ def test_former_nodes_that_come_back_stop_and_stay_stopped(cluster):
     asyncio.run(story())
 
 
-def test_a_restored_node_stops_the_former_cluster_only_after_it_has_led(cluster):
+async def test_a_restored_node_stops_the_former_cluster_only_after_it_has_led(cluster):
     """Somebody has tried a backup on vpn-1, and starts that directory beside the cluster. Later it becomes serious."""
     directory = cluster.config.node("vpn-3").data_dir
+    async with cluster:
+        file = str(cluster.directory / "backup.snap")
+        assert (await run(cluster, "snapshot", "save", file)).returncode == 0
+        lose(cluster, "vpn-1")
+        cluster.kill("vpn-2", "vpn-3")
+        assert (await run(cluster, "snapshot", "restore", file, "--node", "vpn-1")).returncode == 0
+        cluster.start(*cluster.node_ids)
 
-    async def story() -> None:
-        async with cluster:
-            file = str(cluster.directory / "backup.snap")
-            assert (await run(cluster, "snapshot", "save", file)).returncode == 0
-            lose(cluster, "vpn-1")
-            cluster.kill("vpn-2", "vpn-3")
-            assert (await run(cluster, "snapshot", "restore", file, "--node", "vpn-1")).returncode == 0
-            cluster.start(*cluster.node_ids)
+        async def both_are_refused() -> bool:
+            found = [await cluster.status(node_id) for node_id in ("vpn-2", "vpn-3")]
+            return all(status and status["counters"]["link:REFUSED_BY_PEER"] >= 2 for status in found)
 
-            async def both_are_refused() -> bool:
-                found = [await cluster.status(node_id) for node_id in ("vpn-2", "vpn-3")]
-                return all(status and status["counters"]["link:REFUSED_BY_PEER"] >= 2 for status in found)
+        await until(both_are_refused, "the former nodes have met the restored one")
+        await cluster.wait_ready("vpn-2", "vpn-3")
 
-            await until(both_are_refused, "the former nodes have met the restored one")
-            await cluster.wait_ready("vpn-2", "vpn-3")
-
-            lose(cluster, "vpn-2")
-            cluster.kill("vpn-3")
-            aside = directory.rename(directory.with_name("aside"))
-            cluster.start("vpn-2", "vpn-3")
-            await cluster.wait_ready(*cluster.node_ids)
-            await all_vote(cluster)
-            lose(cluster, "vpn-1", "vpn-3")  # What is left is not the founder, and has no majority.
-            aside.rename(directory)
-            ended = await run(cluster, "run", "--node", "vpn-3")
-            assert ended.returncode == 1 and "CLUSTER_REPLACED: vpn-2 belongs to" in ended.stderr, ended.stderr
-
-    asyncio.run(story())
+        lose(cluster, "vpn-2")
+        cluster.kill("vpn-3")
+        aside = directory.rename(directory.with_name("aside"))
+        cluster.start("vpn-2", "vpn-3")
+        await cluster.wait_ready(*cluster.node_ids)
+        await all_vote(cluster)
+        lose(cluster, "vpn-1", "vpn-3")  # What is left is not the founder, and has no majority.
+        aside.rename(directory)
+        ended = await run(cluster, "run", "--node", "vpn-3")
+        assert ended.returncode == 1 and "CLUSTER_REPLACED: vpn-2 belongs to" in ended.stderr, ended.stderr
 
 
-def test_a_local_backup_after_a_restart_without_a_majority_has_the_whole_log(cluster):
+async def test_a_local_backup_after_a_restart_without_a_majority_has_the_whole_log(cluster):
     """The node applies its log only when a leader tells it what is committed, and the backup does not change that."""
-
-    async def story() -> None:
-        async with cluster:
-            owners = await fill(cluster)
-            await cluster.clients["vpn-1"].get(max(owners))
-            cluster.kill(*cluster.node_ids)
-            cluster.start("vpn-1")
-            await until(lambda: cluster.status("vpn-1"), "vpn-1 answers")
-            file = cluster.directory / "backup.snap"
-            saved = await run(cluster, "snapshot", "save", "--local", str(file))
-            assert saved.returncode == 0, saved.stderr
-            assert {record.session_id for record in load_backup(file).machine.sessions.values()} == set(owners)
-            assert await cluster.clients["vpn-1"].list_sessions() == []
-
-    asyncio.run(story())
+    async with cluster:
+        owners = await fill(cluster)
+        await cluster.clients["vpn-1"].get(max(owners))
+        cluster.kill(*cluster.node_ids)
+        cluster.start("vpn-1")
+        await until(lambda: cluster.status("vpn-1"), "vpn-1 answers")
+        file = cluster.directory / "backup.snap"
+        saved = await run(cluster, "snapshot", "save", "--local", str(file))
+        assert saved.returncode == 0, saved.stderr
+        assert {record.session_id for record in load_backup(file).machine.sessions.values()} == set(owners)
+        assert await cluster.clients["vpn-1"].list_sessions() == []
 
 
-def test_a_backup_is_saved_after_the_level_is_raised_beyond_this_release(cluster):
-    async def story() -> None:
-        async with cluster:
-            await fill(cluster)
-            cluster.kill(*cluster.node_ids)
-            next_release = of_next_release(cluster.program())
-            cluster.program = lambda: next_release
-            cluster.start(*cluster.node_ids)
-            await cluster.wait_ready(*cluster.node_ids)
-            raised = await run(cluster, "config", "set", "level", str(NEW))
-            assert raised.returncode == 0, raised.stderr
-            saved = await run(cluster, "snapshot", "save", str(cluster.directory / "backup.snap"))
-            assert saved.returncode == 0, saved.stderr
-            assert f"protocol level {NEW}" in saved.stderr and "were not checked" in saved.stderr
-
-    asyncio.run(story())
+async def test_a_backup_is_saved_after_the_level_is_raised_beyond_this_release(cluster):
+    async with cluster:
+        await fill(cluster)
+        cluster.kill(*cluster.node_ids)
+        next_release = of_next_release(cluster.program())
+        cluster.program = lambda: next_release
+        cluster.start(*cluster.node_ids)
+        await cluster.wait_ready(*cluster.node_ids)
+        raised = await run(cluster, "config", "set", "level", str(NEW))
+        assert raised.returncode == 0, raised.stderr
+        saved = await run(cluster, "snapshot", "save", str(cluster.directory / "backup.snap"))
+        assert saved.returncode == 0, saved.stderr
+        assert f"protocol level {NEW}" in saved.stderr and "were not checked" in saved.stderr
 
 
-def test_recover_refuses_while_others_answer(cluster):
+async def test_recover_refuses_while_others_answer(cluster):
     """Without the right words nothing happens either."""
-
-    async def story() -> None:
-        async with cluster:
-            cluster.kill("vpn-1")
-            refused = await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)
-            assert refused.returncode == 1 and "still answer: vpn-2, vpn-3." in refused.stderr, refused.stderr
-            lose(cluster, "vpn-2", "vpn-3")
-            refused = await run(cluster, "recover", "--node", "vpn-1", "--confirm", "whatever")
-            assert refused.returncode == 1 and "nothing was changed" in refused.stderr, refused.stderr
-            assert (await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)).returncode == 0
-
-    asyncio.run(story())
+    async with cluster:
+        cluster.kill("vpn-1")
+        refused = await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)
+        assert refused.returncode == 1 and "still answer: vpn-2, vpn-3." in refused.stderr, refused.stderr
+        lose(cluster, "vpn-2", "vpn-3")
+        refused = await run(cluster, "recover", "--node", "vpn-1", "--confirm", "whatever")
+        assert refused.returncode == 1 and "nothing was changed" in refused.stderr, refused.stderr
+        assert (await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)).returncode == 0
 
 
-def test_a_backup_restored_on_every_node_begins_no_second_cluster(cluster):
+async def test_a_backup_restored_on_every_node_begins_no_second_cluster(cluster):
     """The nodes refuse each other, and nobody leads. With empty directories at the others, one of them does."""
+    async with cluster:
+        owners = await fill(cluster)
+        file = cluster.directory / "backup.snap"
+        saved = await run(cluster, "snapshot", "save", str(file))
+        assert saved.returncode == 0 and stat.S_IMODE(file.stat().st_mode) == 0o600, saved.stderr
+        again = await run(cluster, "snapshot", "save", str(file))
+        assert "backup.snap: File exists" in again.stderr
+        lose(cluster, *cluster.node_ids)
+        for node_id in cluster.node_ids:
+            assert (await run(cluster, "snapshot", "restore", str(file), "--node", node_id)).returncode == 0
+        before = {node_id: len(cluster.log(node_id)) for node_id in cluster.node_ids}
 
-    async def story() -> None:
-        async with cluster:
-            owners = await fill(cluster)
-            file = cluster.directory / "backup.snap"
-            saved = await run(cluster, "snapshot", "save", str(file))
-            assert saved.returncode == 0 and stat.S_IMODE(file.stat().st_mode) == 0o600, saved.stderr
-            again = await run(cluster, "snapshot", "save", str(file))
-            assert "backup.snap: File exists" in again.stderr
-            lose(cluster, *cluster.node_ids)
-            for node_id in cluster.node_ids:
-                assert (await run(cluster, "snapshot", "restore", str(file), "--node", node_id)).returncode == 0
-            before = {node_id: len(cluster.log(node_id)) for node_id in cluster.node_ids}
+        def said(node_id: str, words: str) -> bool:
+            return words in cluster.log(node_id)[before[node_id] :]
 
-            def said(node_id: str, words: str) -> bool:
-                return words in cluster.log(node_id)[before[node_id] :]
+        async def all_refuse() -> bool:
+            return all(said(node_id, "OTHER_FOUNDING") for node_id in cluster.node_ids)
 
-            async def all_refuse() -> bool:
-                return all(said(node_id, "OTHER_FOUNDING") for node_id in cluster.node_ids)
+        async def all_wait() -> bool:
+            found = [await cluster.status(node_id) for node_id in cluster.node_ids]
+            return all(status and "begins when all of its nodes run" in str(status["not_ready"]) for status in found)
 
-            async def all_wait() -> bool:
-                found = [await cluster.status(node_id) for node_id in cluster.node_ids]
-                return all(
-                    status and "begins when all of its nodes run" in str(status["not_ready"]) for status in found
-                )
-
-            cluster.start(*cluster.node_ids)
-            await until(all_refuse, "all nodes refuse each other")
-            await until(all_wait, "all nodes wait for each other")
-            assert not any(said(node_id, "is the leader") for node_id in cluster.node_ids)
-            lose(cluster, "vpn-1", "vpn-3")
-            cluster.start("vpn-1", "vpn-3")
-            await cluster.wait_ready(*cluster.node_ids)
-            await check_kept(cluster, owners)
-
-    asyncio.run(story())
+        cluster.start(*cluster.node_ids)
+        await until(all_refuse, "all nodes refuse each other")
+        await until(all_wait, "all nodes wait for each other")
+        assert not any(said(node_id, "is the leader") for node_id in cluster.node_ids)
+        lose(cluster, "vpn-1", "vpn-3")
+        cluster.start("vpn-1", "vpn-3")
+        await cluster.wait_ready(*cluster.node_ids)
+        await check_kept(cluster, owners)

@@ -22,7 +22,7 @@ lease_ttl_ms = 12000
 """
 
 
-def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):
+async def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):
     directory = tmp_path / ("deep" * 30)
     assert cli("init", str(directory)).exit_code == 0
     file = directory / "cluster.conf"
@@ -35,38 +35,35 @@ def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):
     async def typed(command):
         return await asyncio.to_thread(cli, *command.split(), "--config", str(file))
 
-    async def main():
-        nodes = [Node(config, node_id, api=True) for node_id in config.node_ids]
-        first, second, third = nodes
-        try:
-            await asyncio.gather(*(node.start() for node in nodes))
-            await second.create("alice", binding=Binding("t1", "udp", "198.51.100.7:51820"))
-            await first.get("alice")
-            elsewhere = await typed("session renew alice -e 1 --node vpn-1")
-            assert elsewhere.exit_code == 4, f"a named node is obeyed: {elsewhere.output}"
-            assert (await typed("session renew alice -e 1")).exit_code == 0
-            moved = await typed("session migrate alice -e 2 --to vpn-3 -o json")
-            session = json.loads(moved.stdout)["session"]
-            assert session["owner"] == "vpn-3"
-            await first.get("alice")
-            assert (await typed("session migrate alice -e 2 --to vpn-3")).exit_code == 4
-            assert (await typed(f"session resume alice -e {session['state_version']}")).exit_code == 0
-            assert "is gone" not in first.explain("alice")["detail"]
+    nodes = [Node(config, node_id, api=True) for node_id in config.node_ids]
+    first, second, third = nodes
+    try:
+        await asyncio.gather(*(node.start() for node in nodes))
+        await second.create("alice", binding=Binding("t1", "udp", "198.51.100.7:51820"))
+        await first.get("alice")
+        elsewhere = await typed("session renew alice -e 1 --node vpn-1")
+        assert elsewhere.exit_code == 4, f"a named node is obeyed: {elsewhere.output}"
+        assert (await typed("session renew alice -e 1")).exit_code == 0
+        moved = await typed("session migrate alice -e 2 --to vpn-3 -o json")
+        session = json.loads(moved.stdout)["session"]
+        assert session["owner"] == "vpn-3"
+        await first.get("alice")
+        assert (await typed("session migrate alice -e 2 --to vpn-3")).exit_code == 4
+        assert (await typed(f"session resume alice -e {session['state_version']}")).exit_code == 0
+        assert "is gone" not in first.explain("alice")["detail"]
 
-            await third.stop()
-            await until(lambda: "its owner vpn-3 is gone" in first.explain("alice")["detail"])
-            refused = await typed(f"session renew alice -e {(await first.get('alice')).state_version}")
-            assert (refused.exit_code, "The owner vpn-3 does not answer" in refused.stderr) == (4, True)
+        await third.stop()
+        await until(lambda: "its owner vpn-3 is gone" in first.explain("alice")["detail"])
+        refused = await typed(f"session renew alice -e {(await first.get('alice')).state_version}")
+        assert (refused.exit_code, "The owner vpn-3 does not answer" in refused.stderr) == (4, True)
 
-            assert (await typed("member remove vpn-3 --lost")).exit_code == 0
-            assert (await typed("failover --from vpn-3")).stdout.startswith("1 taken over")
-            await until(lambda: "vpn-3" not in [lease["node"] for lease in first.status()["nodes"]])
-            for command in ("failover --from vpn-3", "member remove vpn-3 --lost"):
-                again = await typed(command)
-                assert (again.exit_code, "done already" in again.stderr) == (0, True), again.output
-            assert (await typed("failover --from vpn3")).exit_code == 2
-        finally:
-            for node in nodes:
-                await node.stop()
-
-    asyncio.run(main())
+        assert (await typed("member remove vpn-3 --lost")).exit_code == 0
+        assert (await typed("failover --from vpn-3")).stdout.startswith("1 taken over")
+        await until(lambda: "vpn-3" not in [lease["node"] for lease in first.status()["nodes"]])
+        for command in ("failover --from vpn-3", "member remove vpn-3 --lost"):
+            again = await typed(command)
+            assert (again.exit_code, "done already" in again.stderr) == (0, True), again.output
+        assert (await typed("failover --from vpn3")).exit_code == 2
+    finally:
+        for node in nodes:
+            await node.stop()

@@ -96,27 +96,23 @@ def test_sessions_do_not_move(cluster: RealCluster) -> None:
     assert (done.exit_code, "each node decides alone" in done.stderr) == (2, True), done
 
 
-def test_a_killed_node_stops_nobody_else_and_comes_back_with_its_sessions(cluster: RealCluster) -> None:
+async def test_a_killed_node_stops_nobody_else_and_comes_back_with_its_sessions(cluster: RealCluster) -> None:
     """While two of three nodes are dead, the third one serves. After the restart every session is where it was."""
-
-    async def work() -> None:
-        async with cluster.connect() as nodes:
-            made = {name: await node.create(binding=binding()) for name, node in nodes.items()}
-            cluster.kill("vpn-1", "vpn-3")
-            mine = made["vpn-2"]
-            again = await nodes["vpn-2"].reattach(mine.session_id, expected_version=1, binding=binding())
-            assert again.state_version == 2
-            for lost in ("vpn-1", "vpn-3"):
-                with pytest.raises(Rejected) as refused:
-                    await nodes["vpn-2"].get(made[lost].session_id)
-                assert refused.value.owner == lost
-            cluster.start("vpn-1", "vpn-3")
-            for back in ("vpn-1", "vpn-3"):
-                await cluster.wait_ready(back)
-                found = await reattached_as_soon_as_possible(nodes[back], made[back])
-                assert (found.owner, found.epoch) == (back, 1)
-
-    asyncio.run(work())
+    async with cluster.connect() as nodes:
+        made = {name: await node.create(binding=binding()) for name, node in nodes.items()}
+        cluster.kill("vpn-1", "vpn-3")
+        mine = made["vpn-2"]
+        again = await nodes["vpn-2"].reattach(mine.session_id, expected_version=1, binding=binding())
+        assert again.state_version == 2
+        for lost in ("vpn-1", "vpn-3"):
+            with pytest.raises(Rejected) as refused:
+                await nodes["vpn-2"].get(made[lost].session_id)
+            assert refused.value.owner == lost
+        cluster.start("vpn-1", "vpn-3")
+        for back in ("vpn-1", "vpn-3"):
+            await cluster.wait_ready(back)
+            found = await reattached_as_soon_as_possible(nodes[back], made[back])
+            assert (found.owner, found.epoch) == (back, 1)
     verified = cli(cluster, "audit", "verify")
     assert verified.exit_code == 0 and "each node has a trail of its own" in verified.stdout, verified.output
     assert cli(cluster, "status").exit_code == 0

@@ -48,7 +48,7 @@ async def started() -> AsyncIterator[tuple[LocalProcesses, Operators]]:
         yield cluster, Operators(cluster)
 
 
-def test_operators_at_all_nodes_give_out_different_addresses() -> None:
+async def test_operators_at_all_nodes_give_out_different_addresses() -> None:
     """All look at the same table, see the same free addresses, and ask different nodes at the same moment."""
 
     async def add(client: Client, name: str) -> None:
@@ -58,34 +58,27 @@ def test_operators_at_all_nodes_give_out_different_addresses() -> None:
 
         await change_table(client, edit)
 
-    async def run() -> None:
-        async with started() as (cluster, operators):
-            nodes = list(cluster.clients.values())
-            await asyncio.gather(*(add(nodes[i % 3], f"c{i}") for i in range(OPERATORS)))
-            await operators.type("add", "alice")
-            found = clients_in((await nodes[0].read_table()).entries)
-            assert sorted(entry.addresses[0] for entry in found.values()) == [
-                f"10.0.0.{129 + i}" for i in range(OPERATORS + 1)
-            ]
-
-    asyncio.run(run())
+    async with started() as (cluster, operators):
+        nodes = list(cluster.clients.values())
+        await asyncio.gather(*(add(nodes[i % 3], f"c{i}") for i in range(OPERATORS)))
+        await operators.type("add", "alice")
+        found = clients_in((await nodes[0].read_table()).entries)
+        assert sorted(entry.addresses[0] for entry in found.values()) == [
+            f"10.0.0.{129 + i}" for i in range(OPERATORS + 1)
+        ]
 
 
-def test_a_client_is_moved_and_removed() -> None:
+async def test_a_client_is_moved_and_removed() -> None:
     """Its gateway hangs when it is removed, so another node ends the session."""
-
-    async def run() -> None:
-        async with started() as (cluster, operators):
-            addresses = (await operators.type("add", "alice"))["addresses"]
-            leader = await cluster.leader()  # It goes on, so that the cluster does.
-            first, last = (node_id for node_id in cluster.node_ids if node_id != leader)
-            await created(cluster.clients[first], "alice")
-            assert (await operators.type("move", "alice", "--to", last))["session"]["owner"] == last
-            [shown] = (await operators.type("list"))["clients"]
-            assert (shown["gateway"], shown["epoch"], shown["addresses"]) == (last, 2, addresses)
-            cluster.freeze(last)
-            assert await operators.type("remove", "alice", "--timeout", "20") == {"removed": "alice"}
-            assert (await cluster.clients[leader].get("alice")).state is SessionState.TERMINATED
-            assert (await cluster.clients[leader].read_table()).entries == {}
-
-    asyncio.run(run())
+    async with started() as (cluster, operators):
+        addresses = (await operators.type("add", "alice"))["addresses"]
+        leader = await cluster.leader()  # It goes on, so that the cluster does.
+        first, last = (node_id for node_id in cluster.node_ids if node_id != leader)
+        await created(cluster.clients[first], "alice")
+        assert (await operators.type("move", "alice", "--to", last))["session"]["owner"] == last
+        [shown] = (await operators.type("list"))["clients"]
+        assert (shown["gateway"], shown["epoch"], shown["addresses"]) == (last, 2, addresses)
+        cluster.freeze(last)
+        assert await operators.type("remove", "alice", "--timeout", "20") == {"removed": "alice"}
+        assert (await cluster.clients[leader].get("alice")).state is SessionState.TERMINATED
+        assert (await cluster.clients[leader].read_table()).entries == {}

@@ -136,18 +136,14 @@ def test_failures_are_counted_by_name_and_the_callers_go_on() -> None:
     assert (told["ops"], told["refused"]) == (target.asked["change"] - lost, 0)
 
 
-def test_too_many_failures_end_the_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_too_many_failures_end_the_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
     """The figures would mean nothing. No caller asks a second time here, however slow the machine is."""
     monkeypatch.setattr("jepsen_like.bench.load.FAILURE_PAUSE_S", 60.0)
     target = Dictionary(fails_every=1)
-
-    async def work() -> None:
-        load = BenchLoad(target)
-        await load.prepare(FAILURES_MAX + 1)
-        with pytest.raises(TooManyFailures, match="lost"):
-            await load.run("transition", FAILURES_MAX + 1, 60)
-
-    asyncio.run(work())
+    load = BenchLoad(target)
+    await load.prepare(FAILURES_MAX + 1)
+    with pytest.raises(TooManyFailures, match="lost"):
+        await load.run("transition", FAILURES_MAX + 1, 60)
     assert target.asked["change"] == FAILURES_MAX + 1
 
 

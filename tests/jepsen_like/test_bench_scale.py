@@ -108,50 +108,42 @@ def test_the_worst_stall_of_all_nodes_counts_for_each_of_both_times() -> None:
     assert stalls(seen) == {"worst_ms": {"quiet": 4.0, "snapshot": 9.0}, "idle_ms": 2.0, "snapshot_ms": [5.0]}
 
 
-def test_a_pause_counts_for_the_snapshot_that_it_touches() -> None:
+async def test_a_pause_counts_for_the_snapshot_that_it_touches() -> None:
     """A pause counts if it began before, during or at the end of the snapshot, but not if it began afterwards."""
-
-    async def main() -> None:
-        pulse = Pulse()
-        pulse.begin()
-        pulse._due_ns -= 9 * MS
-        pulse._turned()
-        assert pulse.worst_ns["snapshot"] == 0 and pulse.worst_ns["quiet"] >= 7 * MS
-        pulse.begun, pulse.is_writing = 1, True  # what froze the state is part of the pause that ends now
-        pulse._due_ns -= 9 * MS
-        pulse._turned()
-        pulse.is_writing = False
-        assert pulse.take()["worst_ms"]["snapshot"] >= 7
-        pulse._due_ns -= 9 * MS
-        pulse._turned()
-        assert pulse.take()["worst_ms"]["snapshot"] >= 7  # it ended since the last turn
-        pulse._due_ns -= 9 * MS
-        pulse._turned()
-        assert pulse.take()["worst_ms"]["snapshot"] == 0
-
-    asyncio.run(main())
+    pulse = Pulse()
+    pulse.begin()
+    pulse._due_ns -= 9 * MS
+    pulse._turned()
+    assert pulse.worst_ns["snapshot"] == 0 and pulse.worst_ns["quiet"] >= 7 * MS
+    pulse.begun, pulse.is_writing = 1, True  # what froze the state is part of the pause that ends now
+    pulse._due_ns -= 9 * MS
+    pulse._turned()
+    pulse.is_writing = False
+    assert pulse.take()["worst_ms"]["snapshot"] >= 7
+    pulse._due_ns -= 9 * MS
+    pulse._turned()
+    assert pulse.take()["worst_ms"]["snapshot"] >= 7  # it ended since the last turn
+    pulse._due_ns -= 9 * MS
+    pulse._turned()
+    assert pulse.take()["worst_ms"]["snapshot"] == 0
 
 
-def test_a_snapshot_counts_only_under_the_watch_that_saw_all_of_it() -> None:
+async def test_a_snapshot_counts_only_under_the_watch_that_saw_all_of_it() -> None:
     """If a snapshot began or ended before the watch, the watch may have missed its stalls."""
-
-    async def main() -> None:
-        pulse = Pulse()
-        pulse.snapshot_begins()(True)  # before any watch
-        early = pulse.snapshot_begins()
-        pulse.begin()
-        early(True)
-        assert pulse.take()["snapshot_ms"] == []
-        pulse.begin()
-        late = pulse.snapshot_begins()
-        assert pulse.take()["snapshot_ms"] == []
-        late(True)
-        pulse.begin()
-        pulse.snapshot_begins()(True)
-        pulse.snapshot_begins()(False)  # it failed
-        assert len(pulse.take()["snapshot_ms"]) == 1
-
-    asyncio.run(main())
+    pulse = Pulse()
+    pulse.snapshot_begins()(True)  # before any watch
+    early = pulse.snapshot_begins()
+    pulse.begin()
+    early(True)
+    assert pulse.take()["snapshot_ms"] == []
+    pulse.begin()
+    late = pulse.snapshot_begins()
+    assert pulse.take()["snapshot_ms"] == []
+    late(True)
+    pulse.begin()
+    pulse.snapshot_begins()(True)
+    pulse.snapshot_begins()(False)  # it failed
+    assert len(pulse.take()["snapshot_ms"]) == 1
 
 
 def test_its_size_is_chosen_by_the_number_of_sessions() -> None:

@@ -1,7 +1,5 @@
 """What convicts a node that is no gateway, and what a probe must not do."""
 
-import asyncio
-
 import pytest
 
 from jepsen_like.check.nodes import probe, story
@@ -60,18 +58,15 @@ def test_an_owner_may_serve_an_ended_session_until_its_lease_is_over():
         ("sleep 600", "has not answered `ping there` in 0.1 s.*flush"),
     ],
 )
-def test_a_probe_that_breaks_its_protocol_is_named(script, said, tmp_path, monkeypatch):
-    async def main():
-        started = await Probe.start("alice", ["sh", "-c", script], tmp_path / "log")
-        try:
-            with pytest.raises(CouldNotCheck, match=said):
-                await started.ping("there")
-        finally:
-            await started.close()
-
+async def test_a_probe_that_breaks_its_protocol_is_named(script, said, tmp_path, monkeypatch):
     if "sleep" in script:
         monkeypatch.setattr(probe, "PROBE_ANSWER_WAIT_S", 0.1)
-    asyncio.run(main())
+    started = await Probe.start("alice", ["sh", "-c", script], tmp_path / "log")
+    try:
+        with pytest.raises(CouldNotCheck, match=said):
+            await started.ping("there")
+    finally:
+        await started.close()
 
 
 @pytest.mark.slow

@@ -54,59 +54,43 @@ async def nothing_comes(reader: asyncio.StreamReader) -> bool:
     return False
 
 
-def test_data_passes_both_ways() -> None:
+async def test_data_passes_both_ways() -> None:
     """Without a fault the proxy changes nothing."""
-
-    async def main() -> None:
-        async with pair() as found:
-            found.near[1].write(b"ping")
-            assert await found.far[0].readexactly(4) == b"ping"
-            found.far[1].write(b"pong")
-            assert await found.near[0].readexactly(4) == b"pong"
-
-    asyncio.run(main())
+    async with pair() as found:
+        found.near[1].write(b"ping")
+        assert await found.far[0].readexactly(4) == b"ping"
+        found.far[1].write(b"pong")
+        assert await found.near[0].readexactly(4) == b"pong"
 
 
-def test_a_cut_stops_one_direction_and_the_heal_lets_it_through() -> None:
+async def test_a_cut_stops_one_direction_and_the_heal_lets_it_through() -> None:
     """While the direction from a to b is cut, what a sends waits, and what b sends still arrives. Nothing is lost."""
-
-    async def main() -> None:
-        async with pair() as found:
-            found.proxies.cut(frozenset({("a", "b")}))
-            found.near[1].write(b"ping")
-            found.far[1].write(b"pong")
-            assert await found.near[0].readexactly(4) == b"pong"
-            assert await nothing_comes(found.far[0])
-            found.proxies.cut(frozenset())
-            assert await found.far[0].readexactly(4) == b"ping"
-
-    asyncio.run(main())
+    async with pair() as found:
+        found.proxies.cut(frozenset({("a", "b")}))
+        found.near[1].write(b"ping")
+        found.far[1].write(b"pong")
+        assert await found.near[0].readexactly(4) == b"pong"
+        assert await nothing_comes(found.far[0])
+        found.proxies.cut(frozenset())
+        assert await found.far[0].readexactly(4) == b"ping"
 
 
-def test_delay_is_added() -> None:
+async def test_delay_is_added() -> None:
     """Data on a delayed link arrives as late as was asked for."""
-
-    async def main() -> None:
-        async with pair() as found:
-            found.proxies.shape(Shape(delay_ms=80))
-            began = time.monotonic()
-            found.near[1].write(b"ping")
-            await found.far[0].readexactly(4)
-            assert time.monotonic() - began > 0.07
-
-    asyncio.run(main())
+    async with pair() as found:
+        found.proxies.shape(Shape(delay_ms=80))
+        began = time.monotonic()
+        found.near[1].write(b"ping")
+        await found.far[0].readexactly(4)
+        assert time.monotonic() - began > 0.07
 
 
-def test_an_end_that_closes_closes_the_other() -> None:
+async def test_an_end_that_closes_closes_the_other() -> None:
     """If one side closes the connection, the other side does not stay open."""
-
-    async def main() -> None:
-        async with pair() as found:
-            found.near[1].close()
-            with suppress(ConnectionResetError):
-                assert await asyncio.wait_for(found.far[0].read(1), 5) == b""
-
-    asyncio.run(main())
+    async with pair() as found:
+        found.near[1].close()
+        with suppress(ConnectionResetError):
+            assert await asyncio.wait_for(found.far[0].read(1), 5) == b""
 
 
 def test_the_process_behind_a_port_is_found() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection
 from pathlib import Path
 
@@ -63,7 +62,7 @@ def test_nodes_that_do_not_run_count_for_nobody(tmp_path: Path) -> None:
     assert lacking(cluster) == NODES
 
 
-def test_who_gains_is_told_before_and_who_loses_after(tmp_path: Path) -> None:
+async def test_who_gains_is_told_before_and_who_loses_after(tmp_path: Path) -> None:
     """While a cut changes, no node that may have a majority is reported to lack one."""
     cluster = Paper(tmp_path)
     told: list[list[str]] = []
@@ -74,12 +73,8 @@ def test_who_gains_is_told_before_and_who_loses_after(tmp_path: Path) -> None:
 
     cluster.hosts.cut = cut  # type: ignore[method-assign]
     cluster.on_change = lambda: told.append(lacking(cluster))
-
-    async def main() -> None:
-        await cluster.cut(pairs_of("isolate", NODES))
-        await cluster.cut(pairs_of("isolate", NODES[::-1]))
-        await cluster.cut([])
-
-    asyncio.run(main())
+    await cluster.cut(pairs_of("isolate", NODES))
+    await cluster.cut(pairs_of("isolate", NODES[::-1]))
+    await cluster.cut([])
     assert at_work == [[], [], []]
     assert told == [[], ["n1"], [], ["n5"], [], []]

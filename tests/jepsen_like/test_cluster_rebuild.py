@@ -80,65 +80,53 @@ def test_what_nodes_say_is_understood() -> None:
     assert REFUSAL in REMEDY
 
 
-def test_a_node_that_refuses_its_files_is_rebuilt(tmp_path: Path) -> None:
+async def test_a_node_that_refuses_its_files_is_rebuilt(tmp_path: Path) -> None:
     """It starts again with an empty disk.
 
     The history has the begin and the end of that fault, and the run has no other problem.
     """
-
-    async def main() -> None:
-        async with shells(tmp_path) as cluster:
-            cluster.kill("n2")
-            cluster.damage("n2")
-            cluster.start("n2")
-            await judged_its_files(cluster, "n2")
-            assert REFUSAL in (cluster.refuses("n2") or "")
-            await rebuild_refusing(cluster)
-            await back(cluster)
-            assert cluster.is_running("n2") and not (cluster.data_dir("n2") / "damaged").exists()
-            assert cluster.told == [("fault", "rebuild", ["n2"]), ("heal", "rebuild", ["n2"])]
-            assert cluster.surprises == [] and cluster.lost_disks == set() and cluster.damaged == set()
-
-    asyncio.run(main())
+    async with shells(tmp_path) as cluster:
+        cluster.kill("n2")
+        cluster.damage("n2")
+        cluster.start("n2")
+        await judged_its_files(cluster, "n2")
+        assert REFUSAL in (cluster.refuses("n2") or "")
+        await rebuild_refusing(cluster)
+        await back(cluster)
+        assert cluster.is_running("n2") and not (cluster.data_dir("n2") / "damaged").exists()
+        assert cluster.told == [("fault", "rebuild", ["n2"]), ("heal", "rebuild", ["n2"])]
+        assert cluster.surprises == [] and cluster.lost_disks == set() and cluster.damaged == set()
 
 
-def test_a_node_that_refuses_only_at_a_later_start_is_rebuilt_then(tmp_path: Path) -> None:
+async def test_a_node_that_refuses_only_at_a_later_start_is_rebuilt_then(tmp_path: Path) -> None:
     """A node may start although its files are damaged.
 
     The runner remembers that, and rebuilds the node when it refuses.
     """
-
-    async def main() -> None:
-        async with shells(tmp_path) as cluster:
-            for node in ("n1", "n3"):
-                cluster.damage(node)
-            await rebuild_refusing(cluster)
-            assert cluster.told == [] and cluster.damaged == {"n1", "n3"}  # both run: there is nothing to do yet
-            for node in ("n1", "n3"):
-                cluster.kill(node)
-            await cluster.nemeses.heal()  # starts both
-            await cluster.wait_ready(NODES)
-            rebuilt = [event for event in cluster.told if event[1] == "rebuild"]
-            assert rebuilt == [(f, "rebuild", [node]) for node in ("n1", "n3") for f in ("fault", "heal")]
-            assert cluster.nemeses.rebuilt == ["n1", "n3"] and cluster.surprises == []
-
-    asyncio.run(main())
+    async with shells(tmp_path) as cluster:
+        for node in ("n1", "n3"):
+            cluster.damage(node)
+        await rebuild_refusing(cluster)
+        assert cluster.told == [] and cluster.damaged == {"n1", "n3"}  # both run: there is nothing to do yet
+        for node in ("n1", "n3"):
+            cluster.kill(node)
+        await cluster.nemeses.heal()  # starts both
+        await cluster.wait_ready(NODES)
+        rebuilt = [event for event in cluster.told if event[1] == "rebuild"]
+        assert rebuilt == [(f, "rebuild", [node]) for node in ("n1", "n3") for f in ("fault", "heal")]
+        assert cluster.nemeses.rebuilt == ["n1", "n3"] and cluster.surprises == []
 
 
-def test_a_node_that_ends_for_another_reason_is_not_rebuilt(tmp_path: Path) -> None:
+async def test_a_node_that_ends_for_another_reason_is_not_rebuilt(tmp_path: Path) -> None:
     """If the message does not name the remedy, the node keeps its disk, and its end is a problem of the run."""
-
-    async def main() -> None:
-        async with shells(tmp_path) as cluster:
-            cluster.kill("n2")
-            cluster.damage("n2", "broken")
-            cluster.start("n2")
-            await judged_its_files(cluster, "n2")
-            await rebuild_refusing(cluster)
-            assert cluster.told == [] and (cluster.data_dir("n2") / "broken").exists()
-            assert len(cluster.surprises) == 1 and "no such luck" in cluster.surprises[0]
-
-    asyncio.run(main())
+    async with shells(tmp_path) as cluster:
+        cluster.kill("n2")
+        cluster.damage("n2", "broken")
+        cluster.start("n2")
+        await judged_its_files(cluster, "n2")
+        await rebuild_refusing(cluster)
+        assert cluster.told == [] and (cluster.data_dir("n2") / "broken").exists()
+        assert len(cluster.surprises) == 1 and "no such luck" in cluster.surprises[0]
 
 
 def test_a_node_that_ends_while_it_is_stopped_is_judged_at_once(tmp_path: Path) -> None:

@@ -79,38 +79,28 @@ def hold_packets_until_the_fault(laboratory):
     laboratory._faults.inject = inject_behind_packets
 
 
-def test_shared_replaces_a_killed_gateway(tmp_path):
-    async def main():
-        async with Laboratory.open(tmp_path, BUSY_TIMING, others=2) as laboratory:
-            trial = await laboratory.run("kill", as_leader=True)
-            assert f"{trial.gateway} is the leader" in laboratory.site.log(trial.gateway)
-            assert_survived(trial)
-            await assert_second_carrier_is_found(laboratory)
-
-    asyncio.run(main())
+async def test_shared_replaces_a_killed_gateway(tmp_path):
+    async with Laboratory.open(tmp_path, BUSY_TIMING, others=2) as laboratory:
+        trial = await laboratory.run("kill", as_leader=True)
+        assert f"{trial.gateway} is the leader" in laboratory.site.log(trial.gateway)
+        assert_survived(trial)
+        await assert_second_carrier_is_found(laboratory)
 
 
-def test_floating_moves_the_route_after_a_power_failure(tmp_path):
-    async def main():
-        async with Laboratory.open(
-            tmp_path, BUSY_TIMING, setup=Setup("floating", ROUTED, ip_version=6), others=1
-        ) as laboratory:
-            laboratory.user.mute()  # The next holder must send the handshake initiation, and through her NAT.
-            if not uses_kernel():
-                hold_packets_until_the_fault(laboratory)
-            assert_survived(await laboratory.run("off", as_leader=True))
-            await assert_open_standby_is_found(laboratory)
-
-    asyncio.run(main())
+async def test_floating_moves_the_route_after_a_power_failure(tmp_path):
+    async with Laboratory.open(
+        tmp_path, BUSY_TIMING, setup=Setup("floating", ROUTED, ip_version=6), others=1
+    ) as laboratory:
+        laboratory.user.mute()  # The next holder must send the handshake initiation, and through her NAT.
+        if not uses_kernel():
+            hold_packets_until_the_fault(laboratory)
+        assert_survived(await laboratory.run("off", as_leader=True))
+        await assert_open_standby_is_found(laboratory)
 
 
-def test_balanced_follows_a_rehash(tmp_path):
+async def test_balanced_follows_a_rehash(tmp_path):
     """All gateways have her as a peer all the time. That is no overlap, until a second one gives her an address."""
     setup = Setup("balanced", ROUTED, check_every_ms=2_000)  # A quicker check could fail on a busy machine.
-
-    async def main():
-        async with Laboratory.open(tmp_path, BUSY_TIMING, setup=setup, others=1) as laboratory:
-            assert_survived(await laboratory.run("rehash"))
-            await assert_second_carrier_is_found(laboratory)
-
-    asyncio.run(main())
+    async with Laboratory.open(tmp_path, BUSY_TIMING, setup=setup, others=1) as laboratory:
+        assert_survived(await laboratory.run("rehash"))
+        await assert_second_carrier_is_found(laboratory)

@@ -1,6 +1,5 @@
 """Public addresses at real nodes: from cluster.conf into the map, through commands, and through a restore."""
 
-import asyncio
 import json
 import shutil
 
@@ -51,22 +50,18 @@ def test_commands_set_show_and_remove_them(run):
     run(test, public_addresses={"vpn-1": FIRST})
 
 
-def test_the_leader_refuses_addresses_that_help_no_client(monkeypatch):
+async def test_the_leader_refuses_addresses_that_help_no_client(monkeypatch):
     monkeypatch.setattr("raftstore.store.node.cluster_changes.REFUSED_TIMES", 1)
-
-    async def test():
-        async with local_cluster({"a": {"public_address": FIRST}, "b": {"role": "learner"}}) as nodes:
-            now = nodes["a"].cluster_map()
-            assert (now.public_address("a"), now.public_address("b")) == (FIRST, None)
-            for wrong, why in (
-                ({"c": "x:1"}, "c would have a public address, but be no member"),
-                ({"a": "0.0.0.0:1"}, "no host can have this address"),
-                ({"a": "x:1", "b": "X:1"}, "a and b would have the same public address x:1"),
-            ):
-                with pytest.raises(Unavailable, match=why):
-                    await nodes["a"].change_map(now.with_public_addresses(wrong))
-
-    asyncio.run(test())
+    async with local_cluster({"a": {"public_address": FIRST}, "b": {"role": "learner"}}) as nodes:
+        now = nodes["a"].cluster_map()
+        assert (now.public_address("a"), now.public_address("b")) == (FIRST, None)
+        for wrong, why in (
+            ({"c": "x:1"}, "c would have a public address, but be no member"),
+            ({"a": "0.0.0.0:1"}, "no host can have this address"),
+            ({"a": "x:1", "b": "X:1"}, "a and b would have the same public address x:1"),
+        ):
+            with pytest.raises(Unavailable, match=why):
+                await nodes["a"].change_map(now.with_public_addresses(wrong))
 
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])

@@ -132,121 +132,106 @@ async def assert_not_served(link):
 
 
 @pytest.mark.parametrize("takeover", ["manual", "auto"])
-def test_the_client_keeps_its_session_through_each_fault(takeover):
-    async def main():
-        async with three_nodes(takeover) as cluster:
-            client = cluster.client()
-            link = await cluster.served(client, "vpn-1")
-            session_id, first_ticket = link.session_id, client.tickets[-1]
+async def test_the_client_keeps_its_session_through_each_fault(takeover):
+    async with three_nodes(takeover) as cluster:
+        client = cluster.client()
+        link = await cluster.served(client, "vpn-1")
+        session_id, first_ticket = link.session_id, client.tickets[-1]
 
-            async def resume_at(node):
-                nonlocal link
-                previous, link = link, await cluster.served(client, node)
-                assert link.session_id == session_id
-                return previous
+        async def resume_at(node):
+            nonlocal link
+            previous, link = link, await cluster.served(client, node)
+            assert link.session_id == session_id
+            return previous
 
-            await assert_not_served(await resume_at("vpn-1"))
+        await assert_not_served(await resume_at("vpn-1"))
 
-            cluster.kill("vpn-1")
-            await resume_at("vpn-2")
-            await cluster.restart("vpn-1")
+        cluster.kill("vpn-1")
+        await resume_at("vpn-2")
+        await cluster.restart("vpn-1")
 
-            cluster.freeze("vpn-2")
-            waiting_at_the_paused_node = asyncio.create_task(assert_not_served(await resume_at("vpn-3")))
-            await asyncio.sleep(0.05)  # The packet should be there before the node hears of the takeover.
-            cluster.thaw("vpn-2")
-            await waiting_at_the_paused_node
-            await cluster.wait_ready(NODES)
+        cluster.freeze("vpn-2")
+        waiting_at_the_paused_node = asyncio.create_task(assert_not_served(await resume_at("vpn-3")))
+        await asyncio.sleep(0.05)  # The packet should be there before the node hears of the takeover.
+        cluster.thaw("vpn-2")
+        await waiting_at_the_paused_node
+        await cluster.wait_ready(NODES)
 
-            await cluster.isolate("vpn-3")
-            await assert_not_served(await resume_at("vpn-1"))
-            await cluster.isolate(None)
-            await cluster.wait_ready(NODES)
+        await cluster.isolate("vpn-3")
+        await assert_not_served(await resume_at("vpn-1"))
+        await cluster.isolate(None)
+        await cluster.wait_ready(NODES)
 
-            assert await cluster.stop("vpn-1") == 0  # SIGTERM drains it.
-            await resume_at("vpn-2")
-            await cluster.restart("vpn-1")
+        assert await cluster.stop("vpn-1") == 0  # SIGTERM drains it.
+        await resume_at("vpn-2")
+        await cluster.restart("vpn-1")
 
-            cluster.kill(*NODES)
-            await cluster.restart(*NODES)
-            await resume_at("vpn-3")
-            for node in NODES:
-                await cluster.wait_refused(first_ticket, node, "REPLAY_DETECTED")
-
-    asyncio.run(main())
+        cluster.kill(*NODES)
+        await cluster.restart(*NODES)
+        await resume_at("vpn-3")
+        for node in NODES:
+            await cluster.wait_refused(first_ticket, node, "REPLAY_DETECTED")
 
 
-def test_a_ticket_counts_once_across_the_cluster():
-    async def main():
-        async with three_nodes() as cluster:
-            client = cluster.client()
-            await cluster.served(client, "vpn-1")
-            wins = 0
-            async with asyncio.timeout(PATIENCE_S):
-                while wins < 5:
-                    ticket = client.tickets.pop()
-                    verdicts = await asyncio.gather(*(cluster.verdict(ticket, node) for node in [*NODES, "vpn-1"]))
-                    winners = [bought for said, bought in verdicts if said == "SERVED"]
-                    assert len(winners) <= 1
-                    assert not any(bought for said, bought in verdicts if said != "SERVED")
-                    if winners:  # On a busy machine all four can time out.
-                        wins += 1
-                        client.tickets.extend(winners[0])
-                        await cluster.wait_refused(ticket, NODES[wins % 3], "REPLAY_DETECTED")
-                    else:
-                        await cluster.served(client, "vpn-1")
-
-    asyncio.run(main())
+async def test_a_ticket_counts_once_across_the_cluster():
+    async with three_nodes() as cluster:
+        client = cluster.client()
+        await cluster.served(client, "vpn-1")
+        wins = 0
+        async with asyncio.timeout(PATIENCE_S):
+            while wins < 5:
+                ticket = client.tickets.pop()
+                verdicts = await asyncio.gather(*(cluster.verdict(ticket, node) for node in [*NODES, "vpn-1"]))
+                winners = [bought for said, bought in verdicts if said == "SERVED"]
+                assert len(winners) <= 1
+                assert not any(bought for said, bought in verdicts if said != "SERVED")
+                if winners:  # On a busy machine all four can time out.
+                    wins += 1
+                    client.tickets.extend(winners[0])
+                    await cluster.wait_refused(ticket, NODES[wins % 3], "REPLAY_DETECTED")
+                else:
+                    await cluster.served(client, "vpn-1")
 
 
-def test_during_a_drain_the_client_is_served_at_a_node_that_did_not_get_its_session():
-    async def main():
-        async with three_nodes() as cluster:
-            client = cluster.client()
-            session_id = (await cluster.served(client, "vpn-1")).session_id
-            async with Api(cluster.endpoint("vpn-1")) as api:
-                await api.drain()
-                target = (await api.get(session_id)).owner
-            [third] = set(NODES) - {"vpn-1", target}
-            for node in (third, target):
-                assert (await cluster.served(client, node)).session_id == session_id
-
-    asyncio.run(main())
+async def test_during_a_drain_the_client_is_served_at_a_node_that_did_not_get_its_session():
+    async with three_nodes() as cluster:
+        client = cluster.client()
+        session_id = (await cluster.served(client, "vpn-1")).session_id
+        async with Api(cluster.endpoint("vpn-1")) as api:
+            await api.drain()
+            target = (await api.get(session_id)).owner
+        [third] = set(NODES) - {"vpn-1", target}
+        for node in (third, target):
+            assert (await cluster.served(client, node)).session_id == session_id
 
 
-def test_a_ticket_of_an_ended_life_is_refused_and_a_damaged_one_gets_a_new_session():
-    async def main():
-        async with three_nodes() as cluster:
-            client = cluster.client()
-            session_id = (await cluster.served(client, "vpn-1")).session_id
-            ticket = client.tickets[-1]
-            async with Api(cluster.endpoint("vpn-1")) as api:
-                session = await api.get(session_id)
-                session = await api.terminate(session_id, expected_version=session.state_version)
-                await cluster.wait_refused(ticket, "vpn-2", "SESSION_TERMINATED")
-                await api.create(session_id, expected_version=session.state_version, value=b"another life")
-                await cluster.wait_refused(ticket, "vpn-2", "SESSION_TERMINATED")
-            ticket.ticket = ticket.ticket[:-1]
-            assert (await cluster.served(cluster.client(ticket), "vpn-3")).session_id != session_id
-
-    asyncio.run(main())
+async def test_a_ticket_of_an_ended_life_is_refused_and_a_damaged_one_gets_a_new_session():
+    async with three_nodes() as cluster:
+        client = cluster.client()
+        session_id = (await cluster.served(client, "vpn-1")).session_id
+        ticket = client.tickets[-1]
+        async with Api(cluster.endpoint("vpn-1")) as api:
+            session = await api.get(session_id)
+            session = await api.terminate(session_id, expected_version=session.state_version)
+            await cluster.wait_refused(ticket, "vpn-2", "SESSION_TERMINATED")
+            await api.create(session_id, expected_version=session.state_version, value=b"another life")
+            await cluster.wait_refused(ticket, "vpn-2", "SESSION_TERMINATED")
+        ticket.ticket = ticket.ticket[:-1]
+        assert (await cluster.served(cluster.client(ticket), "vpn-3")).session_id != session_id
 
 
-def test_the_client_command_resumes_at_the_next_node():
-    async def main():
-        async with three_nodes() as cluster:
-            addresses = [address_of(cluster.hosts, node) for node in NODES]
-            command = [sys.executable, "-m", "examples.quic_echo.client", cluster.certificate, *addresses]
-            log = cluster.log_path("client")
-            cluster.processes["client"] = ChildProcess(command, log=log, env=python_environment())
+async def test_the_client_command_resumes_at_the_next_node():
+    async with three_nodes() as cluster:
+        addresses = [address_of(cluster.hosts, node) for node in NODES]
+        command = [sys.executable, "-m", "examples.quic_echo.client", cluster.certificate, *addresses]
+        log = cluster.log_path("client")
+        cluster.processes["client"] = ChildProcess(command, log=log, env=python_environment())
 
-            def echoes():
-                return re.findall(r"(\S+) echoes line \d+ in session (\S+)\n", cluster.log("client"))
+        def echoes():
+            return re.findall(r"(\S+) echoes line \d+ in session (\S+)\n", cluster.log("client"))
 
-            await until(lambda: bool(echoes()), "the first echo")
-            first, session_id = echoes()[-1]
-            cluster.kill(NODES[addresses.index(first)])
-            await until(lambda: echoes()[-1][0] != first, "an echo from another node")
-            assert echoes()[-1][1] == session_id
-
-    asyncio.run(main())
+        await until(lambda: bool(echoes()), "the first echo")
+        first, session_id = echoes()[-1]
+        cluster.kill(NODES[addresses.index(first)])
+        await until(lambda: echoes()[-1][0] != first, "an echo from another node")
+        assert echoes()[-1][1] == session_id

@@ -1,6 +1,5 @@
 """What the example VPN must refuse: strangers, copied and replayed requests, and two holders of one inner address."""
 
-import asyncio
 import os
 from dataclasses import replace
 
@@ -26,103 +25,81 @@ async def answers_to(client, server, *requests):
     return [message for message in client.heard if message not in barriers]
 
 
-def test_a_request_without_a_valid_mac_gets_no_answer():
+async def test_a_request_without_a_valid_mac_gets_no_answer():
     """Not even the refusal that the session has ended, which a stranger could save for the user's next session."""
-
-    async def main():
-        async with three_servers(timing=STEADY) as (servers, client):
-            server = servers[0]
-            await server.tunnels["alice"].handle.logout()
-            cookie = (await client.challenge_from(server.address)).cookie
-            reconnect = Reconnect("alice", cookie, 1, prove(client._session_key, cookie))
-            requests = [last(client.sent, Hello), Login("alice", cookie, client._public_key), reconnect]
-            forged = [sign(request, os.urandom(32)) for request in requests]
-            unknown_user = [sign(replace(request, user="bob"), ALICE.key) for request in requests]
-            assert await answers_to(client, server, *forged, *unknown_user) == []
-            [refusal] = await answers_to(client, server, sign(reconnect, ALICE.key))
-            assert refusal.reason == "SESSION_TERMINATED"
-
-    asyncio.run(main())
+    async with three_servers(timing=STEADY) as (servers, client):
+        server = servers[0]
+        await server.tunnels["alice"].handle.logout()
+        cookie = (await client.challenge_from(server.address)).cookie
+        reconnect = Reconnect("alice", cookie, 1, prove(client._session_key, cookie))
+        requests = [last(client.sent, Hello), Login("alice", cookie, client._public_key), reconnect]
+        forged = [sign(request, os.urandom(32)) for request in requests]
+        unknown_user = [sign(replace(request, user="bob"), ALICE.key) for request in requests]
+        assert await answers_to(client, server, *forged, *unknown_user) == []
+        [refusal] = await answers_to(client, server, sign(reconnect, ALICE.key))
+        assert refusal.reason == "SESSION_TERMINATED"
 
 
-def test_a_recorded_refusal_does_not_end_a_later_session():
-    async def main():
-        async with three_servers(timing=STEADY) as (servers, client), watched_client() as laptop:
-            await servers[0].tunnels["alice"].handle.logout()
-            client.ask(servers[0].address)
-            await until(lambda: client.end)
-            await laptop.arrive_at(servers[0].address)
-            laptop.ask(servers[0].address)
-            laptop.datagram_received(encode(last(client.heard, Refused)), ("127.0.0.1", 1))
-            assert laptop.is_asking and not laptop.end
-
-    asyncio.run(main())
+async def test_a_recorded_refusal_does_not_end_a_later_session():
+    async with three_servers(timing=STEADY) as (servers, client), watched_client() as laptop:
+        await servers[0].tunnels["alice"].handle.logout()
+        client.ask(servers[0].address)
+        await until(lambda: client.end)
+        await laptop.arrive_at(servers[0].address)
+        laptop.ask(servers[0].address)
+        laptop.datagram_received(encode(last(client.heard, Refused)), ("127.0.0.1", 1))
+        assert laptop.is_asking and not laptop.end
 
 
 @pytest.mark.parametrize("kind", [Login, Reconnect])
-def test_a_copy_that_arrives_first_does_not_draw_the_session_to_its_address(kind):
-    async def main():
-        async with three_servers(timing=STEADY) as (servers, client), watched_client() as copier:
-            server = servers[1]
-            cookie = (await client.challenge_from(server.address)).cookie
-            if kind is Login:
-                request = sign(Login("alice", cookie, client._public_key), ALICE.key)
-            else:
-                request = sign(Reconnect("alice", cookie, 99, prove(client._session_key, cookie)), ALICE.key)
-            assert await answers_to(copier, server, request) == []
-            assert of_kind(await answers_to(client, server, request), Bound)
-            assert (await server.node.get("alice")).binding.remote == client.address
-
-    asyncio.run(main())
+async def test_a_copy_that_arrives_first_does_not_draw_the_session_to_its_address(kind):
+    async with three_servers(timing=STEADY) as (servers, client), watched_client() as copier:
+        server = servers[1]
+        cookie = (await client.challenge_from(server.address)).cookie
+        if kind is Login:
+            request = sign(Login("alice", cookie, client._public_key), ALICE.key)
+        else:
+            request = sign(Reconnect("alice", cookie, 99, prove(client._session_key, cookie)), ALICE.key)
+        assert await answers_to(copier, server, request) == []
+        assert of_kind(await answers_to(client, server, request), Bound)
+        assert (await server.node.get("alice")).binding.remote == client.address
 
 
-def test_a_second_login_takes_the_inner_address_from_the_first_and_has_a_new_key():
-    async def main():
-        async with three_servers(timing=STEADY) as (servers, client), watched_client() as laptop:
-            await laptop.arrive_at(servers[1].address)
-            assert await answers_to(client, servers[0], client.channel.encrypt(b"from 10.9.0.2")) == []
-            assert laptop._session_key != client._session_key
-            client.ask(servers[2].address)
-            assert await until(lambda: client.end) == "SESSION_TERMINATED"
-            assert await laptop.wait_echo() == servers[1].address
-
-    asyncio.run(main())
+async def test_a_second_login_takes_the_inner_address_from_the_first_and_has_a_new_key():
+    async with three_servers(timing=STEADY) as (servers, client), watched_client() as laptop:
+        await laptop.arrive_at(servers[1].address)
+        assert await answers_to(client, servers[0], client.channel.encrypt(b"from 10.9.0.2")) == []
+        assert laptop._session_key != client._session_key
+        client.ask(servers[2].address)
+        assert await until(lambda: client.end) == "SESSION_TERMINATED"
+        assert await laptop.wait_echo() == servers[1].address
 
 
-def test_a_replayed_request_gets_no_answer_even_from_its_own_address():
-    async def main():
-        async with three_servers(timing=STEADY) as (servers, client):
-            await client.arrive_at(servers[0].address)
-            recorded = [last(client.sent, Login), last(client.sent, Reconnect)]
-            handle = servers[0].tunnels["alice"].handle
-            for server in servers:
-                assert await answers_to(client, server, *recorded) == []
-            assert handle.is_live
-
-    asyncio.run(main())
+async def test_a_replayed_request_gets_no_answer_even_from_its_own_address():
+    async with three_servers(timing=STEADY) as (servers, client):
+        await client.arrive_at(servers[0].address)
+        recorded = [last(client.sent, Login), last(client.sent, Reconnect)]
+        handle = servers[0].tunnels["alice"].handle
+        for server in servers:
+            assert await answers_to(client, server, *recorded) == []
+        assert handle.is_live
 
 
-def test_a_reconnect_that_was_overtaken_evicts_nobody():
-    async def main():
-        async with three_servers(timing=STEADY) as (servers, client):
-            cookie = (await client.challenge_from(servers[2].address)).cookie
-            delayed = sign(Reconnect("alice", cookie, 1, prove(client._session_key, cookie)), ALICE.key)
-            await client.arrive_at(servers[1].address)
-            [refusal] = await answers_to(client, servers[2], delayed)
-            assert refusal.reason == "REPLAY_DETECTED"
-            assert servers[1].tunnels["alice"].handle.is_live
-
-    asyncio.run(main())
+async def test_a_reconnect_that_was_overtaken_evicts_nobody():
+    async with three_servers(timing=STEADY) as (servers, client):
+        cookie = (await client.challenge_from(servers[2].address)).cookie
+        delayed = sign(Reconnect("alice", cookie, 1, prove(client._session_key, cookie)), ALICE.key)
+        await client.arrive_at(servers[1].address)
+        [refusal] = await answers_to(client, servers[2], delayed)
+        assert refusal.reason == "REPLAY_DETECTED"
+        assert servers[1].tunnels["alice"].handle.is_live
 
 
-def test_a_challenge_is_no_larger_than_its_hello():
-    async def main():
-        async with three_servers(timing=STEADY) as (servers, client):
-            challenge = await client.challenge_from(servers[0].address)
-            assert len(encode(challenge)) <= len(encode(last(client.sent, Hello)))
-            assert await answers_to(client, servers[0], sign(Hello("alice", b""), ALICE.key)) == []
-
-    asyncio.run(main())
+async def test_a_challenge_is_no_larger_than_its_hello():
+    async with three_servers(timing=STEADY) as (servers, client):
+        challenge = await client.challenge_from(servers[0].address)
+        assert len(encode(challenge)) <= len(encode(last(client.sent, Hello)))
+        assert await answers_to(client, servers[0], sign(Hello("alice", b""), ALICE.key)) == []
 
 
 def test_a_cookie_is_valid_once_for_one_user_address_and_process_and_expires(monkeypatch):

@@ -42,36 +42,33 @@ def test_the_demo_keeps_one_session_through_a_new_address_a_drain_a_pause_and_a_
     assert end == "She has logged in once, and still has her session."
 
 
-def test_under_the_policy_terminate_a_key_is_worthless_after_a_kill():
-    async def main():
-        async with LocalVpn(partition_policy="terminate") as vpn:
-            client = WatchedClient(vpn.alice, list(vpn.node_at))
-            running = asyncio.create_task(client.run())
-            owner = vpn.node_at[await client.wait_echo()]
-            channel = client.channel
-            vpn.kill(owner)
-            assert await asyncio.wait_for(running, 60) in ("SESSION_TERMINATED", "SESSION_EXPIRED")
+async def test_under_the_policy_terminate_a_key_is_worthless_after_a_kill():
+    async with LocalVpn(partition_policy="terminate") as vpn:
+        client = WatchedClient(vpn.alice, list(vpn.node_at))
+        running = asyncio.create_task(client.run())
+        owner = vpn.node_at[await client.wait_echo()]
+        channel = client.channel
+        vpn.kill(owner)
+        assert await asyncio.wait_for(running, 60) in ("SESSION_TERMINATED", "SESSION_EXPIRED")
 
-            vpn.start(owner)
-            await vpn.wait_ready(owner)
-            await client.open_socket()
-            for address in vpn.node_at:
+        vpn.start(owner)
+        await vpn.wait_ready(owner)
+        await client.open_socket()
+        for address in vpn.node_at:
 
-                def is_refused(address=address):
-                    if not client.is_asking and client.end != "SESSION_TERMINATED":
-                        client.ask(address)
-                    return client.end == "SESSION_TERMINATED"
+            def is_refused(address=address):
+                if not client.is_asking and client.end != "SESSION_TERMINATED":
+                    client.ask(address)
+                return client.end == "SESSION_TERMINATED"
 
-                client.end = ""
-                client.heard.clear()
-                client.transmit(channel.encrypt(b"with the old key"), address)
-                await until(is_refused, f"the refusal of {address}")
-                assert all(isinstance(message, Challenge | Refused) for message in client.heard)
-            client.close()
-            session = await vpn.clients[owner].get("alice")
-            assert (session.state, session.reason) == (SessionState.TERMINATED, "OWNER_LOST")
-
-    asyncio.run(main())
+            client.end = ""
+            client.heard.clear()
+            client.transmit(channel.encrypt(b"with the old key"), address)
+            await until(is_refused, f"the refusal of {address}")
+            assert all(isinstance(message, Challenge | Refused) for message in client.heard)
+        client.close()
+        session = await vpn.clients[owner].get("alice")
+        assert (session.state, session.reason) == (SessionState.TERMINATED, "OWNER_LOST")
 
 
 @pytest.mark.parametrize(

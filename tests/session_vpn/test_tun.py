@@ -70,16 +70,13 @@ async def wait_for_ping(host):
     await until(is_answered, "a ping is answered", poll_s=0.05)
 
 
-def test_a_ping_passes_through_the_tunnel_before_and_after_a_kill(network):
-    async def main():
-        async with NodesWithTun(network) as vpn:
-            vpn.start_client()
-            await wait_for_ping(network.switch)
-            *_, serving = vpn.log("alice").splitlines()
-            address = serving.split()[0]
-            [owner] = [node for node in NODES if vpn.addresses[node] == address]
-            vpn.kill(owner)
-            await wait_for_ping(network.switch)
-            assert vpn.log("alice").splitlines()[-1].split()[0] != address
-
-    asyncio.run(main())
+async def test_a_ping_passes_through_the_tunnel_before_and_after_a_kill(network):
+    async with NodesWithTun(network) as vpn:
+        vpn.start_client()
+        await wait_for_ping(network.switch)
+        *_, serving = vpn.log("alice").splitlines()
+        address = serving.split()[0]
+        [owner] = [node for node in NODES if vpn.addresses[node] == address]
+        vpn.kill(owner)
+        await wait_for_ping(network.switch)
+        assert vpn.log("alice").splitlines()[-1].split()[0] != address

@@ -1,7 +1,5 @@
 """What a node tells its gateway about leases, and what the gateway tells the others about itself."""
 
-import asyncio
-
 import pytest
 
 from raftstore import Binding, local_cluster
@@ -15,59 +13,48 @@ HOUR_MS = 3_600_000
 pytestmark = pytest.mark.usefixtures("without_tls")
 
 
-def test_a_node_may_act_for_as_long_as_a_former_process_of_it_may():
+async def test_a_node_may_act_for_as_long_as_a_former_process_of_it_may():
     """That one may have a longer lease than the present one, and run on another machine."""
 
     def remember_former_process(runtime):
         nodes = runtime.machine.nodes
         nodes["vpn-1"] = nodes["vpn-1"]._replace(fence_until_ms=runtime.machine.clock_ms + HOUR_MS)
 
-    async def main():
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
-            node._call(remember_former_process)
-            assert GatewayApi(node).leases().by_node["vpn-1"].may_act_ms > HOUR_MS / 2
-
-    asyncio.run(main())
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        node._call(remember_former_process)
+        assert GatewayApi(node).leases().by_node["vpn-1"].may_act_ms > HOUR_MS / 2
 
 
-def test_the_report_of_a_former_process_does_not_count():
+async def test_the_report_of_a_former_process_does_not_count():
     """It may tell of clients that were released on another machine, or of a data path that was healthy then."""
-
-    async def main():
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
-            former = GatewayReport(GatewayReport.run_of(node._runtime.incarnation ^ 1), 1, has_gate=False)
-            await write_reserved(node, "vpn-1", former.encode())
-            report = GatewayApi(node).report
-            assert not report.is_known(has_gate=False)
-            await report.publish(has_gate=False, fitness=Fitness.HEALTHY)
-            assert report.is_known(has_gate=False)
-            assert GatewayReport.read(node.table(), "vpn-1").well_since_ms > former.well_since_ms
-
-    asyncio.run(main())
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        former = GatewayReport(GatewayReport.run_of(node._runtime.incarnation ^ 1), 1, has_gate=False)
+        await write_reserved(node, "vpn-1", former.encode())
+        report = GatewayApi(node).report
+        assert not report.is_known(has_gate=False)
+        await report.publish(has_gate=False, fitness=Fitness.HEALTHY)
+        assert report.is_known(has_gate=False)
+        assert GatewayReport.read(node.table(), "vpn-1").well_since_ms > former.well_since_ms
 
 
-def test_a_gateway_reports_a_release_only_after_a_look_under_a_later_lease():
+async def test_a_gateway_reports_a_release_only_after_a_look_under_a_later_lease():
     """A look that has read an earlier lease may have missed that the session has ended."""
+    async with local_cluster(3, timing=TIMING) as nodes:
+        node = nodes["vpn-1"]
+        report = GatewayApi(node).report
 
-    async def main():
-        async with local_cluster(3, timing=TIMING) as nodes:
-            node = nodes["vpn-1"]
-            report = GatewayApi(node).report
+        async def released_ms(until_ns):
+            report.note_clean(until_ns, "")
+            await report.publish(has_gate=False, fitness=Fitness.HEALTHY)
+            return GatewayReport.read(node.table(), "vpn-1").released_ms
 
-            async def released_ms(until_ns):
-                report.note_clean(until_ns, "")
-                await report.publish(has_gate=False, fitness=Fitness.HEALTHY)
-                return GatewayReport.read(node.table(), "vpn-1").released_ms
-
-            await node.create("alice", binding=HERE)
-            await end(nodes["vpn-2"], "alice")
-            await until(lambda: node.status()["sessions_ended"])
-            until_ns = node.lease_until_ns
-            assert [await released_ms(until_ns) for _ in range(2)] == [0, 0]
-            later_ns = node.lease_until_ns
-            await until(lambda: node.lease_until_ns > later_ns)
-            assert await released_ms(node.lease_until_ns) > 0
-
-    asyncio.run(main())
+        await node.create("alice", binding=HERE)
+        await end(nodes["vpn-2"], "alice")
+        await until(lambda: node.status()["sessions_ended"])
+        until_ns = node.lease_until_ns
+        assert [await released_ms(until_ns) for _ in range(2)] == [0, 0]
+        later_ns = node.lease_until_ns
+        await until(lambda: node.lease_until_ns > later_ns)
+        assert await released_ms(node.lease_until_ns) > 0

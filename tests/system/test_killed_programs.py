@@ -10,18 +10,14 @@ from raftstore.system.programs import start_program, wait_or_kill
 
 
 @pytest.mark.parametrize("cancellations", [1, 2])
-def test_a_cancelled_wait_returns_when_the_program_has_ended(cancellations):
+async def test_a_cancelled_wait_returns_when_the_program_has_ended(cancellations):
     """The second cancellation is that of `asyncio.run` at its end."""
-
-    async def main():
-        process = await start_program("sleep", "600", stdin=subprocess.DEVNULL)
-        waiting = asyncio.ensure_future(wait_or_kill(process))
-        for _ in range(cancellations):
-            await asyncio.sleep(0)
-            waiting.cancel()
-        await asyncio.wait((waiting,))
-        found = waiting.cancelled(), process.returncode
-        await process.wait()
-        assert found == (True, -signal.SIGKILL)
-
-    asyncio.run(main())
+    process = await start_program("sleep", "600", stdin=subprocess.DEVNULL)
+    waiting = asyncio.ensure_future(wait_or_kill(process))
+    for _ in range(cancellations):
+        await asyncio.sleep(0)
+        waiting.cancel()
+    await asyncio.wait((waiting,))
+    found = waiting.cancelled(), process.returncode
+    await process.wait()
+    assert found == (True, -signal.SIGKILL)

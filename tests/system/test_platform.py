@@ -64,14 +64,11 @@ def test_an_operator_writes_bundles(tmp_path):
     assert (tmp_path / "gw" / "vpn-2.bundle").exists()
 
 
-def test_an_operator_saves_a_snapshot_of_a_node_on_linux(tmp_path):
-    async def main():
-        async with LocalProcesses(1) as nodes:
-            for command in ("session create alice --ttl 1h --node vpn-1", f"snapshot save {tmp_path}/a.snap"):
-                done = await asyncio.to_thread(python, IMITATION + COMMAND, *command.split(), cwd=nodes.directory)
-                assert done.returncode == 0, done.stderr
-
-    asyncio.run(main())
+async def test_an_operator_saves_a_snapshot_of_a_node_on_linux(tmp_path):
+    async with LocalProcesses(1) as nodes:
+        for command in ("session create alice --ttl 1h --node vpn-1", f"snapshot save {tmp_path}/a.snap"):
+            done = await asyncio.to_thread(python, IMITATION + COMMAND, *command.split(), cwd=nodes.directory)
+            assert done.returncode == 0, done.stderr
     assert python(IMITATION + COMMAND, "snapshot", "inspect", "a.snap", cwd=tmp_path).returncode == 0
 
 

@@ -128,33 +128,29 @@ async def is_served(site, name):
     return any([name in (await client.status())["clients"] for client in site.clients.values()])
 
 
-def test_routine_work_pages_nobody_and_an_outage_does(tmp_path, monkeypatch):
+async def test_routine_work_pages_nobody_and_an_outage_does(tmp_path, monkeypatch):
     if why := why_no_laboratory():
         pytest.skip(why)
     promtool("--version")
     monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", WAIT_S)
+    async with AnnouncingSite() as site, asyncio.TaskGroup() as tasks:
+        monitor = Monitor(site, tmp_path)
+        await manage.add_wireguard_client(monitor.cluster, "alice")
+        await monitor.holder()
+        scraping = tasks.create_task(monitor.run())
 
-    async def main():
-        async with AnnouncingSite() as site, asyncio.TaskGroup() as tasks:
-            monitor = Monitor(site, tmp_path)
-            await manage.add_wireguard_client(monitor.cluster, "alice")
-            await monitor.holder()
-            scraping = tasks.create_task(monitor.run())
+        await do_routine_work(site, monitor)
+        await monitor.assert_raised(["ticket"], by="severity")  # for the nodes that were away
 
-            await do_routine_work(site, monitor)
-            await monitor.assert_raised(["ticket"], by="severity")  # for the nodes that were away
+        for host in site.hosts.values():
+            host.run("nft", "-f", "-", text=FORWARD_DROP)
+        await monitor.assert_pages("RaftstoreNoGatewayFit", Cause.NO_GATEWAY_FIT)
+        for host in site.hosts.values():
+            host.run("nft", "delete table inet docker")
 
-            for host in site.hosts.values():
-                host.run("nft", "-f", "-", text=FORWARD_DROP)
-            await monitor.assert_pages("RaftstoreNoGatewayFit", Cause.NO_GATEWAY_FIT)
-            for host in site.hosts.values():
-                host.run("nft", "delete table inet docker")
-
-            holder = await monitor.holder()
-            site.cloud_is_down.touch()
-            site.kill(holder)
-            await until(lambda: all("cannot announce" in site.log(name) for name in site.running()), within_s=WAIT_S)
-            await monitor.assert_pages("RaftstoreNoHolder", Cause.VIRTUAL_IP_UNANNOUNCED)
-            scraping.cancel()
-
-    asyncio.run(main())
+        holder = await monitor.holder()
+        site.cloud_is_down.touch()
+        site.kill(holder)
+        await until(lambda: all("cannot announce" in site.log(name) for name in site.running()), within_s=WAIT_S)
+        await monitor.assert_pages("RaftstoreNoHolder", Cause.VIRTUAL_IP_UNANNOUNCED)
+        scraping.cancel()

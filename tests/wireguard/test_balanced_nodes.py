@@ -42,31 +42,25 @@ def carriers(site, key):
     return [node_id for node_id, line in allowed_ips(site, key).items() if "/32" in line]
 
 
-def test_a_client_is_fetched_by_the_gateway_to_which_the_network_sends_it(monkeypatch):
+async def test_a_client_is_fetched_by_the_gateway_to_which_the_network_sends_it(monkeypatch):
     if why := why_no_laboratory():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", PATIENCE_S)
+    async with Site(BUSY_TIMING, mode="balanced", health_port=HEALTH_PORT) as site:
+        api = site.clients["vpn-1"]
+        remote = Remote(site.net.near)
+        await change_table(api, lambda _: {clients.CLIENTS + "alice": remote.entry.pack()})
+        owner = (await until_told(api, lambda session: session.owner, session="alice")).owner
+        first, second = (number for number in (1, 2, 3) if f"vpn-{number}" != owner)
 
-    async def main():
-        async with Site(BUSY_TIMING, mode="balanced", health_port=HEALTH_PORT) as site:
-            api = site.clients["vpn-1"]
-            remote = Remote(site.net.near)
-            await change_table(api, lambda _: {clients.CLIENTS + "alice": remote.entry.pack()})
-            owner = (await until_told(api, lambda session: session.owner, session="alice")).owner
-            first, second = (number for number in (1, 2, 3) if f"vpn-{number}" != owner)
+        async def send_to(number):
+            await asyncio.to_thread(wait_until, lambda: readyz(site, number) == 200)
+            sh(remote.host, f"ip route replace {SHARED[0]} via 203.0.113.{number}")
+            await asyncio.to_thread(remote.talk_to, site.net.inside)
+            await until_told(api, lambda s: s.owner == f"vpn-{number}" and s.binding.remote != "none", session="alice")
+            await asyncio.to_thread(wait_until, lambda: carriers(site, remote.key) == [f"vpn-{number}"])
 
-            async def send_to(number):
-                await asyncio.to_thread(wait_until, lambda: readyz(site, number) == 200)
-                sh(remote.host, f"ip route replace {SHARED[0]} via 203.0.113.{number}")
-                await asyncio.to_thread(remote.talk_to, site.net.inside)
-                await until_told(
-                    api, lambda s: s.owner == f"vpn-{number}" and s.binding.remote != "none", session="alice"
-                )
-                await asyncio.to_thread(wait_until, lambda: carriers(site, remote.key) == [f"vpn-{number}"])
-
-            await asyncio.to_thread(wait_until, lambda: allowed_ips(site, remote.key).keys() == site.hosts.keys())
-            await send_to(first)  # by the client's own handshake
-            remote.mute()
-            await send_to(second)  # by a hint and a call
-
-    asyncio.run(main())
+        await asyncio.to_thread(wait_until, lambda: allowed_ips(site, remote.key).keys() == site.hosts.keys())
+        await send_to(first)  # by the client's own handshake
+        remote.mute()
+        await send_to(second)  # by a hint and a call

@@ -27,7 +27,7 @@ async def until_all_say(site, node_ids, condition):
         await until(says_so, poll_s=0.1, forgiven=(RaftstoreError,))
 
 
-def test_a_client_goes_on_while_wg_fails_everywhere_and_the_standbys_restart(tmp_path, monkeypatch):
+async def test_a_client_goes_on_while_wg_fails_everywhere_and_the_standbys_restart(tmp_path, monkeypatch):
     """The holder needs the vote of a standby, and must go on to answer ARP for the virtual IP."""
     if why := why_no_laboratory():
         pytest.skip(why)
@@ -36,28 +36,24 @@ def test_a_client_goes_on_while_wg_fails_everywhere_and_the_standbys_restart(tmp
     wg.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", 60.0)
+    async with Site(BUSY_TIMING, mode="floating") as site:
+        with contextlib.closing(User(site.net, site.net.near)) as user:
+            await change_table(site.clients["vpn-1"], lambda _: {clients.CLIENTS + "alice": user.entry.pack()})
+            await asyncio.to_thread(user.connect, f"{SHARED[0]}:{PORT}")
+            holder = (await site.clients["vpn-1"].get("alice")).owner
+            standbys = sorted(site.clients.keys() - {holder})
 
-    async def main():
-        async with Site(BUSY_TIMING, mode="floating") as site:
-            with contextlib.closing(User(site.net, site.net.near)) as user:
-                await change_table(site.clients["vpn-1"], lambda _: {clients.CLIENTS + "alice": user.entry.pack()})
-                await asyncio.to_thread(user.connect, f"{SHARED[0]}:{PORT}")
-                holder = (await site.clients["vpn-1"].get("alice")).owner
-                standbys = sorted(site.clients.keys() - {holder})
+            is_broken.touch()
+            await until_all_say(site, site.clients, lambda status: "out of order" in str(status["warnings"]))
+            await until_all_say(site, site.clients, lambda status: status["ready"])
+            for standby in standbys:
+                site.kill(standby)
+                site.start(standby)
+                await until_all_say(site, [standby], lambda status: status["quorum"] and status["role"] != "new")
+            await until_all_say(site, standbys, lambda status: "goes on voting" in (status["not_ready"] or ""))
+            site.net.near.run("ip", "neighbour", "flush", "all")
+            await asyncio.to_thread(user.talk)
 
-                is_broken.touch()
-                await until_all_say(site, site.clients, lambda status: "out of order" in str(status["warnings"]))
-                await until_all_say(site, site.clients, lambda status: status["ready"])
-                for standby in standbys:
-                    site.kill(standby)
-                    site.start(standby)
-                    await until_all_say(site, [standby], lambda status: status["quorum"] and status["role"] != "new")
-                await until_all_say(site, standbys, lambda status: "goes on voting" in (status["not_ready"] or ""))
-                site.net.near.run("ip", "neighbour", "flush", "all")
-                await asyncio.to_thread(user.talk)
-
-                is_broken.unlink()
-                await until_all_say(site, site.clients, lambda status: status["ready"] and not status["warnings"])
-                await asyncio.to_thread(user.talk)
-
-    asyncio.run(main())
+            is_broken.unlink()
+            await until_all_say(site, site.clients, lambda status: status["ready"] and not status["warnings"])
+            await asyncio.to_thread(user.talk)

@@ -85,19 +85,15 @@ def test_the_program_gets_address_node_and_epoch_and_its_output_reaches_no_messa
         asyncio.run(run_announce_program(program(tmp_path, "#!/no/such/shell\n"), "192.0.2.1", "vpn-1", 1))
 
 
-def test_the_program_is_told_whether_a_run_is_a_repetition(tmp_path):
+async def test_the_program_is_told_whether_a_run_is_a_repetition(tmp_path):
     runs = tmp_path / "runs"
     path = program(tmp_path, f"#!/bin/sh\necho $RAFTSTORE_ANNOUNCE_REPETITION >> {runs}\ntest $(wc -l < {runs}) != 1\n")
     side = FloatingSide(WireguardTable(address="192.0.2.1", announce_every_ms=1), "vpn-1", path)
     side._virtual_ip = Mock()
     rules = side.make_rules(Mock(node_id="vpn-1", owned_epoch=lambda session_id: 1))
-
-    async def main():
-        rules.carry_own(ADDRESS)
-        await until(lambda: runs.exists() and len(runs.read_text().split()) >= 3)
-        rules.close()
-
-    asyncio.run(main())
+    rules.carry_own(ADDRESS)
+    await until(lambda: runs.exists() and len(runs.read_text().split()) >= 3)
+    rules.close()
     assert runs.read_text().split()[:3] == ["0", "0", "1"]  # The first run has failed.
 
 
@@ -107,7 +103,7 @@ def test_the_settings_are_for_a_program_alone(path, schedule):
     assert FloatingSide(settings, "vpn-1", path).make_rules(Mock())._schedule == schedule
 
 
-def test_a_program_that_is_cancelled_ends_with_all_that_it_has_started(tmp_path):
+async def test_a_program_that_is_cancelled_ends_with_all_that_it_has_started(tmp_path):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
@@ -118,14 +114,11 @@ def test_a_program_that_is_cancelled_ends_with_all_that_it_has_started(tmp_path)
         except BlockingIOError:
             return None  # Somebody still has the pipe open.
 
-    async def main():
-        path = program(tmp_path, f"#!/bin/sh\n(echo; exec sleep 600) > {pipe} &\nwait\n")
-        running = asyncio.ensure_future(run_announce_program(path, "192.0.2.1", "vpn-1", 1))
-        await until(lambda: read() == b"\n")
-        running.cancel()
-        await until(lambda: read() == b"")
-
-    asyncio.run(main())
+    path = program(tmp_path, f"#!/bin/sh\n(echo; exec sleep 600) > {pipe} &\nwait\n")
+    running = asyncio.ensure_future(run_announce_program(path, "192.0.2.1", "vpn-1", 1))
+    await until(lambda: read() == b"\n")
+    running.cancel()
+    await until(lambda: read() == b"")
     os.close(reader)
 
 

@@ -36,38 +36,30 @@ async def until_told(api: Client, condition: Callable[[Any], object], *, session
     return await until(fitting_answer, poll_s=0.02, forgiven=(RaftstoreError,))
 
 
-def test_a_client_survives_the_death_of_its_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_survives_the_death_of_its_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
     """The process is killed, and the kernel goes on. The gate shuts there long before the next gateway may begin."""
     if why := why_no_laboratory():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", PATIENCE_S)
-
-    async def main() -> None:
-        async with Site(TIMING) as site:
-            with contextlib.closing(User(site.net, site.net.near)) as user:
-                entry = {clients.CLIENTS + "alice": user.entry.pack()}
-                await change_table(site.clients["vpn-1"], lambda _: {**entry})
-                await asyncio.to_thread(user.connect, f"{SHARED[0]}:{PORT}")
-                is_known = lambda session: session.binding and session.binding.remote != "none"  # noqa: E731
-                lost = (await until_told(site.clients["vpn-1"], is_known, session="alice")).owner
-                user.mute()  # The next gateway must call the client.
-                with contextlib.closing(Traffic(site.net, user)) as traffic:
-                    site.processes[lost].kill()
-                    rest = next(api for node_id, api in site.clients.items() if node_id != lost)
-                    await until_told(rest, lambda session: session.owner != lost, session="alice")
-                    sent = traffic.sent
-                    await asyncio.to_thread(user.talk)
-                    present_api = site.clients[(await rest.get("alice")).owner]
-                    told = await until_told(
-                        present_api, lambda status: status["clients"]["alice"].get("last_handshake")
-                    )
-                    assert told["clients"]["alice"]["arrived_at"] <= told["clients"]["alice"]["last_handshake"] + 1
-                    site.start(lost)  # It comes back, and stays empty.
-                    assert not (await until_told(site.clients[lost], lambda status: status["ready"]))["clients"]
-                    await asyncio.to_thread(user.talk)
-                former, present = (
-                    list(some) for _, some in itertools.groupby(traffic.arrived, lambda packet: packet[1])
-                )
-                assert former[-1][0] < sent - LOST_IN_A_ROW and present
-
-    asyncio.run(main())
+    async with Site(TIMING) as site:
+        with contextlib.closing(User(site.net, site.net.near)) as user:
+            entry = {clients.CLIENTS + "alice": user.entry.pack()}
+            await change_table(site.clients["vpn-1"], lambda _: {**entry})
+            await asyncio.to_thread(user.connect, f"{SHARED[0]}:{PORT}")
+            is_known = lambda session: session.binding and session.binding.remote != "none"  # noqa: E731
+            lost = (await until_told(site.clients["vpn-1"], is_known, session="alice")).owner
+            user.mute()  # The next gateway must call the client.
+            with contextlib.closing(Traffic(site.net, user)) as traffic:
+                site.processes[lost].kill()
+                rest = next(api for node_id, api in site.clients.items() if node_id != lost)
+                await until_told(rest, lambda session: session.owner != lost, session="alice")
+                sent = traffic.sent
+                await asyncio.to_thread(user.talk)
+                present_api = site.clients[(await rest.get("alice")).owner]
+                told = await until_told(present_api, lambda status: status["clients"]["alice"].get("last_handshake"))
+                assert told["clients"]["alice"]["arrived_at"] <= told["clients"]["alice"]["last_handshake"] + 1
+                site.start(lost)  # It comes back, and stays empty.
+                assert not (await until_told(site.clients[lost], lambda status: status["ready"]))["clients"]
+                await asyncio.to_thread(user.talk)
+            former, present = (list(some) for _, some in itertools.groupby(traffic.arrived, lambda packet: packet[1]))
+            assert former[-1][0] < sent - LOST_IN_A_ROW and present

@@ -187,22 +187,18 @@ def test_nat_still_spares_the_gateways_when_the_routes_for_absent_clients_change
     assert "ip daddr 203.0.113.2 masquerade" in gateway.sh("nft list ruleset")
 
 
-def test_gateways_tell_each_other_the_addresses_that_the_cluster_map_lacks(monkeypatch):
+async def test_gateways_tell_each_other_the_addresses_that_the_cluster_map_lacks(monkeypatch):
     """The nodes talk by IPv4 in the inner network, and the virtual IP is an IPv6 address of the outer one."""
     if why := why_no_laboratory():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", PATIENCE_S)
+    async with Site(BUSY_TIMING, mode="floating", address=SHARED[1], masquerade=True) as site:
 
-    async def main():
-        async with Site(BUSY_TIMING, mode="floating", address=SHARED[1], masquerade=True) as site:
+        def are_all_spared():
+            tables = [sh(host, "nft list ruleset") for host in site.hosts.values()]
+            return all(f"ip6 daddr fd01::{n} masquerade" in table for table in tables for n in (1, 2, 3))
 
-            def are_all_spared():
-                tables = [sh(host, "nft list ruleset") for host in site.hosts.values()]
-                return all(f"ip6 daddr fd01::{n} masquerade" in table for table in tables for n in (1, 2, 3))
-
-            await asyncio.to_thread(wait_until, are_all_spared)
-
-    asyncio.run(main())
+        await asyncio.to_thread(wait_until, are_all_spared)
 
 
 # --- the start -------------------------------------------------------------------------------------------------------

@@ -1,6 +1,5 @@
 """Three gateways, each a `raftstore run` in a network namespace. `status` tells before a failover what they lack."""
 
-import asyncio
 import io
 
 import pytest
@@ -39,64 +38,60 @@ def holders(health):
     return list(told(health, "address"))
 
 
-def test_another_key_a_refused_client_and_a_lost_file_show_until_they_are_mended(monkeypatch):
+async def test_another_key_a_refused_client_and_a_lost_file_show_until_they_are_mended(monkeypatch):
     if why := why_no_laboratory():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", WAIT_S)
+    async with Site(BUSY_TIMING, mode="floating") as site:
+        cluster = manage.Cluster(site.directory / "cluster.conf", timeout_s=WAIT_S)
+        await manage.add_wireguard_client(cluster, "alice")
+        health = await until_health(cluster, lambda health: not health.causes and holders(health))
+        assert {view["release"] for view in health.views.values()} == {__version__}
+        odd, other = sorted(site.clients.keys() - set(holders(health)))
 
-    async def main():
-        async with Site(BUSY_TIMING, mode="floating") as site:
-            cluster = manage.Cluster(site.directory / "cluster.conf", timeout_s=WAIT_S)
-            await manage.add_wireguard_client(cluster, "alice")
-            health = await until_health(cluster, lambda health: not health.causes and holders(health))
-            assert {view["release"] for view in health.views.values()} == {__version__}
-            odd, other = sorted(site.clients.keys() - set(holders(health)))
-
-            # A standby gets another key.
-            other_key = new_key()
-            (site.directory / "other.key").write_text(other_key)
-            text = cluster.config_path.read_text().replace("[wireguard]", '[wireguard]\nkey = "other.key"')
-            (site.directory / "other.conf").write_text(text)
-            odd_desk = manage.Cluster(site.directory / "other.conf", timeout_s=WAIT_S)
-            with pytest.raises(manage.RefusedError, match="is not the key that the gateways have"):
-                await manage.import_wireguard_clients(
-                    odd_desk, io.BytesIO(f"[Interface]\n[Peer]\nPublicKey = {some_key()}\n".encode())
-                )
-            site.kill(odd)
-            site.start(odd, config=odd_desk.config_path)
-            health = await until_health(
-                cluster,
-                lambda health: told(health, "fitness").get(odd) == "unable" and len(told(health, "differs_in")) == 3,
+        # A standby gets another key.
+        other_key = new_key()
+        (site.directory / "other.key").write_text(other_key)
+        text = cluster.config_path.read_text().replace("[wireguard]", '[wireguard]\nkey = "other.key"')
+        (site.directory / "other.conf").write_text(text)
+        odd_desk = manage.Cluster(site.directory / "other.conf", timeout_s=WAIT_S)
+        with pytest.raises(manage.RefusedError, match="is not the key that the gateways have"):
+            await manage.import_wireguard_clients(
+                odd_desk, io.BytesIO(f"[Interface]\n[Peer]\nPublicKey = {some_key()}\n".encode())
             )
-            assert health.verdict.condition == 6 and f"{odd} has {public_key(other_key)}" in health.verdict.sentence
-            assert all(names == ["public_key"] for names in told(health, "differs_in").values())
-            with pytest.raises(manage.RefusedError, match="is not the key that the gateways have"):
-                await manage.add_wireguard_client(odd_desk, "bob")
-
-            # Now the clients expect that key. So the holder can serve nobody.
-            await manage.remove_wireguard_client(cluster, "alice")
+        site.kill(odd)
+        site.start(odd, config=odd_desk.config_path)
+        health = await until_health(
+            cluster,
+            lambda health: told(health, "fitness").get(odd) == "unable" and len(told(health, "differs_in")) == 3,
+        )
+        assert health.verdict.condition == 6 and f"{odd} has {public_key(other_key)}" in health.verdict.sentence
+        assert all(names == ["public_key"] for names in told(health, "differs_in").values())
+        with pytest.raises(manage.RefusedError, match="is not the key that the gateways have"):
             await manage.add_wireguard_client(odd_desk, "bob")
-            await until_health(cluster, lambda health: holders(health) == [odd])
-            await manage.remove_wireguard_client(cluster, "bob")
-            site.kill(odd)
-            site.start(odd)
 
-            await change_table(site.clients[other], lambda _: {CLIENTS + "damaged": b"{}"})
-            key_file = site.directory / "server.key"
-            await until_health(cluster, lambda health: health.causes == [Cause.CLIENTS_REFUSED])
-            hidden = key_file.rename(site.directory / "hidden.key")
-            await change_table(site.clients[other], lambda _: {CLIENTS + "damaged": None})
-            health = await until_health(cluster, lambda health: health.causes == [Cause.DOCTOR_OBJECTS])
-            assert health.verdict.condition == 6 and "server.key: No such file" in health.verdict.sentence
-            hidden.rename(key_file)
-            await until_health(cluster, lambda health: not health.causes)
-            # The virtual IP has moved twice, and no gateway has taken another one for a rival.
-            assert not [node_id for node_id in site.node_ids if "claims the virtual IP" in site.log(node_id)]
+        # Now the clients expect that key. So the holder can serve nobody.
+        await manage.remove_wireguard_client(cluster, "alice")
+        await manage.add_wireguard_client(odd_desk, "bob")
+        await until_health(cluster, lambda health: holders(health) == [odd])
+        await manage.remove_wireguard_client(cluster, "bob")
+        site.kill(odd)
+        site.start(odd)
 
-    asyncio.run(main())
+        await change_table(site.clients[other], lambda _: {CLIENTS + "damaged": b"{}"})
+        key_file = site.directory / "server.key"
+        await until_health(cluster, lambda health: health.causes == [Cause.CLIENTS_REFUSED])
+        hidden = key_file.rename(site.directory / "hidden.key")
+        await change_table(site.clients[other], lambda _: {CLIENTS + "damaged": None})
+        health = await until_health(cluster, lambda health: health.causes == [Cause.DOCTOR_OBJECTS])
+        assert health.verdict.condition == 6 and "server.key: No such file" in health.verdict.sentence
+        hidden.rename(key_file)
+        await until_health(cluster, lambda health: not health.causes)
+        # The virtual IP has moved twice, and no gateway has taken another one for a rival.
+        assert not [node_id for node_id in site.node_ids if "claims the virtual IP" in site.log(node_id)]
 
 
-def test_after_a_rotation_the_first_restarted_gateway_serves_the_clients(monkeypatch):
+async def test_after_a_rotation_the_first_restarted_gateway_serves_the_clients(monkeypatch):
     """This is the mode `shared`. tests/systemd has a rotation in `floating`."""
     if why := why_no_laboratory():
         pytest.skip(why)
@@ -105,18 +100,15 @@ def test_after_a_rotation_the_first_restarted_gateway_serves_the_clients(monkeyp
     def serving(health):
         return [name for name, counts in told(health, "client_counts").items() if counts["never_seen"]]
 
-    async def main():
-        async with Site(BUSY_TIMING) as site:
-            cluster = manage.Cluster(site.directory / "cluster.conf", timeout_s=WAIT_S)
-            await manage.add_wireguard_client(cluster, "alice", preshared_key=True)
-            [former] = serving(await until_health(cluster, serving))
-            first, second = sorted(site.clients.keys() - {former})
+    async with Site(BUSY_TIMING) as site:
+        cluster = manage.Cluster(site.directory / "cluster.conf", timeout_s=WAIT_S)
+        await manage.add_wireguard_client(cluster, "alice", preshared_key=True)
+        [former] = serving(await until_health(cluster, serving))
+        first, second = sorted(site.clients.keys() - {former})
 
-            assert list((await manage.rotate_wireguard_key(cluster)).gateways) == list(site.node_ids)
-            await until_health(cluster, lambda health: Cause.NO_GATEWAY_FIT in health.causes and not serving(health))
-            site.kill(first)
-            site.start(first)
-            await until_health(cluster, lambda health: serving(health) == [first])
-            assert (await manage.rotate_wireguard_key(cluster)).gateways.keys() == {former, second}
-
-    asyncio.run(main())
+        assert list((await manage.rotate_wireguard_key(cluster)).gateways) == list(site.node_ids)
+        await until_health(cluster, lambda health: Cause.NO_GATEWAY_FIT in health.causes and not serving(health))
+        site.kill(first)
+        site.start(first)
+        await until_health(cluster, lambda health: serving(health) == [first])
+        assert (await manage.rotate_wireguard_key(cluster)).gateways.keys() == {former, second}

@@ -19,31 +19,27 @@ from tests.support.fake_node import FakeNode
 from tests.support.serving import LOOPS, Api, Pki, run_on, serving
 
 
-def test_each_client_has_its_own_bound_on_listings(tmp_path: Path) -> None:
+async def test_each_client_has_its_own_bound_on_listings(tmp_path: Path) -> None:
     """The server refuses one listing too many. Other clients, and this one later, are served."""
     pki = Pki(tmp_path)
-
-    async def main() -> None:
-        node = FakeNode()
-        node.hold = asyncio.Event()
-        endpoint = ApiEndpoint("tcp", None, Address("127.0.0.1", 0))
-        async with (
-            Api(node, endpoint, pki.server()) as server,
-            Client(f"https://127.0.0.1:{server.port}", client_context(pki.files("operator"))) as client,
-            Client(f"https://127.0.0.1:{server.port}", client_context(pki.files("vpn-1"))) as other,
-        ):
-            under_way = [asyncio.ensure_future(client.list_sessions()) for _ in range(LISTINGS_PER_CLIENT_MAX)]
-            await until(lambda: node.running == LISTINGS_PER_CLIENT_MAX)
-            with pytest.raises(Unavailable, match="8 listings of sessions are under way for operator") as refused:
-                await client.list_sessions()
-            assert refused.value.reason is Reason.OVERLOADED
-            under_way.append(asyncio.ensure_future(other.list_sessions()))
-            await until(lambda: node.running == LISTINGS_PER_CLIENT_MAX + 1)
-            node.hold.set()
-            assert await asyncio.gather(*under_way) == [[]] * len(under_way)
-            assert await client.list_sessions() == []
-
-    asyncio.run(main())
+    node = FakeNode()
+    node.hold = asyncio.Event()
+    endpoint = ApiEndpoint("tcp", None, Address("127.0.0.1", 0))
+    async with (
+        Api(node, endpoint, pki.server()) as server,
+        Client(f"https://127.0.0.1:{server.port}", client_context(pki.files("operator"))) as client,
+        Client(f"https://127.0.0.1:{server.port}", client_context(pki.files("vpn-1"))) as other,
+    ):
+        under_way = [asyncio.ensure_future(client.list_sessions()) for _ in range(LISTINGS_PER_CLIENT_MAX)]
+        await until(lambda: node.running == LISTINGS_PER_CLIENT_MAX)
+        with pytest.raises(Unavailable, match="8 listings of sessions are under way for operator") as refused:
+            await client.list_sessions()
+        assert refused.value.reason is Reason.OVERLOADED
+        under_way.append(asyncio.ensure_future(other.list_sessions()))
+        await until(lambda: node.running == LISTINGS_PER_CLIENT_MAX + 1)
+        node.hold.set()
+        assert await asyncio.gather(*under_way) == [[]] * len(under_way)
+        assert await client.list_sessions() == []
 
 
 @pytest.mark.parametrize("loop", LOOPS)

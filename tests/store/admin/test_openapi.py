@@ -147,7 +147,7 @@ def test_the_command_prints_the_document_without_a_node(api):
     assert (result.exit_code, json.loads(result.output)) == (0, api)
 
 
-def test_the_node_makes_the_document_once_and_serves_others_meanwhile(api, tmp_path, monkeypatch):
+async def test_the_node_makes_the_document_once_and_serves_others_meanwhile(api, tmp_path, monkeypatch):
     may_go_on = threading.Event()
     made = []
 
@@ -157,17 +157,13 @@ def test_the_node_makes_the_document_once_and_serves_others_meanwhile(api, tmp_p
         return api
 
     monkeypatch.setattr(openapi, "document", slow_document)
-
-    async def main():
-        async with serving(tmp_path) as served:
-            assert made == []
-            asking = asyncio.gather(*(served.call("GET", "/v1/openapi.json") for _ in range(3)))
-            await until(lambda: made)
-            assert await served.text("/livez") == (200, "ok\n")
-            may_go_on.set()
-            assert await asking == [(200, api)] * 3
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        assert made == []
+        asking = asyncio.gather(*(served.call("GET", "/v1/openapi.json") for _ in range(3)))
+        await until(lambda: made)
+        assert await served.text("/livez") == (200, "ok\n")
+        may_go_on.set()
+        assert await asking == [(200, api)] * 3
     assert len(made) == 1 and made != [threading.main_thread()]
 
 

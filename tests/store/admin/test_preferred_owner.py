@@ -44,92 +44,74 @@ def config_in(directory: Path, weights: dict[str, int]) -> ClusterConfig:
 # ---- the HTTP API
 
 
-def test_every_session_is_shown_with_the_node_that_should_have_it(tmp_path: Path) -> None:
+async def test_every_session_is_shown_with_the_node_that_should_have_it(tmp_path: Path) -> None:
     """Operations, reads, explanations and outcomes name it inside the session, and nowhere else."""
-
-    async def main() -> None:
-        node = FakeNode("vpn-1")
-        name = id_for("vpn-2", node.places)
-        steps: list[tuple[str, dict[str, Any]]] = [
-            ("create", {"binding": BINDING}),
-            ("detach", {"expected_version": 1}),
-            ("reattach", {"expected_version": 2, "binding": BINDING}),
-            ("renew", {"expected_version": 3, "ttl_ms": 5000}),
-            ("migrate", {"expected_version": 4, "to": "vpn-3"}),
-            ("resume", {"expected_version": 5}),
-            ("failover", {"expected_version": 6}),
-            ("terminate", {"expected_version": 7}),
-        ]
-        async with serving(tmp_path, node) as served:
-            for op, body in steps:
-                status, told = await served.call("POST", f"/v1/sessions/{name}/{op}", body)
-                assert (status, told["session"]["preferred_owner"]) == (200, "vpn-2"), op
-            shown = node.sessions[name].as_dict() | {"preferred_owner": "vpn-2"}
-            assert (await served.call("GET", f"/v1/sessions/{name}"))[1] == {"session": shown}
-            explained = (await served.call("GET", f"/v1/sessions/{name}/explain"))[1]
-            assert (explained["session"], "preferred_owner" in explained) == (shown, False)
-            op_id = OpId("vpn-1", 0xA1, 7)
-            node.outcomes[op_id] = {"outcome": "committed", "session": node.sessions[name].as_dict()}
-            assert (await served.call("GET", f"/v1/ops/{op_id}"))[1]["session"] == shown
-            node.outcomes[op_id] = {"outcome": "rejected", "reason": "SESSION_NOT_FOUND", "session": None}
-            assert (await served.call("GET", f"/v1/ops/{op_id}"))[1]["session"] is None
-
-    asyncio.run(main())
+    node = FakeNode("vpn-1")
+    name = id_for("vpn-2", node.places)
+    steps: list[tuple[str, dict[str, Any]]] = [
+        ("create", {"binding": BINDING}),
+        ("detach", {"expected_version": 1}),
+        ("reattach", {"expected_version": 2, "binding": BINDING}),
+        ("renew", {"expected_version": 3, "ttl_ms": 5000}),
+        ("migrate", {"expected_version": 4, "to": "vpn-3"}),
+        ("resume", {"expected_version": 5}),
+        ("failover", {"expected_version": 6}),
+        ("terminate", {"expected_version": 7}),
+    ]
+    async with serving(tmp_path, node) as served:
+        for op, body in steps:
+            status, told = await served.call("POST", f"/v1/sessions/{name}/{op}", body)
+            assert (status, told["session"]["preferred_owner"]) == (200, "vpn-2"), op
+        shown = node.sessions[name].as_dict() | {"preferred_owner": "vpn-2"}
+        assert (await served.call("GET", f"/v1/sessions/{name}"))[1] == {"session": shown}
+        explained = (await served.call("GET", f"/v1/sessions/{name}/explain"))[1]
+        assert (explained["session"], "preferred_owner" in explained) == (shown, False)
+        op_id = OpId("vpn-1", 0xA1, 7)
+        node.outcomes[op_id] = {"outcome": "committed", "session": node.sessions[name].as_dict()}
+        assert (await served.call("GET", f"/v1/ops/{op_id}"))[1]["session"] == shown
+        node.outcomes[op_id] = {"outcome": "rejected", "reason": "SESSION_NOT_FOUND", "session": None}
+        assert (await served.call("GET", f"/v1/ops/{op_id}"))[1]["session"] is None
 
 
-def test_each_session_of_a_list_has_its_own(tmp_path: Path) -> None:
+async def test_each_session_of_a_list_has_its_own(tmp_path: Path) -> None:
     """Sessions with the same owner can have different preferred owners."""
-
-    async def main() -> None:
-        node = FakeNode("vpn-1")
-        async with serving(tmp_path, node) as served:
-            for i in range(30):
-                await served.call("POST", f"/v1/sessions/s{i}/create")
-            listed = (await served.call("GET", "/v1/sessions"))[1]["sessions"]
-            assert [s["preferred_owner"] for s in listed] == [
-                node.places.preferred_node(s["session_id"]) for s in listed
-            ]
-            assert {s["preferred_owner"] for s in listed} == {"vpn-1", "vpn-2", "vpn-3"}
-
-    asyncio.run(main())
+    node = FakeNode("vpn-1")
+    async with serving(tmp_path, node) as served:
+        for i in range(30):
+            await served.call("POST", f"/v1/sessions/s{i}/create")
+        listed = (await served.call("GET", "/v1/sessions"))[1]["sessions"]
+        assert [s["preferred_owner"] for s in listed] == [node.places.preferred_node(s["session_id"]) for s in listed]
+        assert {s["preferred_owner"] for s in listed} == {"vpn-1", "vpn-2", "vpn-3"}
 
 
-def test_a_rejection_says_where_to_go(tmp_path: Path) -> None:
+async def test_a_rejection_says_where_to_go(tmp_path: Path) -> None:
     """The preferred owner is inside the session if the answer shows one, and beside it if not."""
-
-    async def main() -> None:
-        node = FakeNode("vpn-1")
-        here, there = id_for("vpn-1", node.places), id_for("vpn-3", node.places)
-        async with serving(tmp_path, node) as served:
-            for name, preferred in ((here, "vpn-1"), (there, "vpn-3")):
-                for method, path in (("GET", ""), ("POST", "/detach"), ("GET", "/explain")):
-                    body = {"expected_version": 1} if method == "POST" else None
-                    told = (await served.call(method, f"/v1/sessions/{name}{path}", body))[1]
-                    assert (told["session"], told["preferred_owner"]) == (None, preferred)
-                await served.call("POST", f"/v1/sessions/{name}/create")
-                status, told = await served.call("POST", f"/v1/sessions/{name}/create")
-                assert (status, told["session"]["preferred_owner"]) == (409, preferred)
-                assert told.keys() == {"outcome", "reason", "session", "owner"}
-
-    asyncio.run(main())
+    node = FakeNode("vpn-1")
+    here, there = id_for("vpn-1", node.places), id_for("vpn-3", node.places)
+    async with serving(tmp_path, node) as served:
+        for name, preferred in ((here, "vpn-1"), (there, "vpn-3")):
+            for method, path in (("GET", ""), ("POST", "/detach"), ("GET", "/explain")):
+                body = {"expected_version": 1} if method == "POST" else None
+                told = (await served.call(method, f"/v1/sessions/{name}{path}", body))[1]
+                assert (told["session"], told["preferred_owner"]) == (None, preferred)
+            await served.call("POST", f"/v1/sessions/{name}/create")
+            status, told = await served.call("POST", f"/v1/sessions/{name}/create")
+            assert (status, told["session"]["preferred_owner"]) == (409, preferred)
+            assert told.keys() == {"outcome", "reason", "session", "owner"}
 
 
-def test_the_refuser_s_own_words_travel_beside_the_session(tmp_path: Path) -> None:
+async def test_the_refuser_s_own_words_travel_beside_the_session(tmp_path: Path) -> None:
     """The answer has `owner` and `detail` only if the node gave them."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            await served.call("POST", "/v1/sessions/s/create")
-            session = served.node.sessions["s"]
-            served.node.failure = Rejected(Reason.OWNERSHIP_CONFLICT, session, detail="ask vpn-1")
-            told = (await served.call("POST", "/v1/sessions/s/create"))[1]
-            assert (told["owner"], told["detail"], told["session"]["owner"]) == ("vpn-1", "ask vpn-1", "vpn-1")
-            served.node.failure = Rejected(Reason.NODE_DRAINING)
-            # This request is not about a session, so it gets no hint.
-            told = (await served.call("POST", "/v1/node/drain"))[1]
-            assert told == {"outcome": "rejected", "reason": "NODE_DRAINING", "session": None}
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        await served.call("POST", "/v1/sessions/s/create")
+        session = served.node.sessions["s"]
+        served.node.failure = Rejected(Reason.OWNERSHIP_CONFLICT, session, detail="ask vpn-1")
+        told = (await served.call("POST", "/v1/sessions/s/create"))[1]
+        assert (told["owner"], told["detail"], told["session"]["owner"]) == ("vpn-1", "ask vpn-1", "vpn-1")
+        served.node.failure = Rejected(Reason.NODE_DRAINING)
+        # This request is not about a session, so it gets no hint.
+        told = (await served.call("POST", "/v1/node/drain"))[1]
+        assert told == {"outcome": "rejected", "reason": "NODE_DRAINING", "session": None}
 
 
 # ---- the node itself
@@ -158,35 +140,31 @@ def test_a_blocking_node_tells_the_same() -> None:
             node.preferred_owner("a b")
 
 
-def test_a_session_is_created_anywhere_and_says_where_it_belongs(tmp_path: Path) -> None:
+async def test_a_session_is_created_anywhere_and_says_where_it_belongs(tmp_path: Path) -> None:
     """In a real cluster the creator owns the session, and every node names the same preferred owner."""
-
-    async def main() -> None:
-        config = config_in(tmp_path, dict.fromkeys(WEIGHTS, 1))
-        name = id_for("vpn-2", Placement(config.weights))
-        async with contextlib.AsyncExitStack() as running:
-            nodes = [LocalNode(config, node_id, insecure=True, own_thread=False) for node_id in WEIGHTS]
-            for node in nodes:
-                running.push_async_callback(node.stop)
-            await asyncio.gather(*(node.start() for node in nodes))
-            clients = []
-            for node in nodes:
-                api = config.node(node.node_id).api
-                await running.enter_async_context(AdminServer(node))
-                clients.append(await running.enter_async_context(Client(f"unix:{api.path}")))
-            # The session does not exist yet.
-            assert [await client.preferred_owner(name) for client in clients] == ["vpn-2"] * 3
-            made = await clients[0].op("create", name)
-            assert (made.session.owner, made.preferred_owner) == ("vpn-1", "vpn-2")
-            assert [await client.look(name) for client in clients] == [made] * 3
-            with pytest.raises(Rejected) as refused:
-                await clients[2].renew(name, expected_version=1, ttl_ms=1_000)
-            assert (refused.value.reason, refused.value.session) == (Reason.OWNERSHIP_CONFLICT, made.session)
-            assert refused.value.owner == "vpn-1", "the node to ask has one place, whatever the strategy"
-            assert refused.value.preferred_owner == "vpn-2"
-            assert [await client.preferred_owner(name) for client in clients] == ["vpn-2"] * 3
-
-    asyncio.run(main())
+    config = config_in(tmp_path, dict.fromkeys(WEIGHTS, 1))
+    name = id_for("vpn-2", Placement(config.weights))
+    async with contextlib.AsyncExitStack() as running:
+        nodes = [LocalNode(config, node_id, insecure=True, own_thread=False) for node_id in WEIGHTS]
+        for node in nodes:
+            running.push_async_callback(node.stop)
+        await asyncio.gather(*(node.start() for node in nodes))
+        clients = []
+        for node in nodes:
+            api = config.node(node.node_id).api
+            await running.enter_async_context(AdminServer(node))
+            clients.append(await running.enter_async_context(Client(f"unix:{api.path}")))
+        # The session does not exist yet.
+        assert [await client.preferred_owner(name) for client in clients] == ["vpn-2"] * 3
+        made = await clients[0].op("create", name)
+        assert (made.session.owner, made.preferred_owner) == ("vpn-1", "vpn-2")
+        assert [await client.look(name) for client in clients] == [made] * 3
+        with pytest.raises(Rejected) as refused:
+            await clients[2].renew(name, expected_version=1, ttl_ms=1_000)
+        assert (refused.value.reason, refused.value.session) == (Reason.OWNERSHIP_CONFLICT, made.session)
+        assert refused.value.owner == "vpn-1", "the node to ask has one place, whatever the strategy"
+        assert refused.value.preferred_owner == "vpn-2"
+        assert [await client.preferred_owner(name) for client in clients] == ["vpn-2"] * 3
 
 
 # ---- refusals

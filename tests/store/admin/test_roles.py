@@ -93,69 +93,57 @@ def test_no_operation_is_for_readers(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "value"), [("operator", b"\xffkey"), ("gateway", b"\xffkey"), ("neighbour", None), ("reader", None)]
 )
-def test_only_who_may_steer_a_session_sees_its_value(tmp_path: Path, name: str, value: bytes | None) -> None:
+async def test_only_who_may_steer_a_session_sees_its_value(tmp_path: Path, name: str, value: bytes | None) -> None:
     """Everybody may learn where clients reach its owner."""
-
-    async def main() -> None:
-        node, pki = FakeNode(), Pki(tmp_path)
-        node.public_addresses = {"vpn-1": "one.example:4500"}
-        await node.create("s", value=b"\xffkey")
-        async with (
-            Api(node, ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server()) as server,
-            Client(f"https://127.0.0.1:{server.port}", client_context(pki.files(name))) as client,
-        ):
-            assert [one.value for one in (await client.get("s"), *await client.list_sessions())] == [value] * 2
-            assert (await client._json("GET", "/v1/sessions/s"))["session"]["owner_address"] == "one.example:4500"
-            assert "value" not in (await client.explain("s"))["session"]
-            if value is not None:
-                with pytest.raises(Rejected) as stale:
-                    await client.set_value("s", expected_version=9, value=b"next")
-                assert stale.value.session.value == value
-                assert (await client.set_value("s", expected_version=1, value=bytes(512))).value == bytes(512)
-                assert (await client.set_value("s", expected_version=2, value=None)).value is None
-                assert (await client.create("t", value=b"")).value == b""
-
-    asyncio.run(main())
+    node, pki = FakeNode(), Pki(tmp_path)
+    node.public_addresses = {"vpn-1": "one.example:4500"}
+    await node.create("s", value=b"\xffkey")
+    async with (
+        Api(node, ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server()) as server,
+        Client(f"https://127.0.0.1:{server.port}", client_context(pki.files(name))) as client,
+    ):
+        assert [one.value for one in (await client.get("s"), *await client.list_sessions())] == [value] * 2
+        assert (await client._json("GET", "/v1/sessions/s"))["session"]["owner_address"] == "one.example:4500"
+        assert "value" not in (await client.explain("s"))["session"]
+        if value is not None:
+            with pytest.raises(Rejected) as stale:
+                await client.set_value("s", expected_version=9, value=b"next")
+            assert stale.value.session.value == value
+            assert (await client.set_value("s", expected_version=1, value=bytes(512))).value == bytes(512)
+            assert (await client.set_value("s", expected_version=2, value=None)).value is None
+            assert (await client.create("t", value=b"")).value == b""
 
 
-def test_the_client_raises_forbidden(tmp_path: Path) -> None:
+async def test_the_client_raises_forbidden(tmp_path: Path) -> None:
     """The node was not asked for the operation."""
-
-    async def main() -> None:
-        node, pki = FakeNode(), Pki(tmp_path)
-        async with (
-            Api(node, ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server()) as server,
-            Client(f"https://127.0.0.1:{server.port}", client_context(pki.files("reader"))) as client,
-        ):
-            with pytest.raises(Forbidden, match="role gateway"):
-                await client.create("alice", binding=PHONE)
-            assert node.calls == []
-
-    asyncio.run(main())
+    node, pki = FakeNode(), Pki(tmp_path)
+    async with (
+        Api(node, ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server()) as server,
+        Client(f"https://127.0.0.1:{server.port}", client_context(pki.files("reader"))) as client,
+    ):
+        with pytest.raises(Forbidden, match="role gateway"):
+            await client.create("alice", binding=PHONE)
+        assert node.calls == []
 
 
-def test_each_change_goes_to_the_trail_with_a_name(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_each_change_goes_to_the_trail_with_a_name(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The name comes from the certificate."""
     caplog.set_level("INFO")
-
-    async def main() -> None:
-        node, pki = FakeNode(), Pki(tmp_path)
-        async with Api(node, ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server()) as server:
-            for name in ("operator", "gateway", "vpn-1"):
-                async with Client(f"https://127.0.0.1:{server.port}", client_context(pki.files(name))) as client:
-                    await client.create()
-                    await client.create(name)
-            async with Client(f"https://127.0.0.1:{server.port}", client_context(pki.files("operator"))) as client:
-                await client.bootstrap()
-                await client.change_table(0, {})
-                await client.failover_all("vpn-2")
-                await client.drain()
-        assert node.askers == [
-            *("operator", "operator", "gateway", "gateway", "node:vpn-1", "node:vpn-1"),
-            *["operator"] * 4,
-        ]
-
-    asyncio.run(main())
+    node, pki = FakeNode(), Pki(tmp_path)
+    async with Api(node, ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server()) as server:
+        for name in ("operator", "gateway", "vpn-1"):
+            async with Client(f"https://127.0.0.1:{server.port}", client_context(pki.files(name))) as client:
+                await client.create()
+                await client.create(name)
+        async with Client(f"https://127.0.0.1:{server.port}", client_context(pki.files("operator"))) as client:
+            await client.bootstrap()
+            await client.change_table(0, {})
+            await client.failover_all("vpn-2")
+            await client.drain()
+    assert node.askers == [
+        *("operator", "operator", "gateway", "gateway", "node:vpn-1", "node:vpn-1"),
+        *["operator"] * 4,
+    ]
     assert "operator asks vpn-1 for POST /v1/node/drain" in caplog.messages
 
 
@@ -201,53 +189,41 @@ def test_revoking_a_certificate_hangs_up_on_its_holder(
 
 
 @pytest.mark.parametrize("slots_max", [1, 0], ids=["with a slot", "as a health check without one"])
-def test_a_caller_who_is_revoked_before_the_answer_gets_none(slots_max: int) -> None:
+async def test_a_caller_who_is_revoked_before_the_answer_gets_none(slots_max: int) -> None:
     """The status is among the health checks, and names the nodes and their addresses."""
-
-    async def main() -> None:
-        identify = Mock(return_value=ApiUser("reader", "read"))
-        slots = ConnectionSlots(slots_max, 1, identify, serve=asyncio.Protocol, refused=Mock())
-        connection, transport = ApiConnection(slots), Mock()
-        connection.connection_made(transport)
-        connection.data_received(b"GET /v1/status HTTP/1.1\r\n\r\n")
-        slots.identify_again()
-        transport.abort.assert_not_called()
-        identify.return_value = None
-        slots.identify_again()
-        transport.abort.assert_called_once()
-
-    asyncio.run(main())
+    identify = Mock(return_value=ApiUser("reader", "read"))
+    slots = ConnectionSlots(slots_max, 1, identify, serve=asyncio.Protocol, refused=Mock())
+    connection, transport = ApiConnection(slots), Mock()
+    connection.connection_made(transport)
+    connection.data_received(b"GET /v1/status HTTP/1.1\r\n\r\n")
+    slots.identify_again()
+    transport.abort.assert_not_called()
+    identify.return_value = None
+    slots.identify_again()
+    transport.abort.assert_called_once()
 
 
-def test_the_api_uses_a_renewed_certificate_at_once(tmp_path: Path) -> None:
+async def test_the_api_uses_a_renewed_certificate_at_once(tmp_path: Path) -> None:
     """The next connection gets it, without a restart."""
-
-    async def main() -> None:
-        pki, serials = Pki(tmp_path), set()
-        async with Api(FakeNode(), ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server()) as api:
-            for _ in range(2):
-                tls = client_context(pki.files("reader"))
-                _, writer = await asyncio.open_connection("127.0.0.1", api.port, ssl=tls)
-                serials.add(writer.get_extra_info("peercert")["serialNumber"])
-                writer.transport.abort()
-                renewed = issue_node(pki.ca, "test", "vpn-1")
-                renewed.write(tmp_path / "vpn-1.pem", tmp_path / "vpn-1.key", overwrite=True)
-        assert len(serials) == 2
-
-    asyncio.run(main())
+    pki, serials = Pki(tmp_path), set()
+    async with Api(FakeNode(), ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server()) as api:
+        for _ in range(2):
+            tls = client_context(pki.files("reader"))
+            _, writer = await asyncio.open_connection("127.0.0.1", api.port, ssl=tls)
+            serials.add(writer.get_extra_info("peercert")["serialNumber"])
+            writer.transport.abort()
+            renewed = issue_node(pki.ca, "test", "vpn-1")
+            renewed.write(tmp_path / "vpn-1.pem", tmp_path / "vpn-1.key", overwrite=True)
+    assert len(serials) == 2
 
 
-def test_the_metrics_say_when_the_certificate_ends(tmp_path: Path) -> None:
+async def test_the_metrics_say_when_the_certificate_ends(tmp_path: Path) -> None:
     """Prometheus can then warn in time."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            served.node.extra_status = {"certificate_end_ms": 1_797_933_600_000}
-            assert "raftstore_certificate_end_timestamp_seconds 1.7979336e+09" in (await served.text("/metrics"))[1]
-            served.node.extra_status = {"certificate_renew_ms": 1_797_933_600_000}
-            assert "raftstore_certificate_renew_timestamp_seconds 1.7979336e+09" in (await served.text("/metrics"))[1]
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        served.node.extra_status = {"certificate_end_ms": 1_797_933_600_000}
+        assert "raftstore_certificate_end_timestamp_seconds 1.7979336e+09" in (await served.text("/metrics"))[1]
+        served.node.extra_status = {"certificate_renew_ms": 1_797_933_600_000}
+        assert "raftstore_certificate_renew_timestamp_seconds 1.7979336e+09" in (await served.text("/metrics"))[1]
 
 
 @pytest.mark.parametrize("loop", LOOPS)

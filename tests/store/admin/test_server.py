@@ -61,20 +61,16 @@ def test_a_dead_socket_is_replaced_and_a_live_one_never(tmp_path: Path, loop: An
     run_on(loop, main())
 
 
-def test_a_file_in_the_way_is_left_alone(tmp_path: Path) -> None:
+async def test_a_file_in_the_way_is_left_alone(tmp_path: Path) -> None:
     """If the path holds a file that is not a socket, the server refuses to start and keeps the file."""
-
-    async def main() -> None:
-        (tmp_path / "api.sock").write_text("precious")
-        with pytest.raises(TransportError, match="a file that is no socket"):
-            async with serving(tmp_path):
-                pass
-        assert (tmp_path / "api.sock").read_text() == "precious"
-
-    asyncio.run(main())
+    (tmp_path / "api.sock").write_text("precious")
+    with pytest.raises(TransportError, match="a file that is no socket"):
+        async with serving(tmp_path):
+            pass
+    assert (tmp_path / "api.sock").read_text() == "precious"
 
 
-def test_a_place_that_cannot_be_had_is_named(tmp_path: Path) -> None:
+async def test_a_place_that_cannot_be_had_is_named(tmp_path: Path) -> None:
     """An impossible directory and a used port each give an error of one line."""
     (tmp_path / "file").write_text("")
     taken = socket.socket()
@@ -85,13 +81,9 @@ def test_a_place_that_cannot_be_had_is_named(tmp_path: Path) -> None:
         (ApiEndpoint("unix", tmp_path / "file" / "api.sock", None), None, "Not a directory"),
         (ApiEndpoint("tcp", None, Address("127.0.0.1", port)), Pki(tmp_path).server(), "in use"),
     ]
-
-    async def main() -> None:
-        for endpoint, tls, problem in endpoints:
-            with pytest.raises(TransportError, match=problem):
-                await Api(FakeNode(), endpoint, tls).__aenter__()
-
-    asyncio.run(main())
+    for endpoint, tls, problem in endpoints:
+        with pytest.raises(TransportError, match=problem):
+            await Api(FakeNode(), endpoint, tls).__aenter__()
     taken.close()
 
 
@@ -143,23 +135,19 @@ def test_connections_are_bounded(tmp_path: Path, loop: Any) -> None:
     run_on(loop, main())
 
 
-def test_callers_leave_descriptors_for_the_log_and_the_other_nodes(
+async def test_callers_leave_descriptors_for_the_log_and_the_other_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With eight descriptors, two callers are served and four strangers are kept, whatever cluster.conf allows."""
     monkeypatch.setattr(resource, "getrlimit", lambda _: (8, 8))
     monkeypatch.setattr(callers, "HEAD_TIMEOUT_S", 600)
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            writers = await fill_places(served, 2)
-            assert b'"OVERLOADED"' in await served.raw(REQUEST)
-            silent = [await begun(served, HALF) for _ in range(5)]
-            assert await asyncio.wait_for(silent[0][0].read(), WAIT_S) == b""
-            for writer in (*writers, *(writer for _, writer in silent)):
-                writer.close()
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        writers = await fill_places(served, 2)
+        assert b'"OVERLOADED"' in await served.raw(REQUEST)
+        silent = [await begun(served, HALF) for _ in range(5)]
+        assert await asyncio.wait_for(silent[0][0].read(), WAIT_S) == b""
+        for writer in (*writers, *(writer for _, writer in silent)):
+            writer.close()
 
 
 @pytest.mark.parametrize("loop", LOOPS)
@@ -254,38 +242,32 @@ def test_idle_callers_give_their_place_back(tmp_path: Path, loop: Any, monkeypat
     run_on(loop, main())
 
 
-def test_a_request_that_is_no_http_is_one_line_in_the_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_request_that_is_no_http_is_one_line_in_the_log(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """Several such requests give one line without a traceback, and each caller gets an answer."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            for length in (8_200, 9_000):
-                assert b" 400 " in await served.raw(b"GET /%b HTTP/1.1\r\nHost: x\r\n\r\n" % (b"x" * length))
-            assert b" 431 " in await served.raw(b"GET /%b" % (b"x" * 20_000))
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        for length in (8_200, 9_000):
+            assert b" 400 " in await served.raw(b"GET /%b HTTP/1.1\r\nHost: x\r\n\r\n" % (b"x" * length))
+        assert b" 431 " in await served.raw(b"GET /%b" % (b"x" * 20_000))
     assert caplog.messages == ["request from this machine: is not valid HTTP (LineTooLong)"]
     assert caplog.records[0].exc_info is None
 
 
-def test_bad_requests_do_not_hide_the_troubles_of_the_api(
+async def test_bad_requests_do_not_hide_the_troubles_of_the_api(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Lines about callers have a limit of their own. When they reach it, the log still says that the socket failed."""
     monkeypatch.setattr(counters, "LINES_MAX", 1)
-
-    async def main() -> None:
-        pki, endpoint = Pki(tmp_path), ApiEndpoint("tcp", None, Address("127.0.0.1", 0))
-        async with Api(FakeNode(), endpoint, pki.server()) as api, aiohttp.ClientSession() as http:
-            url = f"https://127.0.0.1:{api.port}/{'x' * 9_000}"
-            async with http.get(url, ssl=client_context(pki.files("operator"))) as response:
-                assert response.status == 400
-            listening = api._listener._sockets[0]
-            listening.shutdown(socket.SHUT_RDWR)
-            await until(lambda: listening.fileno() < 0)  # the API has noticed it, and closes the socket
-            assert "has failed and is opened again" in caplog.text
-
-    asyncio.run(main())
+    pki, endpoint = Pki(tmp_path), ApiEndpoint("tcp", None, Address("127.0.0.1", 0))
+    async with Api(FakeNode(), endpoint, pki.server()) as api, aiohttp.ClientSession() as http:
+        url = f"https://127.0.0.1:{api.port}/{'x' * 9_000}"
+        async with http.get(url, ssl=client_context(pki.files("operator"))) as response:
+            assert response.status == 400
+        listening = api._listener._sockets[0]
+        listening.shutdown(socket.SHUT_RDWR)
+        await until(lambda: listening.fileno() < 0)  # the API has noticed it, and closes the socket
+        assert "has failed and is opened again" in caplog.text
 
 
 @pytest.mark.parametrize("loop", LOOPS)
@@ -342,23 +324,19 @@ FOREIGN_PAGES = [{"Origin": "http://evil.example"}, {"Origin": "null"}, {"Sec-Fe
 
 
 @pytest.mark.parametrize("headers", FOREIGN_PAGES)
-def test_no_web_page_gets_an_answer(tmp_path: Path, headers: dict[str, str]) -> None:
+async def test_no_web_page_gets_an_answer(tmp_path: Path, headers: dict[str, str]) -> None:
     """A page on the operator's machine must not control a node, whatever kind of address the node has."""
-
-    async def main() -> None:
-        pki, here = Pki(tmp_path), Address("127.0.0.1", 0)
-        async with (
-            Api(FakeNode(), ApiEndpoint("tcp", None, here), pki.server()) as secure,
-            aiohttp.ClientSession() as http,
-            serving(tmp_path) as served,
-        ):
-            tls = client_context(pki.files("operator"))
-            for sent, status in ((headers, 403), ({"Sec-Fetch-Site": "none"}, 200)):
-                async with http.get(f"https://127.0.0.1:{secure.port}/v1/status", headers=sent, ssl=tls) as response:
-                    assert response.status == status
-            assert (await served.call("GET", "/v1/status", headers=headers))[0] == 403
-
-    asyncio.run(main())
+    pki, here = Pki(tmp_path), Address("127.0.0.1", 0)
+    async with (
+        Api(FakeNode(), ApiEndpoint("tcp", None, here), pki.server()) as secure,
+        aiohttp.ClientSession() as http,
+        serving(tmp_path) as served,
+    ):
+        tls = client_context(pki.files("operator"))
+        for sent, status in ((headers, 403), ({"Sec-Fetch-Site": "none"}, 200)):
+            async with http.get(f"https://127.0.0.1:{secure.port}/v1/status", headers=sent, ssl=tls) as response:
+                assert response.status == status
+        assert (await served.call("GET", "/v1/status", headers=headers))[0] == 403
 
 
 @pytest.mark.parametrize("loop", LOOPS)

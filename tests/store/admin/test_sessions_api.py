@@ -19,48 +19,40 @@ from tests.support.serving import Served, serving
 BINDING = {"transport_id": "t1", "proto": "udp", "remote": "198.51.100.7:51820"}
 
 
-def test_a_session_lives_through_every_op(tmp_path: Path) -> None:
+async def test_a_session_lives_through_every_op(tmp_path: Path) -> None:
     """Each operation returns 200 and the session as it left it."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            steps = [
-                ("create", {"binding": BINDING, "ttl_ms": 1000, "policy": "deny"}, "ATTACHED"),
-                ("detach", {"expected_version": 1, "reason": "NO_DELIVERY"}, "RECOVERING"),
-                ("reattach", {"expected_version": 2, "binding": BINDING, "nonce": 2}, "ATTACHED"),
-                ("renew", {"expected_version": 3, "ttl_ms": 5000, "timeout_ms": 100}, "ATTACHED"),
-                ("migrate", {"expected_version": 4, "to": "vpn-2"}, "FROZEN"),
-                ("resume", {"expected_version": 5}, "RECOVERING"),
-                ("failover", {"expected_version": 6, "binding": None}, "RECOVERING"),
-                ("terminate", {"expected_version": 7, "reason": "POLICY", "operator": True}, "TERMINATED"),
-                ("create", {"expected_version": 8, "ttl_ms": None}, "RECOVERING"),
-                ("attach", {"binding": BINDING, "nonce": 3}, "ATTACHED"),
-            ]
-            for version, (op, body, state) in enumerate(steps, 1):
-                status, answer = await served.call("POST", f"/v1/sessions/s-1/{op}", body)
-                assert (status, answer["session"]["state"]) == (200, state), op
-                assert answer["session"]["state_version"] == version
-            assert served.node.calls[0][2]["binding"] == Binding("t1", "udp", "198.51.100.7:51820")
-            assert served.node.calls[3] == (
-                "renew",
-                "s-1",
-                {"expected_version": 3, "ttl_ms": 5000, "timeout_ms": 100},
-            )
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        steps = [
+            ("create", {"binding": BINDING, "ttl_ms": 1000, "policy": "deny"}, "ATTACHED"),
+            ("detach", {"expected_version": 1, "reason": "NO_DELIVERY"}, "RECOVERING"),
+            ("reattach", {"expected_version": 2, "binding": BINDING, "nonce": 2}, "ATTACHED"),
+            ("renew", {"expected_version": 3, "ttl_ms": 5000, "timeout_ms": 100}, "ATTACHED"),
+            ("migrate", {"expected_version": 4, "to": "vpn-2"}, "FROZEN"),
+            ("resume", {"expected_version": 5}, "RECOVERING"),
+            ("failover", {"expected_version": 6, "binding": None}, "RECOVERING"),
+            ("terminate", {"expected_version": 7, "reason": "POLICY", "operator": True}, "TERMINATED"),
+            ("create", {"expected_version": 8, "ttl_ms": None}, "RECOVERING"),
+            ("attach", {"binding": BINDING, "nonce": 3}, "ATTACHED"),
+        ]
+        for version, (op, body, state) in enumerate(steps, 1):
+            status, answer = await served.call("POST", f"/v1/sessions/s-1/{op}", body)
+            assert (status, answer["session"]["state"]) == (200, state), op
+            assert answer["session"]["state_version"] == version
+        assert served.node.calls[0][2]["binding"] == Binding("t1", "udp", "198.51.100.7:51820")
+        assert served.node.calls[3] == (
+            "renew",
+            "s-1",
+            {"expected_version": 3, "ttl_ms": 5000, "timeout_ms": 100},
+        )
 
 
-def test_create_needs_no_body(tmp_path: Path) -> None:
+async def test_create_needs_no_body(tmp_path: Path) -> None:
     """Every argument of `create` has a default."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            assert (await served.call("POST", "/v1/sessions/s/create"))[0] == 200
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        assert (await served.call("POST", "/v1/sessions/s/create"))[0] == 200
 
 
-def test_ids_of_every_printable_character_arrive_whole(tmp_path: Path) -> None:
+async def test_ids_of_every_printable_character_arrive_whole(tmp_path: Path) -> None:
     """An id may hold slashes, percent signs, braces and dots, if the caller quotes them."""
     ids = {
         "a%2Fb": "a/b",
@@ -70,15 +62,11 @@ def test_ids_of_every_printable_character_arrive_whole(tmp_path: Path) -> None:
         "a%3Fb%23": "a?b#",
         "~!@$&*()+=": "~!@$&*()+=",
     }
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            for quoted, plain in ids.items():
-                head = f"POST /v1/sessions/{quoted}/create HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
-                assert b" 200 OK" in await served.raw(head.encode()), plain
-                assert served.node.calls[-1][1] == plain
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        for quoted, plain in ids.items():
+            head = f"POST /v1/sessions/{quoted}/create HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
+            assert b" 200 OK" in await served.raw(head.encode()), plain
+            assert served.node.calls[-1][1] == plain
 
 
 REFUSED = {"outcome": "rejected", "session": None, "preferred_owner": FakeNode().preferred_owner("s")}
@@ -106,29 +94,23 @@ OUTCOMES: list[tuple[Exception, int, dict[str, Any]]] = [
 
 
 @pytest.mark.parametrize(("failure", "status", "body"), OUTCOMES, ids=[str(o[0])[:24] for o in OUTCOMES])
-def test_each_outcome_has_its_status(tmp_path: Path, failure: Exception, status: int, body: dict[str, Any]) -> None:
+async def test_each_outcome_has_its_status(
+    tmp_path: Path, failure: Exception, status: int, body: dict[str, Any]
+) -> None:
     """Operations and reads report an outcome with the same status and reason."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            served.node.failure = failure
-            assert await served.call("POST", "/v1/sessions/s/create", {}) == (status, body)
-            assert await served.call("GET", "/v1/sessions/s") == (status, body)
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        served.node.failure = failure
+        assert await served.call("POST", "/v1/sessions/s/create", {}) == (status, body)
+        assert await served.call("GET", "/v1/sessions/s") == (status, body)
 
 
-def test_a_rejection_carries_the_session_as_it_stands(tmp_path: Path) -> None:
+async def test_a_rejection_carries_the_session_as_it_stands(tmp_path: Path) -> None:
     """Whoever loses a race learns the owner, epoch and version without asking again."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            await served.call("POST", "/v1/sessions/s/create", {})
-            status, body = await served.call("POST", "/v1/sessions/s/detach", {"expected_version": 9})
-            assert (status, body["reason"]) == (409, "VERSION_MISMATCH")
-            assert (body["session"]["owner"], body["session"]["state_version"]) == ("vpn-1", 1)
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        await served.call("POST", "/v1/sessions/s/create", {})
+        status, body = await served.call("POST", "/v1/sessions/s/detach", {"expected_version": 9})
+        assert (status, body["reason"]) == (409, "VERSION_MISMATCH")
+        assert (body["session"]["owner"], body["session"]["state_version"]) == ("vpn-1", 1)
 
 
 def test_a_bug_of_the_node_is_a_500_without_its_details(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -187,31 +169,23 @@ BAD_BODIES: list[tuple[str, Any, str, str]] = [
 ]
 
 
-def test_bad_arguments_are_refused_by_name_and_reach_no_node(tmp_path: Path) -> None:
+async def test_bad_arguments_are_refused_by_name_and_reach_no_node(tmp_path: Path) -> None:
     """The API converts and ignores nothing. It answers 400 with the field and the problem."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            for op, body, field, problem in BAD_BODIES:
-                status, answer = await served.call("POST", f"/v1/sessions/s/{op}", body)
-                assert (status, answer["outcome"], answer["field"]) == (400, "invalid", field), (op, body, answer)
-                assert problem in answer["problem"]
-            assert served.node.calls == []
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        for op, body, field, problem in BAD_BODIES:
+            status, answer = await served.call("POST", f"/v1/sessions/s/{op}", body)
+            assert (status, answer["outcome"], answer["field"]) == (400, "invalid", field), (op, body, answer)
+            assert problem in answer["problem"]
+        assert served.node.calls == []
 
 
-def test_a_body_of_null_counts_as_an_empty_object(tmp_path: Path) -> None:
+async def test_a_body_of_null_counts_as_an_empty_object(tmp_path: Path) -> None:
     """The generated clients for Go and Rust send it when the caller gives no body."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            status, answer = await served.call("POST", "/v1/sessions/s/create", raw=b"null\n")
-            assert (status, answer["session"]["session_id"]) == (200, "s")
-            status, answer = await served.call("POST", "/v1/sessions/s/renew", raw=b"null")
-            assert (status, answer["field"], answer["problem"]) == (400, "expected_version", "is missing")
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        status, answer = await served.call("POST", "/v1/sessions/s/create", raw=b"null\n")
+        assert (status, answer["session"]["session_id"]) == (200, "s")
+        status, answer = await served.call("POST", "/v1/sessions/s/renew", raw=b"null")
+        assert (status, answer["field"], answer["problem"]) == (400, "expected_version", "is missing")
 
 
 BAD_BYTES = [
@@ -228,31 +202,21 @@ BAD_BYTES = [
 ]
 
 
-def test_bytes_that_are_no_json_are_refused(tmp_path: Path) -> None:
+async def test_bytes_that_are_no_json_are_refused(tmp_path: Path) -> None:
     """Whatever the bytes are, the answer is 400."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            for raw, field, problem in BAD_BYTES:
-                status, answer = await served.call("POST", "/v1/sessions/s/create", raw=raw)
-                assert (status, answer["field"]) == (400, field), raw[:30]
-                assert problem in answer["problem"]
-            assert served.node.calls == []
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        for raw, field, problem in BAD_BYTES:
+            status, answer = await served.call("POST", "/v1/sessions/s/create", raw=raw)
+            assert (status, answer["field"]) == (400, field), raw[:30]
+            assert problem in answer["problem"]
+        assert served.node.calls == []
 
 
-def test_a_compressed_body_is_not_unpacked(tmp_path: Path) -> None:
+async def test_a_compressed_body_is_not_unpacked(tmp_path: Path) -> None:
     """A small compressed body could unpack to a huge one, so the API reads it as plain bytes."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            head = (
-                b"POST /v1/sessions/s/create HTTP/1.1\r\nHost: x\r\nContent-Encoding: gzip\r\nContent-Length: 4\r\n\r\n"
-            )
-            assert b" 400 " in await served.raw(head + b"\x1f\x8b\x08\x00")
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        head = b"POST /v1/sessions/s/create HTTP/1.1\r\nHost: x\r\nContent-Encoding: gzip\r\nContent-Length: 4\r\n\r\n"
+        assert b" 400 " in await served.raw(head + b"\x1f\x8b\x08\x00")
 
 
 BAD_PATHS = [
@@ -269,73 +233,54 @@ BAD_PATHS = [
 
 
 @pytest.mark.parametrize(("path", "field"), BAD_PATHS, ids=[p[12:30] for p, _ in BAD_PATHS])
-def test_bad_session_ids_are_refused(tmp_path: Path, path: str, field: bytes) -> None:
+async def test_bad_session_ids_are_refused(tmp_path: Path, path: str, field: bytes) -> None:
     """The answer 400 names the field `session_id`."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            answer = await served.raw(f"POST {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
-            assert b" 400 " in answer, answer
-            assert b'"field":"' + field + b'"' in answer
-            assert served.node.calls == []
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        answer = await served.raw(f"POST {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
+        assert b" 400 " in answer, answer
+        assert b'"field":"' + field + b'"' in answer
+        assert served.node.calls == []
 
 
-def test_the_body_is_bounded_announced_or_not(tmp_path: Path) -> None:
+async def test_the_body_is_bounded_announced_or_not(tmp_path: Path) -> None:
     """A body of more than 64 KiB gives 413, with or without a `Content-Length`."""
 
     async def chunks(size: int) -> Any:
         yield b" " * (size - 2)
         yield b"{}"
 
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            for body in (lambda n: b" " * (n - 2) + b"{}", chunks):
-                status, _ = await served.call("POST", "/v1/sessions/s/create", raw=body(65_536))
-                assert status in (200, 409)
-                status, answer = await served.call("POST", "/v1/sessions/s/create", raw=body(65_537))
-                assert (status, answer["field"]) == (413, "body")
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        for body in (lambda n: b" " * (n - 2) + b"{}", chunks):
+            status, _ = await served.call("POST", "/v1/sessions/s/create", raw=body(65_536))
+            assert status in (200, 409)
+            status, answer = await served.call("POST", "/v1/sessions/s/create", raw=body(65_537))
+            assert (status, answer["field"]) == (413, "body")
 
 
-def test_a_body_announced_as_too_long_is_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_body_announced_as_too_long_is_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The refusal comes before the first byte of the body."""
     monkeypatch.setattr("raftstore.store.admin.server.SHUTDOWN_TIMEOUT_S", 0.01)
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            head = b"POST /v1/sessions/s/create HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n"
-            assert b" 413 " in await served.raw(head)
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        head = b"POST /v1/sessions/s/create HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n"
+        assert b" 413 " in await served.raw(head)
 
 
-def test_a_body_that_does_not_come_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_body_that_does_not_come_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A caller that sends only half of its body gets 408."""
     monkeypatch.setattr(routes, "BODY_TIMEOUT_S", 0.01)
     monkeypatch.setattr("raftstore.store.admin.server.SHUTDOWN_TIMEOUT_S", 0.01)
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            head = b"POST /v1/sessions/s/create HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{"
-            assert b" 408 " in await served.raw(head)
-            assert served.node.calls == []
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        head = b"POST /v1/sessions/s/create HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{"
+        assert b" 408 " in await served.raw(head)
+        assert served.node.calls == []
 
 
-def test_reads(tmp_path: Path) -> None:
+async def test_reads(tmp_path: Path) -> None:
     """Reads one session with each consistency, its ownership and explanation, and pages of many sessions."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            for i in range(5):
-                await served.call("POST", f"/v1/sessions/s{i}/create", {"binding": BINDING} if i else {})
-            await reads(served)
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        for i in range(5):
+            await served.call("POST", f"/v1/sessions/s{i}/create", {"binding": BINDING} if i else {})
+        await reads(served)
 
 
 async def reads(served: Served) -> None:
@@ -372,34 +317,26 @@ async def reads(served: Served) -> None:
         ("/v1/sessions/s/owns?for_ms=1001", "for_ms"),
     ],
 )
-def test_queries_are_read_as_strictly_as_bodies(tmp_path: Path, path: str, field: str) -> None:
+async def test_queries_are_read_as_strictly_as_bodies(tmp_path: Path, path: str, field: str) -> None:
     """The API refuses an unknown or bad query parameter and names it."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            status, answer = await served.call("GET", path)
-            assert (status, answer["field"]) == (400, field)
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        status, answer = await served.call("GET", path)
+        assert (status, answer["field"]) == (400, field)
 
 
-def test_callers_beyond_the_bound_are_refused_while_the_others_go_on(tmp_path: Path) -> None:
+async def test_callers_beyond_the_bound_are_refused_while_the_others_go_on(tmp_path: Path) -> None:
     """The node's OVERLOADED becomes 503. The operations that it took are answered."""
-
-    async def main() -> None:
-        node = FakeNode()
-        node.hold, node.running_max = asyncio.Event(), 50
-        async with serving(tmp_path, node) as served:
-            calls = [asyncio.create_task(served.call("POST", f"/v1/sessions/s{i}/create", {})) for i in range(200)]
-            await until(lambda: sum(c.done() for c in calls) == 150)
-            node.hold.set()
-            answers = [await c for c in calls]
-        assert sum(status == 200 for status, _ in answers) == 50
-        refused = [body for status, body in answers if status == 503]
-        assert refused == [{"outcome": "unavailable", "reason": "OVERLOADED"}] * 150
-        assert node.running_peak == 50
-
-    asyncio.run(main())
+    node = FakeNode()
+    node.hold, node.running_max = asyncio.Event(), 50
+    async with serving(tmp_path, node) as served:
+        calls = [asyncio.create_task(served.call("POST", f"/v1/sessions/s{i}/create", {})) for i in range(200)]
+        await until(lambda: sum(c.done() for c in calls) == 150)
+        node.hold.set()
+        answers = [await c for c in calls]
+    assert sum(status == 200 for status, _ in answers) == 50
+    refused = [body for status, body in answers if status == 503]
+    assert refused == [{"outcome": "unavailable", "reason": "OVERLOADED"}] * 150
+    assert node.running_peak == 50
 
 
 def test_a_caller_who_hangs_up_does_no_harm(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -428,22 +365,18 @@ def test_a_caller_who_hangs_up_does_no_harm(tmp_path: Path, caplog: pytest.LogCa
     assert caplog.text == ""
 
 
-def test_a_slash_or_a_plus_that_was_not_encoded_is_named(tmp_path: Path) -> None:
+async def test_a_slash_or_a_plus_that_was_not_encoded_is_named(tmp_path: Path) -> None:
     """A public key in Base64 is a good id, and has both."""
-
-    async def main() -> None:
-        async with serving(tmp_path) as served:
-            for method, path, status, hint in [
-                ("POST", "/v1/sessions/ab/cd=/create", 404, "write %2F"),
-                ("GET", "/v1/sessions/ab/cd=", 404, "write %2F"),
-                ("GET", "/v1/sessions//abcd=", 404, "write %2F"),
-                ("GET", "/v1/status/", 404, "leave out the trailing slash"),
-                ("POST", "/v1/sessions/", 405, "leave out the trailing slash"),
-                ("GET", "/v1/sessions/", 400, "leave out a trailing slash"),
-                ("GET", "/v1/sessions?after=ab+cd", 400, "%2B"),
-            ]:
-                got, answer = await served.call(method, path)
-                assert (got, hint in answer["problem"]) == (status, True), path
-            assert served.node.calls == []
-
-    asyncio.run(main())
+    async with serving(tmp_path) as served:
+        for method, path, status, hint in [
+            ("POST", "/v1/sessions/ab/cd=/create", 404, "write %2F"),
+            ("GET", "/v1/sessions/ab/cd=", 404, "write %2F"),
+            ("GET", "/v1/sessions//abcd=", 404, "write %2F"),
+            ("GET", "/v1/status/", 404, "leave out the trailing slash"),
+            ("POST", "/v1/sessions/", 405, "leave out the trailing slash"),
+            ("GET", "/v1/sessions/", 400, "leave out a trailing slash"),
+            ("GET", "/v1/sessions?after=ab+cd", 400, "%2B"),
+        ]:
+            got, answer = await served.call(method, path)
+            assert (got, hint in answer["problem"]) == (status, True), path
+        assert served.node.calls == []

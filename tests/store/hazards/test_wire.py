@@ -172,20 +172,16 @@ async def dial(links, generation):
     return reader, writer
 
 
-def test_h12_our_port_survives_running_out_of_descriptors():
+async def test_h12_our_port_survives_running_out_of_descriptors():
     """After a failed accept, the next connection works."""
-
-    async def main():
-        links, heard = await listening()
-        listener = links._listener
-        listener._acceptable(OutOfDescriptors(listener._sockets[0]))
-        _, writer = await dial(links, 1)
-        writer.write(encode_frame(FrameType.MESSAGE, b"here"))
-        await heard.until(lambda: heard.messages == [b"here"])
-        writer.close()
-        await links.close()
-
-    asyncio.run(main())
+    links, heard = await listening()
+    listener = links._listener
+    listener._acceptable(OutOfDescriptors(listener._sockets[0]))
+    _, writer = await dial(links, 1)
+    writer.write(encode_frame(FrameType.MESSAGE, b"here"))
+    await heard.until(lambda: heard.messages == [b"here"])
+    writer.close()
+    await links.close()
 
 
 def test_h26_a_superseded_stock_connection_goes_on_speaking():
@@ -212,26 +208,22 @@ def test_h26_a_superseded_stock_connection_goes_on_speaking():
     assert heard == [(peer.id, "new"), (peer.id, "old")]
 
 
-def test_h26_one_connection_of_a_peer_speaks():
+async def test_h26_one_connection_of_a_peer_speaks():
     """Our class closes the old connection of a peer when a new one comes, and takes no more messages from it."""
-
-    async def main():
-        links, heard = await listening()
-        old_reader, old = await dial(links, 1)
-        old.write(encode_frame(FrameType.MESSAGE, b"old"))
-        await heard.until(lambda: heard.messages == [b"old"])
-        _, new = await dial(links, 2)
-        new.write(encode_frame(FrameType.MESSAGE, b"new"))
-        await heard.until(lambda: heard.messages == [b"old", b"new"])
-        old.write(encode_frame(FrameType.MESSAGE, b"older"))
-        try:
-            while await asyncio.wait_for(old_reader.read(4096), 10):
-                pass
-        except ConnectionError:
+    links, heard = await listening()
+    old_reader, old = await dial(links, 1)
+    old.write(encode_frame(FrameType.MESSAGE, b"old"))
+    await heard.until(lambda: heard.messages == [b"old"])
+    _, new = await dial(links, 2)
+    new.write(encode_frame(FrameType.MESSAGE, b"new"))
+    await heard.until(lambda: heard.messages == [b"old", b"new"])
+    old.write(encode_frame(FrameType.MESSAGE, b"older"))
+    try:
+        while await asyncio.wait_for(old_reader.read(4096), 10):
             pass
-        assert heard.messages == [b"old", b"new"]
-        old.close()
-        new.close()
-        await links.close()
-
-    asyncio.run(main())
+    except ConnectionError:
+        pass
+    assert heard.messages == [b"old", b"new"]
+    old.close()
+    new.close()
+    await links.close()

@@ -15,162 +15,132 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 @pytest.mark.parametrize(("where", "reason"), [(0, "NEW_LOGIN"), (1, "MOVED")], ids=["same node", "other node"])
 @both_hosts
-def test_a_second_login_has_its_own_key_time_to_live_epoch_and_proofs(where, reason, is_worker):
-    async def main():
-        async with servers(is_worker=is_worker) as all_of_them:
-            first, second = all_of_them[0], all_of_them[where]
-            await first.login(value=b"old key", ttl_ms=60_000)
-            await first.reconnect(counter=7)
-            old = await first.reconnect(token=b"ticket")
-            new = await second.login(value=b"new key", ttl_ms=600_000)
-            assert new and not old and old.reason == reason
-            session = await first.host.get("alice")
-            assert session.value == new.value == b"new key" and session.epoch == new.epoch > old.epoch
-            assert session.expires_at_ms - session.created_at_ms == 600_000
-            assert await first.reconnect(counter=1) and await first.reconnect(token=b"ticket")
-
-    asyncio.run(main())
+async def test_a_second_login_has_its_own_key_time_to_live_epoch_and_proofs(where, reason, is_worker):
+    async with servers(is_worker=is_worker) as all_of_them:
+        first, second = all_of_them[0], all_of_them[where]
+        await first.login(value=b"old key", ttl_ms=60_000)
+        await first.reconnect(counter=7)
+        old = await first.reconnect(token=b"ticket")
+        new = await second.login(value=b"new key", ttl_ms=600_000)
+        assert new and not old and old.reason == reason
+        session = await first.host.get("alice")
+        assert session.value == new.value == b"new key" and session.epoch == new.epoch > old.epoch
+        assert session.expires_at_ms - session.created_at_ms == 600_000
+        assert await first.reconnect(counter=1) and await first.reconnect(token=b"ticket")
 
 
 @both_hosts
-def test_a_login_waits_for_a_lost_owner(is_worker):
-    async def main():
-        async with servers(settings={"timing": SHORT_LEASE}, is_worker=is_worker) as (first, second, _):
-            old = await first.login(value=b"old")
-            first.node.isolate({"vpn-1", "vpn-2", "vpn-3"})
-            new = await second.login(value=b"new")
-            assert not old and new and new.value == b"new"
-            assert await old.wait_ended() == "LEASE_LAPSED"
-
-    asyncio.run(main())
+async def test_a_login_waits_for_a_lost_owner(is_worker):
+    async with servers(settings={"timing": SHORT_LEASE}, is_worker=is_worker) as (first, second, _):
+        old = await first.login(value=b"old")
+        first.node.isolate({"vpn-1", "vpn-2", "vpn-3"})
+        new = await second.login(value=b"new")
+        assert not old and new and new.value == b"new"
+        assert await old.wait_ended() == "LEASE_LAPSED"
 
 
 @pytest.mark.slow
-def test_calls_ride_out_an_election_and_begin_one_life_each():
-    async def main():
-        async with servers() as (first, second, leader):
-            await first.login("bob")
-            leader.node.isolate({first.id, second.id})
-            alice, bob = await asyncio.gather(first.login(), second.reconnect("bob", counter=1))
-            assert alice and bob and (alice.epoch, alice.session.state_version) == (1, 1)
-
-    asyncio.run(main())
+async def test_calls_ride_out_an_election_and_begin_one_life_each():
+    async with servers() as (first, second, leader):
+        await first.login("bob")
+        leader.node.isolate({first.id, second.id})
+        alice, bob = await asyncio.gather(first.login(), second.reconnect("bob", counter=1))
+        assert alice and bob and (alice.epoch, alice.session.state_version) == (1, 1)
 
 
-def test_a_node_in_the_minority_refuses_without_waiting_for_the_timeout():
-    async def main():
-        async with servers(settings={"timing": SHORT_LEASE}) as (first, second, _):
-            async with cut_off(first, second):
-                with pytest.raises(Unavailable, match="NO_QUORUM"):
-                    await asyncio.wait_for(first.login(timeout_ms=60_000), PATIENCE_MS / 1_000)
-            assert await refusal_of(second.host.get("alice")) is Reason.SESSION_NOT_FOUND
-
-    asyncio.run(main())
+async def test_a_node_in_the_minority_refuses_without_waiting_for_the_timeout():
+    async with servers(settings={"timing": SHORT_LEASE}) as (first, second, _):
+        async with cut_off(first, second):
+            with pytest.raises(Unavailable, match="NO_QUORUM"):
+                await asyncio.wait_for(first.login(timeout_ms=60_000), PATIENCE_MS / 1_000)
+        assert await refusal_of(second.host.get("alice")) is Reason.SESSION_NOT_FOUND
 
 
 @both_hosts
-def test_a_draining_node_leaves_the_previous_life_alone(is_worker):
-    async def main():
-        async with servers(is_worker=is_worker) as (first, second, _):
-            await second.node.drain()
-            old = await first.login()
-            assert await refusal_of(second.login()) is Reason.NODE_DRAINING
-            assert await refusal_of(second.reconnect(counter=1)) is Reason.NODE_DRAINING
-            assert old
-
-    asyncio.run(main())
+async def test_a_draining_node_leaves_the_previous_life_alone(is_worker):
+    async with servers(is_worker=is_worker) as (first, second, _):
+        await second.node.drain()
+        old = await first.login()
+        assert await refusal_of(second.login()) is Reason.NODE_DRAINING
+        assert await refusal_of(second.reconnect(counter=1)) is Reason.NODE_DRAINING
+        assert old
 
 
-def test_a_login_after_a_restart_does_not_wait_for_a_lease(tmp_path):
-    async def main():
-        config = config_in(tmp_path)
-        async with LocalNode(config, "vpn-1", insecure=True) as node:
-            old = await Server(node).login()
-        assert old.reason == "NODE_STOPPING"
-        async with Node(config, "vpn-1", insecure=True) as node:
-            ended = []
-            node.on_release(lambda _: None)
-            server = Server(node)
-            watching = asyncio.create_task(_collect_fences(node, ended))
-            assert (await server.login()).epoch == old.epoch + 1
-            watching.cancel()
-            assert not any(ended)
-
+async def test_a_login_after_a_restart_does_not_wait_for_a_lease(tmp_path):
     async def _collect_fences(node, fences):
         while True:
             fences.append(node._runtime.machine.sessions["alice"].fence_until_ms)
             await asyncio.sleep(0.005)
 
-    asyncio.run(main())
+    config = config_in(tmp_path)
+    async with LocalNode(config, "vpn-1", insecure=True) as node:
+        old = await Server(node).login()
+    assert old.reason == "NODE_STOPPING"
+    async with Node(config, "vpn-1", insecure=True) as node:
+        ended = []
+        node.on_release(lambda _: None)
+        server = Server(node)
+        watching = asyncio.create_task(_collect_fences(node, ended))
+        assert (await server.login()).epoch == old.epoch + 1
+        watching.cancel()
+        assert not any(ended)
 
 
-def test_a_cancelled_login_leaves_nothing_bound():
-    async def main():
-        async with servers(1, keep_alive=True) as (server,):
-            for turns in range(1, 4):
-                call = asyncio.create_task(server.login(f"s{turns}"))
-                await asyncio.sleep(0)
-                for _ in range(turns):
-                    server.node.status()
-                while turns == 3 and not server.node.owns("s3"):  # The handle exists, but its caller never gets it.
-                    server.node.status()
-                call.cancel()
-                await asyncio.wait((call,))
-                assert call.cancelled()
+async def test_a_cancelled_login_leaves_nothing_bound():
+    async with servers(1, keep_alive=True) as (server,):
+        for turns in range(1, 4):
+            call = asyncio.create_task(server.login(f"s{turns}"))
+            await asyncio.sleep(0)
+            for _ in range(turns):
+                server.node.status()
+            while turns == 3 and not server.node.owns("s3"):  # The handle exists, but its caller never gets it.
+                server.node.status()
+            call.cancel()
+            await asyncio.wait((call,))
+            assert call.cancelled()
 
-            async def are_all_detached():
-                return not await server.node.list_sessions(state=SessionState.ATTACHED)
+        async def are_all_detached():
+            return not await server.node.list_sessions(state=SessionState.ATTACHED)
 
-            await until(are_all_detached)
-            assert not server.node.owns("s3")
-
-    asyncio.run(main())
+        await until(are_all_detached)
+        assert not server.node.owns("s3")
 
 
 @both_hosts
-def test_a_sticky_node_makes_the_id_and_keeps_the_session(is_worker):
-    async def main():
-        async with servers(2, settings={"strategy": "sticky"}, is_worker=is_worker) as (first, second):
-            with pytest.raises(InvalidArgument, match="sticky"):
-                await first.login("alice")
-            old = await first.login(None, value=b"key")
-            assert await refusal_of(second.reconnect(old.session_id, counter=1)) is Reason.OWNERSHIP_CONFLICT
-            assert await first.reconnect(old.session_id, token=b"t") and not old
-
-    asyncio.run(main())
+async def test_a_sticky_node_makes_the_id_and_keeps_the_session(is_worker):
+    async with servers(2, settings={"strategy": "sticky"}, is_worker=is_worker) as (first, second):
+        with pytest.raises(InvalidArgument, match="sticky"):
+            await first.login("alice")
+        old = await first.login(None, value=b"key")
+        assert await refusal_of(second.reconnect(old.session_id, counter=1)) is Reason.OWNERSHIP_CONFLICT
+        assert await first.reconnect(old.session_id, token=b"t") and not old
 
 
 @pytest.mark.parametrize("level", [3], indirect=True)
 @both_hosts
-def test_a_cluster_below_level_4_says_how_to_raise_it(level, is_worker):
-    async def main():
-        async with servers(1, is_worker=is_worker) as (server,):
-            with pytest.raises(Unavailable, match="config set level 4"):
-                await server.login()
-
-    asyncio.run(main())
+async def test_a_cluster_below_level_4_says_how_to_raise_it(level, is_worker):
+    async with servers(1, is_worker=is_worker) as (server,):
+        with pytest.raises(Unavailable, match="config set level 4"):
+            await server.login()
 
 
-def test_wrong_arguments_are_named():
-    async def main():
-        async with local_cluster(1) as nodes:
-            host = SessionHost(nodes["vpn-1"])
-            with pytest.raises(InvalidArgument, match="already has a SessionHost"):
-                SessionHost(nodes["vpn-1"])
-            session = (await host.login("alice", binding=address())).session
-            calls = {
-                "binding": lambda: host.login("bob", binding=None),
-                "value": lambda: host.login("bob", binding=address(), value="text"),
-                "policy": lambda: host.login("bob", binding=address(), policy="terminat"),
-                "ttl_ms": lambda: host.login("bob", binding=address(), ttl_ms=0),
-                "session: .*`get`": lambda: host.reconnect("alice", binding=address(), counter=1),
-                "either a counter or a token": lambda: host.reconnect(session, binding=address()),
-                "counter: .*random nonce": lambda: host.reconnect(session, binding=address(), counter=2**63),
-                "counter: must be": lambda: host.reconnect(session, binding=address(), counter=0),
-                "token: .*to_bytes": lambda: host.reconnect(session, binding=address(), token=7),
-            }
-            for words, call in calls.items():
-                with pytest.raises(InvalidArgument, match=words):
-                    await call()
-
-    asyncio.run(main())
+async def test_wrong_arguments_are_named():
+    async with local_cluster(1) as nodes:
+        host = SessionHost(nodes["vpn-1"])
+        with pytest.raises(InvalidArgument, match="already has a SessionHost"):
+            SessionHost(nodes["vpn-1"])
+        session = (await host.login("alice", binding=address())).session
+        calls = {
+            "binding": lambda: host.login("bob", binding=None),
+            "value": lambda: host.login("bob", binding=address(), value="text"),
+            "policy": lambda: host.login("bob", binding=address(), policy="terminat"),
+            "ttl_ms": lambda: host.login("bob", binding=address(), ttl_ms=0),
+            "session: .*`get`": lambda: host.reconnect("alice", binding=address(), counter=1),
+            "either a counter or a token": lambda: host.reconnect(session, binding=address()),
+            "counter: .*random nonce": lambda: host.reconnect(session, binding=address(), counter=2**63),
+            "counter: must be": lambda: host.reconnect(session, binding=address(), counter=0),
+            "token: .*to_bytes": lambda: host.reconnect(session, binding=address(), token=7),
+        }
+        for words, call in calls.items():
+            with pytest.raises(InvalidArgument, match=words):
+                await call()

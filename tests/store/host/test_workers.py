@@ -76,172 +76,139 @@ async def bare(node, **hello):
 
 
 @pytest.mark.parametrize("then", ["reconnect", "stop"])
-def test_a_closed_connection_is_no_release(then):
-    async def main():
-        async with servers(1, settings=SHORT_DEADLINE, is_worker=True) as (server,):
-            async with bare(server.node) as worker:
-                until_ns = await worker.login()
-                assert until_ns < server.node.lease_until_ns
-            await (server.reconnect(counter=1) if then == "reconnect" else server.node.stop())
-            assert now_ns() > until_ns
-
-    asyncio.run(main())
-
-
-def test_a_stuck_worker_loses_only_its_own_sessions_and_hears_that_before_its_next_deadline():
-    async def main():
-        async with servers(1, settings=SHORT_DEADLINE, is_worker=True) as (server,), bare(server.node) as worker:
-            bob = await server.login("bob")
+async def test_a_closed_connection_is_no_release(then):
+    async with servers(1, settings=SHORT_DEADLINE, is_worker=True) as (server,):
+        async with bare(server.node) as worker:
             until_ns = await worker.login()
-
-            async def is_detached():
-                return (await server.node.get("alice")).state is SessionState.RECOVERING
-
-            await until(is_detached)
-            assert now_ns() > until_ns and bob
-            assert await worker.ask("deadline") == {"event": "release", "handle": 1, "reason": "WORKER_LOST"}
-
-    asyncio.run(main())
+            assert until_ns < server.node.lease_until_ns
+        await (server.reconnect(counter=1) if then == "reconnect" else server.node.stop())
+        assert now_ns() > until_ns
 
 
-def test_a_session_changes_workers_only_after_its_release():
-    async def main():
-        may_release = asyncio.Event()
+async def test_a_stuck_worker_loses_only_its_own_sessions_and_hears_that_before_its_next_deadline():
+    async with servers(1, settings=SHORT_DEADLINE, is_worker=True) as (server,), bare(server.node) as worker:
+        bob = await server.login("bob")
+        until_ns = await worker.login()
 
-        async def on_release(handle):
-            await may_release.wait()
-            return b"last"
+        async def is_detached():
+            return (await server.node.get("alice")).state is SessionState.RECOVERING
 
-        async with servers(1, is_worker=True, on_release=on_release) as (first,):
-            second = Server(first.node, is_worker=True, reaches_clients=True)
-            async with second.host:
-                old, bob = await first.login(), await first.login("bob")
-                call = asyncio.create_task(second.reconnect(counter=1))
-                assert await old.wait_ended() == "REPLACED"
-                await second.login("carol")
-                assert not call.done()
-                may_release.set()
-                assert (await call).value == b"last"
-                await first.host.stop()
-                arrived = await second.arrival()
-                assert (bob.reason, arrived.session_id, arrived.value) == ("WORKER_STOPPING", "bob", b"last")
-            async for event in first.node.events():
-                if event.get("session_id") == "alice":
-                    assert event["asked_by"].startswith("local:")
-                    break
-
-    asyncio.run(main())
+        await until(is_detached)
+        assert now_ns() > until_ns and bob
+        assert await worker.ask("deadline") == {"event": "release", "handle": 1, "reason": "WORKER_LOST"}
 
 
-def test_a_release_is_forgotten_only_when_the_worker_has_answered(monkeypatch):
+async def test_a_session_changes_workers_only_after_its_release():
+    may_release = asyncio.Event()
+
+    async def on_release(handle):
+        await may_release.wait()
+        return b"last"
+
+    async with servers(1, is_worker=True, on_release=on_release) as (first,):
+        second = Server(first.node, is_worker=True, reaches_clients=True)
+        async with second.host:
+            old, bob = await first.login(), await first.login("bob")
+            call = asyncio.create_task(second.reconnect(counter=1))
+            assert await old.wait_ended() == "REPLACED"
+            await second.login("carol")
+            assert not call.done()
+            may_release.set()
+            assert (await call).value == b"last"
+            await first.host.stop()
+            arrived = await second.arrival()
+            assert (bob.reason, arrived.session_id, arrived.value) == ("WORKER_STOPPING", "bob", b"last")
+        async for event in first.node.events():
+            if event.get("session_id") == "alice":
+                assert event["asked_by"].startswith("local:")
+                break
+
+
+async def test_a_release_is_forgotten_only_when_the_worker_has_answered(monkeypatch):
     """A silent worker may not have read the event, and may still serve the handle."""
     monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 0.01)
     long_deadline = {"timing": {"lease_ttl_ms": 30_000, "loop_stall_max_ms": 20_000}}
-
-    async def main():
-        async with (
-            servers(1, settings=long_deadline, is_worker=True) as (server,),
-            bare(server.node, arrivals=True) as worker,
-        ):
-            await worker.login()
-            with pytest.raises(OutcomeUnknown, match="NOT_RELEASED"):
-                await server.reconnect(counter=1)
-            assert (await worker.read())["event"] == "release"
-            await asyncio.sleep(1)  # Meanwhile the node tries to give this worker a new handle.
-            assert "valid_ms" in await worker.ask("deadline")
-            event = {"event": "release"}
-            while event["event"] == "release":
-                worker.tell("released", handle=1, problem="busy")
-                event = await worker.read()
-            assert event == {"event": "forget", "handle": 1}
-            arrival = await worker.read()
-            assert arrival["event"] == "arrival"
-            await worker.ask("leave")
-            worker.tell("released", handle=arrival["handle"])
-
-    asyncio.run(main())
+    async with (
+        servers(1, settings=long_deadline, is_worker=True) as (server,),
+        bare(server.node, arrivals=True) as worker,
+    ):
+        await worker.login()
+        with pytest.raises(OutcomeUnknown, match="NOT_RELEASED"):
+            await server.reconnect(counter=1)
+        assert (await worker.read())["event"] == "release"
+        await asyncio.sleep(1)  # Meanwhile the node tries to give this worker a new handle.
+        assert "valid_ms" in await worker.ask("deadline")
+        event = {"event": "release"}
+        while event["event"] == "release":
+            worker.tell("released", handle=1, problem="busy")
+            event = await worker.read()
+        assert event == {"event": "forget", "handle": 1}
+        arrival = await worker.read()
+        assert arrival["event"] == "arrival"
+        await worker.ask("leave")
+        worker.tell("released", handle=arrival["handle"])
 
 
-def test_a_worker_is_told_to_forget_a_failed_release_that_the_node_no_longer_waits_for():
-    async def main():
-        async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
-            worker.tell("released", handle=7, problem="busy")
-            assert await asyncio.wait_for(worker.read(), PATIENCE_MS / 1_000) == {"event": "forget", "handle": 7}
-
-    asyncio.run(main())
+async def test_a_worker_is_told_to_forget_a_failed_release_that_the_node_no_longer_waits_for():
+    async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
+        worker.tell("released", handle=7, problem="busy")
+        assert await asyncio.wait_for(worker.read(), PATIENCE_MS / 1_000) == {"event": "forget", "handle": 7}
 
 
-def test_no_other_caller_binds_a_session_that_a_worker_serves():
-    async def main():
-        async with servers(1, is_worker=True) as (server,):
-            handle = await server.login()
-            version = handle.session.state_version
-            for call in (server.node.attach, partial(server.node.reattach, expected_version=version)):
-                with pytest.raises(Unavailable, match="worker") as refusal:
-                    await call("alice", binding=address())
-                assert refusal.value.reason is Reason.NOT_RELEASED and handle
-            await handle.close()
-            await server.node.attach("alice", binding=address())
-
-    asyncio.run(main())
+async def test_no_other_caller_binds_a_session_that_a_worker_serves():
+    async with servers(1, is_worker=True) as (server,):
+        handle = await server.login()
+        version = handle.session.state_version
+        for call in (server.node.attach, partial(server.node.reattach, expected_version=version)):
+            with pytest.raises(Unavailable, match="worker") as refusal:
+                await call("alice", binding=address())
+            assert refusal.value.reason is Reason.NOT_RELEASED and handle
+        await handle.close()
+        await server.node.attach("alice", binding=address())
 
 
-def test_calls_beyond_the_bound_are_refused_and_the_deadline_is_not(monkeypatch):
+async def test_calls_beyond_the_bound_are_refused_and_the_deadline_is_not(monkeypatch):
     monkeypatch.setattr(link, "WORKER_CALLS_MAX", 1)
-
-    async def main():
-        async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
-            await worker.login()
-            waits = await worker.ask("close", handle=1)
-            assert waits["event"] == "release"
-            assert (await worker.ask("get", session_id="alice"))["error"]["reason"] == "OVERLOADED"
-            assert "valid_ms" in await worker.ask("deadline")
-            worker.tell("released", handle=1)
-            assert await worker.read() == {"id": 1}
-            assert "session" in await worker.ask("get", session_id="alice")
-
-    asyncio.run(main())
+    async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
+        await worker.login()
+        waits = await worker.ask("close", handle=1)
+        assert waits["event"] == "release"
+        assert (await worker.ask("get", session_id="alice"))["error"]["reason"] == "OVERLOADED"
+        assert "valid_ms" in await worker.ask("deadline")
+        worker.tell("released", handle=1)
+        assert await worker.read() == {"id": 1}
+        assert "session" in await worker.ask("get", session_id="alice")
 
 
-def test_a_worker_that_does_not_read_loses_its_connection(monkeypatch, caplog):
+async def test_a_worker_that_does_not_read_loses_its_connection(monkeypatch, caplog):
     monkeypatch.setattr(wire, "WORKER_UNSENT_BYTES_MAX", 1_000)
-
-    async def main():
-        async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
-            bob = await server.login("bob")
-            worker.writer.transport.pause_reading()
-            worker.writer.write(b'{"id":1,"op":"?"}\n' * 10_000)
-            await until(lambda: "wait for the other end to read" in caplog.text)
-            await bob.save(b"still served")
-
-    asyncio.run(main())
+    async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
+        bob = await server.login("bob")
+        worker.writer.transport.pause_reading()
+        worker.writer.write(b'{"id":1,"op":"?"}\n' * 10_000)
+        await until(lambda: "wait for the other end to read" in caplog.text)
+        await bob.save(b"still served")
 
 
-def test_a_handle_stays_false_after_a_missed_deadline_that_nobody_saw():
-    async def main():
-        async with servers(1, is_worker=True, reaches_clients=True) as (server,):
-            old = await server.login()
-            server.host._worker._link._until_ns = 1
-            assert await old.wait_ended() == "LEASE_LAPSED"
-            assert await server.arrival() and not old
-
-    asyncio.run(main())
+async def test_a_handle_stays_false_after_a_missed_deadline_that_nobody_saw():
+    async with servers(1, is_worker=True, reaches_clients=True) as (server,):
+        old = await server.login()
+        server.host._worker._link._until_ns = 1
+        assert await old.wait_ended() == "LEASE_LAPSED"
+        assert await server.arrival() and not old
 
 
-def test_a_worker_connects_again_after_its_node_has_restarted(tmp_path):
-    async def main():
-        config = config_in(tmp_path)
-        host = WorkerHost(tmp_path / "api.sock")
-        for _ in range(2):
-            with pytest.raises(Unavailable):
-                await host.get("alice")
-            async with LocalNode(config, "vpn-1", insecure=True, api=True):
-                await host.start()
-                handle = await host.login("alice", binding=address(), timeout_ms=PATIENCE_MS)
-            assert not handle
-        await host.stop()
-
-    asyncio.run(main())
+async def test_a_worker_connects_again_after_its_node_has_restarted(tmp_path):
+    config = config_in(tmp_path)
+    host = WorkerHost(tmp_path / "api.sock")
+    for _ in range(2):
+        with pytest.raises(Unavailable):
+            await host.get("alice")
+        async with LocalNode(config, "vpn-1", insecure=True, api=True):
+            await host.start()
+            handle = await host.login("alice", binding=address(), timeout_ms=PATIENCE_MS)
+        assert not handle
+    await host.stop()
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
@@ -267,52 +234,46 @@ def test_threads_get_the_same_handles_and_a_forked_child_gets_none(tmp_path):
 
 
 @pytest.mark.parametrize("other", ["gateway", "SessionHost"])
-def test_a_node_that_serves_its_sessions_itself_refuses_workers(other):
-    async def main():
-        async with servers(1) as (server,):
-            server.node._runtime.gateway.is_attached = other == "gateway"
-            await serve_api(server.node)
-            with pytest.raises(InvalidArgument, match=other):
-                async with WorkerHost(socket_of(server.node)):
-                    pass
-
-    asyncio.run(main())
+async def test_a_node_that_serves_its_sessions_itself_refuses_workers(other):
+    async with servers(1) as (server,):
+        server.node._runtime.gateway.is_attached = other == "gateway"
+        await serve_api(server.node)
+        with pytest.raises(InvalidArgument, match=other):
+            async with WorkerHost(socket_of(server.node)):
+                pass
 
 
-def test_mistakes_in_requests_are_named():
-    async def main():
-        async with servers(1, is_worker=True) as (server,):
-            with pytest.raises(InvalidArgument, match="workers"):
-                SessionHost(server.node)
-            stranger = Bare()
-            assert await stranger.connect(server.node, version=2) == 426
-            stranger.writer.close()
-            binding = address()._asdict()
-            mistakes = {
-                "op": ("attach", {}),
-                "ttl": ("login", {"ttl": 1}),
-                "binding": ("login", {"binding": "udp"}),
-                "value": ("login", {"binding": binding, "value": "%"}),
-                "session_id": ("get", {"session_id": [1]}),
-                "created_at_ms": ("reconnect", {"session_id": "a", "binding": binding, "counter": 1}),
-                "handle": ("close", {"handle": {}}),
-            }
+async def test_mistakes_in_requests_are_named():
+    async with servers(1, is_worker=True) as (server,):
+        with pytest.raises(InvalidArgument, match="workers"):
+            SessionHost(server.node)
+        stranger = Bare()
+        assert await stranger.connect(server.node, version=2) == 426
+        stranger.writer.close()
+        binding = address()._asdict()
+        mistakes = {
+            "op": ("attach", {}),
+            "ttl": ("login", {"ttl": 1}),
+            "binding": ("login", {"binding": "udp"}),
+            "value": ("login", {"binding": binding, "value": "%"}),
+            "session_id": ("get", {"session_id": [1]}),
+            "created_at_ms": ("reconnect", {"session_id": "a", "binding": binding, "counter": 1}),
+            "handle": ("close", {"handle": {}}),
+        }
+        async with bare(server.node) as worker:
+            for field, (op, fields) in mistakes.items():
+                assert (await worker.ask(op, **fields))["error"]["field"] == field
+        for line in (
+            b"{\n",
+            b"[]\n",
+            b'{"op":"get"}\n',
+            b'{"op":"released"}\n',
+            b" " * (WORKER_LINE_BYTES_MAX + 1),
+        ):
             async with bare(server.node) as worker:
-                for field, (op, fields) in mistakes.items():
-                    assert (await worker.ask(op, **fields))["error"]["field"] == field
-            for line in (
-                b"{\n",
-                b"[]\n",
-                b'{"op":"get"}\n',
-                b'{"op":"released"}\n',
-                b" " * (WORKER_LINE_BYTES_MAX + 1),
-            ):
-                async with bare(server.node) as worker:
-                    worker.writer.write(line)
-                    assert (await worker.read())["event"] == "error"
-                    assert await worker.reader.read() == b""
-
-    asyncio.run(main())
+                worker.writer.write(line)
+                assert (await worker.read())["event"] == "error"
+                assert await worker.reader.read() == b""
 
 
 def test_a_worker_imports_neither_the_node_nor_aiohttp():

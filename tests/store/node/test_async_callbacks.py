@@ -25,51 +25,45 @@ def new_dispatcher() -> Dispatcher:
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
-def test_each_callback_runs_to_its_end_and_an_error_is_logged(is_wrapped, caplog) -> None:
-    async def main() -> None:
-        dispatcher, heard = new_dispatcher(), asyncio.Queue()
+async def test_each_callback_runs_to_its_end_and_an_error_is_logged(is_wrapped, caplog) -> None:
+    dispatcher, heard = new_dispatcher(), asyncio.Queue()
 
-        async def hear(first, *_others) -> None:
-            await asyncio.sleep(0)
-            heard.put_nowait(first)
-            raise OSError("no such peer")
+    async def hear(first, *_others) -> None:
+        await asyncio.sleep(0)
+        heard.put_nowait(first)
+        raise OSError("no such peer")
 
-        for name in ("fenced", "assigned", "node_gone", "node_back", "table_changed"):
-            getattr(dispatcher, f"on_{name}").append((lambda *news: hear(*news)) if is_wrapped else hear)
-        dispatcher.fenced([("alice", 1)], "POLICY")
-        dispatcher.assigned("session", taken_over=True)
-        dispatcher.node_seen("gone", True)
-        dispatcher.node_seen("back", False)
-        dispatcher.table_changed(table := Table(7))
-        async with asyncio.timeout(30):
-            assert [await heard.get() for _ in range(5)] == ["alice", "session", "gone", "back", table]
-
-    asyncio.run(main())
+    for name in ("fenced", "assigned", "node_gone", "node_back", "table_changed"):
+        getattr(dispatcher, f"on_{name}").append((lambda *news: hear(*news)) if is_wrapped else hear)
+    dispatcher.fenced([("alice", 1)], "POLICY")
+    dispatcher.assigned("session", taken_over=True)
+    dispatcher.node_seen("gone", True)
+    dispatcher.node_seen("back", False)
+    dispatcher.table_changed(table := Table(7))
+    async with asyncio.timeout(30):
+        assert [await heard.get() for _ in range(5)] == ["alice", "session", "gone", "back", table]
     assert caplog.text.count("OSError: no such peer") == 5
 
 
-def test_plain_and_async_callbacks_begin_in_the_order_of_the_news_and_none_waits_for_another() -> None:
-    async def main() -> None:
-        dispatcher, heard, done = new_dispatcher(), [], asyncio.Event()
+async def test_plain_and_async_callbacks_begin_in_the_order_of_the_news_and_none_waits_for_another() -> None:
+    dispatcher, heard, done = new_dispatcher(), [], asyncio.Event()
 
-        async def hangs(session) -> None:
-            heard.append(session)
-            await done.wait()
-
-        dispatcher.on_assigned.append(hangs)
-        dispatcher.on_fenced.append(lambda session_id, epoch, reason: heard.append(session_id))
-        for number in range(0, 6, 2):
-            dispatcher.assigned(number, taken_over=True)
-            dispatcher.fenced([(number + 1, 1)], "POLICY")
-        dispatcher.post(done.set)
+    async def hangs(session) -> None:
+        heard.append(session)
         await done.wait()
-        assert heard == list(range(6))
 
-    asyncio.run(main())
+    dispatcher.on_assigned.append(hangs)
+    dispatcher.on_fenced.append(lambda session_id, epoch, reason: heard.append(session_id))
+    for number in range(0, 6, 2):
+        dispatcher.assigned(number, taken_over=True)
+        dispatcher.fenced([(number + 1, 1)], "POLICY")
+    dispatcher.post(done.set)
+    await done.wait()
+    assert heard == list(range(6))
 
 
 @pytest.mark.parametrize("answer", [True, False, "yes", "raises", "hangs"])
-def test_a_late_commit_is_kept_only_if_the_awaited_answer_is_true(answer, monkeypatch) -> None:
+async def test_a_late_commit_is_kept_only_if_the_awaited_answer_is_true(answer, monkeypatch) -> None:
     monkeypatch.setattr(dispatch, "LATE_ANSWER_MAX_S", 0.05 if answer == "hangs" else 30)
 
     async def wants(op_id, session):
@@ -78,20 +72,17 @@ def test_a_late_commit_is_kept_only_if_the_awaited_answer_is_true(answer, monkey
             raise OSError
         return answer
 
-    async def main() -> None:
-        dispatcher, decided = new_dispatcher(), asyncio.Queue()
-        dispatcher.on_late_commit = wants
-        dispatcher.committed_late("op", "session", decided.put_nowait)
-        assert await decided.get() is (answer is True)
-        for _ in range(10):
-            await asyncio.sleep(0)
-        assert decided.empty()
-
-    asyncio.run(main())
+    dispatcher, decided = new_dispatcher(), asyncio.Queue()
+    dispatcher.on_late_commit = wants
+    dispatcher.committed_late("op", "session", decided.put_nowait)
+    assert await decided.get() is (answer is True)
+    for _ in range(10):
+        await asyncio.sleep(0)
+    assert decided.empty()
 
 
 @pytest.mark.parametrize("answer", [True, False, None, "yes", OSError()], ids=repr)
-def test_a_late_commit_is_kept_only_if_a_plain_function_returns_true(answer) -> None:
+async def test_a_late_commit_is_kept_only_if_a_plain_function_returns_true(answer) -> None:
     """One that only logs the news returns None, and its program does not serve the session."""
 
     def wants(op_id, session):
@@ -99,44 +90,37 @@ def test_a_late_commit_is_kept_only_if_a_plain_function_returns_true(answer) -> 
             raise answer
         return answer
 
-    async def main() -> None:
-        dispatcher, decided = new_dispatcher(), asyncio.Queue()
-        dispatcher.on_late_commit = wants
-        dispatcher.committed_late("op", "session", decided.put_nowait)
-        assert await decided.get() is (answer is True)
-
-    asyncio.run(main())
+    dispatcher, decided = new_dispatcher(), asyncio.Queue()
+    dispatcher.on_late_commit = wants
+    dispatcher.committed_late("op", "session", decided.put_nowait)
+    assert await decided.get() is (answer is True)
 
 
 @pytest.mark.parametrize("ends", [True, False])
-def test_a_node_says_goodbye_only_after_on_fenced_has_ended(ends, monkeypatch) -> None:
+async def test_a_node_says_goodbye_only_after_on_fenced_has_ended(ends, monkeypatch) -> None:
     """Others may serve the client as soon as they hear the goodbye."""
     if ends:
         monkeypatch.setattr(runtime, "STOP_STEP_MS", 20_000)
+    async with local_cluster(3) as nodes:
+        node, other = nodes["vpn-1"], nodes["vpn-2"]
+        left_meanwhile = []
 
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            node, other = nodes["vpn-1"], nodes["vpn-2"]
-            left_meanwhile = []
+        async def has_left() -> bool:
+            await other.read_table()
+            return next(row["left"] for row in other.status()["nodes"] if row["node"] == "vpn-1")
 
-            async def has_left() -> bool:
-                await other.read_table()
-                return next(row["left"] for row in other.status()["nodes"] if row["node"] == "vpn-1")
+        async def stop_forwarding(session_id, epoch, reason) -> None:
+            for i in range(10):  # The goodbye would be committed during that.
+                await other.create(f"c{i}")
+            left_meanwhile.append(await has_left())
+            if not ends:
+                await asyncio.Event().wait()
 
-            async def stop_forwarding(session_id, epoch, reason) -> None:
-                for i in range(10):  # The goodbye would be committed during that.
-                    await other.create(f"c{i}")
-                left_meanwhile.append(await has_left())
-                if not ends:
-                    await asyncio.Event().wait()
-
-            node.on_fenced(stop_forwarding)
-            await node.create("alice", binding=PHONE)
-            await node.stop()
-            assert await has_left() == ends
-            assert left_meanwhile == [False] or not (ends or left_meanwhile)
-
-    asyncio.run(main())
+        node.on_fenced(stop_forwarding)
+        await node.create("alice", binding=PHONE)
+        await node.stop()
+        assert await has_left() == ends
+        assert left_meanwhile == [False] or not (ends or left_meanwhile)
 
 
 def test_a_blocking_node_runs_an_async_callback() -> None:

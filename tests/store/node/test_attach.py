@@ -24,78 +24,68 @@ PATIENCE_MS = 20_000
 pytestmark = pytest.mark.usefixtures("without_tls")
 
 
-def test_at_its_owner_a_client_is_bound_anew() -> None:
+async def test_at_its_owner_a_client_is_bound_anew() -> None:
     """The first call creates the session. A repeated one changes nothing. An ended session begins again."""
-
-    async def main() -> None:
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
-            first = await node.attach("s", binding=HOME)
-            assert (first.state_version, first.binding) == (1, HOME) and node.owns("s", first.epoch)
-            assert await node.attach("s", binding=HOME) == first
-            moved = await node.attach("s", binding=AWAY, nonce=7)
-            assert (moved.state_version, moved.binding) == (2, AWAY)
-            with pytest.raises(Rejected) as refused:
-                await node.attach("s", binding=HOME, nonce=7)
-            assert refused.value.reason is Reason.REPLAY_DETECTED
-            ended = await node.terminate("s", expected_version=2)
-            with pytest.raises(Rejected):
-                await node.attach("s", binding=HOME, nonce=7)
-            assert await node.get("s") == ended
-            again = await node.attach("s", binding=HOME, nonce=8)
-            assert again.state_version > ended.state_version and node.owns("s", again.epoch)
-            await node.detach("s", expected_version=again.state_version)
-            assert (await node.attach("s", binding=HOME)).state is SessionState.ATTACHED
-
-    asyncio.run(main())
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        first = await node.attach("s", binding=HOME)
+        assert (first.state_version, first.binding) == (1, HOME) and node.owns("s", first.epoch)
+        assert await node.attach("s", binding=HOME) == first
+        moved = await node.attach("s", binding=AWAY, nonce=7)
+        assert (moved.state_version, moved.binding) == (2, AWAY)
+        with pytest.raises(Rejected) as refused:
+            await node.attach("s", binding=HOME, nonce=7)
+        assert refused.value.reason is Reason.REPLAY_DETECTED
+        ended = await node.terminate("s", expected_version=2)
+        with pytest.raises(Rejected):
+            await node.attach("s", binding=HOME, nonce=7)
+        assert await node.get("s") == ended
+        again = await node.attach("s", binding=HOME, nonce=8)
+        assert again.state_version > ended.state_version and node.owns("s", again.epoch)
+        await node.detach("s", expected_version=again.state_version)
+        assert (await node.attach("s", binding=HOME)).state is SessionState.ATTACHED
 
 
 @pytest.mark.parametrize("nonce", [None, 1])
 @pytest.mark.plain
-def test_a_living_owner_releases_the_session_and_hands_it_over(
+async def test_a_living_owner_releases_the_session_and_hands_it_over(
     nonce: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its program has released the session before the other node may act."""
     monkeypatch.setattr(core, "STAYS_MS", 0)
+    async with local_cluster(3) as nodes:
+        first = await nodes["vpn-1"].attach("s", binding=HOME)
+        heard: list[Any] = []
 
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            first = await nodes["vpn-1"].attach("s", binding=HOME)
-            heard: list[Any] = []
+        async def release(session: Session) -> None:
+            heard.append((session, (await nodes["vpn-2"].get("s")).owner, nodes["vpn-2"].owns("s")))
 
-            async def release(session: Session) -> None:
-                heard.append((session, (await nodes["vpn-2"].get("s")).owner, nodes["vpn-2"].owns("s")))
-
-            nodes["vpn-1"].on_release(release)
-            session = await nodes["vpn-2"].attach("s", binding=AWAY, nonce=nonce, timeout_ms=PATIENCE_MS)
-            assert heard == [(first, "vpn-1", False)]
-            assert (session.owner, session.epoch, session.binding) == ("vpn-2", 2, AWAY)
-            assert nodes["vpn-2"].owns("s", 2) and not nodes["vpn-1"].owns("s")
-
-    asyncio.run(main())
+        nodes["vpn-1"].on_release(release)
+        session = await nodes["vpn-2"].attach("s", binding=AWAY, nonce=nonce, timeout_ms=PATIENCE_MS)
+        assert heard == [(first, "vpn-1", False)]
+        assert (session.owner, session.epoch, session.binding) == ("vpn-2", 2, AWAY)
+        assert nodes["vpn-2"].owns("s", 2) and not nodes["vpn-1"].owns("s")
 
 
-def test_a_program_without_on_release_hears_that_its_session_is_taken_away(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_program_without_on_release_hears_that_its_session_is_taken_away(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """It has not asked for that. What it asks for itself, it knows already."""
     monkeypatch.setattr(core, "STAYS_MS", 0)
-
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            heard: list[tuple[str, int, str]] = []
-            owner = nodes["vpn-1"]
-            owner.on_fenced(lambda *news: heard.append(news))
-            await owner.attach("s", binding=HOME)
-            await nodes["vpn-2"].attach("s", binding=AWAY, timeout_ms=PATIENCE_MS)
-            assert heard == [("s", 1, "MIGRATION")]
-            for session_id, caller in (("t", owner), ("u", owner.asked_by("alice"))):
-                session = await owner.attach(session_id, binding=HOME)
-                with pytest.raises(Rejected):
-                    await owner.asked_by("alice").detach(session_id, expected_version=99)
-                assert owner.owns(session_id)  # What is refused has no effect.
-                await caller.terminate(session_id, expected_version=session.state_version)
-            assert heard[1:] == [("u", 1, "POLICY")]
-
-    asyncio.run(main())
+    async with local_cluster(3) as nodes:
+        heard: list[tuple[str, int, str]] = []
+        owner = nodes["vpn-1"]
+        owner.on_fenced(lambda *news: heard.append(news))
+        await owner.attach("s", binding=HOME)
+        await nodes["vpn-2"].attach("s", binding=AWAY, timeout_ms=PATIENCE_MS)
+        assert heard == [("s", 1, "MIGRATION")]
+        for session_id, caller in (("t", owner), ("u", owner.asked_by("alice"))):
+            session = await owner.attach(session_id, binding=HOME)
+            with pytest.raises(Rejected):
+                await owner.asked_by("alice").detach(session_id, expected_version=99)
+            assert owner.owns(session_id)  # What is refused has no effect.
+            await caller.terminate(session_id, expected_version=session.state_version)
+        assert heard[1:] == [("u", 1, "POLICY")]
 
 
 async def refusal(node: Node, **arguments: Any) -> Rejected:
@@ -104,126 +94,104 @@ async def refusal(node: Node, **arguments: Any) -> Rejected:
     return refused.value
 
 
-def test_what_speaks_against_a_move_is_found_before_the_release() -> None:
+async def test_what_speaks_against_a_move_is_found_before_the_release() -> None:
     """The session is not interrupted at its owner. The refusal names the owner, and when to try again."""
-
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            session = await nodes["vpn-1"].attach("s", binding=HOME, nonce=5)
-            heard: list[Session] = []
-            nodes["vpn-1"].on_release(heard.append)
-            recent = await refusal(nodes["vpn-2"])
-            assert (recent.reason, recent.owner) == (Reason.OWNERSHIP_CONFLICT, "vpn-1")
-            assert recent.retry_after_ms is not None and 0 < recent.retry_after_ms <= core.STAYS_MS
-            assert (await refusal(nodes["vpn-2"], nonce=5)).reason is Reason.REPLAY_DETECTED
-            runtime = nodes["vpn-1"]._runtime
-            asked = await nodes["vpn-1"]._bridge.run(hand_over(runtime, "vpn-2", HandOverRequest("s", 5)))
-            assert asked.reason == Reason.REPLAY_DETECTED  # The node that asks may not know the newest nonce yet.
-            await until(lambda: [row["live"] for row in nodes["vpn-2"].status()["nodes"]] == [True] * 3)
-            await nodes["vpn-2"].drain()
-            assert (await refusal(nodes["vpn-2"], nonce=6)).reason is Reason.NODE_NOT_LIVE
-            assert not heard and await nodes["vpn-1"].get("s") == session and nodes["vpn-1"].owns("s")
-
-    asyncio.run(main())
+    async with local_cluster(3) as nodes:
+        session = await nodes["vpn-1"].attach("s", binding=HOME, nonce=5)
+        heard: list[Session] = []
+        nodes["vpn-1"].on_release(heard.append)
+        recent = await refusal(nodes["vpn-2"])
+        assert (recent.reason, recent.owner) == (Reason.OWNERSHIP_CONFLICT, "vpn-1")
+        assert recent.retry_after_ms is not None and 0 < recent.retry_after_ms <= core.STAYS_MS
+        assert (await refusal(nodes["vpn-2"], nonce=5)).reason is Reason.REPLAY_DETECTED
+        runtime = nodes["vpn-1"]._runtime
+        asked = await nodes["vpn-1"]._bridge.run(hand_over(runtime, "vpn-2", HandOverRequest("s", 5)))
+        assert asked.reason == Reason.REPLAY_DETECTED  # The node that asks may not know the newest nonce yet.
+        await until(lambda: [row["live"] for row in nodes["vpn-2"].status()["nodes"]] == [True] * 3)
+        await nodes["vpn-2"].drain()
+        assert (await refusal(nodes["vpn-2"], nonce=6)).reason is Reason.NODE_NOT_LIVE
+        assert not heard and await nodes["vpn-1"].get("s") == session and nodes["vpn-1"].owns("s")
 
 
-def test_a_session_that_is_not_released_stays_with_its_owner() -> None:
+async def test_a_session_that_is_not_released_stays_with_its_owner() -> None:
     """The caller hears why."""
+    async with local_cluster(3) as nodes:
+        await nodes["vpn-1"].attach("s", binding=HOME)
 
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            await nodes["vpn-1"].attach("s", binding=HOME)
+        def fail(session: Session) -> None:
+            raise OSError("the device is busy")
 
-            def fail(session: Session) -> None:
-                raise OSError("the device is busy")
-
-            nodes["vpn-1"].on_release(fail)
-            refused = await refusal(nodes["vpn-2"], nonce=1)
-            assert (refused.reason, refused.owner) == (Reason.OWNERSHIP_CONFLICT, "vpn-1")
-            assert "the device is busy" in refused.detail and refused.retry_after_ms
-            assert nodes["vpn-1"].owns("s")
-
-    asyncio.run(main())
+        nodes["vpn-1"].on_release(fail)
+        refused = await refusal(nodes["vpn-2"], nonce=1)
+        assert (refused.reason, refused.owner) == (Reason.OWNERSHIP_CONFLICT, "vpn-1")
+        assert "the device is busy" in refused.detail and refused.retry_after_ms
+        assert nodes["vpn-1"].owns("s")
 
 
-def test_a_client_that_comes_back_during_its_release_does_not_spoil_the_move() -> None:
+async def test_a_client_that_comes_back_during_its_release_does_not_spoil_the_move() -> None:
     """Its VPN has dropped it, so it connects again. A new binding would outdate the version that the move names."""
+    async with local_cluster(3) as nodes:
+        owner = nodes["vpn-1"]
+        session = await owner.attach("s", binding=HOME)
+        refusals: list[Rejected] = []
 
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            owner = nodes["vpn-1"]
-            session = await owner.attach("s", binding=HOME)
-            refusals: list[Rejected] = []
+        async def release(session: Session) -> None:
+            refusals.append(await refusal(owner, timeout_ms=500))
 
-            async def release(session: Session) -> None:
-                refusals.append(await refusal(owner, timeout_ms=500))
-
-            owner.on_release(release)
-            moved = await owner.migrate("s", expected_version=session.state_version, to="vpn-2", timeout_ms=PATIENCE_MS)
-            assert moved.owner == "vpn-2"
-            assert [(refused.reason, bool(refused.retry_after_ms)) for refused in refusals] == [
-                (Reason.SESSION_FROZEN, True)
-            ]
-
-    asyncio.run(main())
+        owner.on_release(release)
+        moved = await owner.migrate("s", expected_version=session.state_version, to="vpn-2", timeout_ms=PATIENCE_MS)
+        assert moved.owner == "vpn-2"
+        assert [(refused.reason, bool(refused.retry_after_ms)) for refused in refusals] == [
+            (Reason.SESSION_FROZEN, True)
+        ]
 
 
-def test_a_lost_owner_keeps_the_session_until_its_lease_has_ended() -> None:
+async def test_a_lost_owner_keeps_the_session_until_its_lease_has_ended() -> None:
     """A caller with little time is told how long that takes. One with more time gets the session."""
-
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            await nodes["vpn-1"].attach("s", binding=HOME)
-            nodes["vpn-1"].isolate({"vpn-2", "vpn-3"})
-            for node_id in ("vpn-2", "vpn-3"):
-                nodes[node_id].isolate({"vpn-1"})
-                await nodes[node_id].wait_ready(PATIENCE_MS)
-            refused = await refusal(nodes["vpn-2"], timeout_ms=100)
-            assert (refused.reason, refused.owner) == (Reason.OWNER_STILL_LIVE, "vpn-1")
-            assert refused.retry_after_ms is not None and refused.retry_after_ms > 0
-            session = await nodes["vpn-2"].attach("s", binding=AWAY, timeout_ms=PATIENCE_MS)
-            assert session.owner == "vpn-2" and nodes["vpn-2"].owns("s") and not nodes["vpn-1"].owns("s")
-
-    asyncio.run(main())
+    async with local_cluster(3) as nodes:
+        await nodes["vpn-1"].attach("s", binding=HOME)
+        nodes["vpn-1"].isolate({"vpn-2", "vpn-3"})
+        for node_id in ("vpn-2", "vpn-3"):
+            nodes[node_id].isolate({"vpn-1"})
+            await nodes[node_id].wait_ready(PATIENCE_MS)
+        refused = await refusal(nodes["vpn-2"], timeout_ms=100)
+        assert (refused.reason, refused.owner) == (Reason.OWNER_STILL_LIVE, "vpn-1")
+        assert refused.retry_after_ms is not None and refused.retry_after_ms > 0
+        session = await nodes["vpn-2"].attach("s", binding=AWAY, timeout_ms=PATIENCE_MS)
+        assert session.owner == "vpn-2" and nodes["vpn-2"].owns("s") and not nodes["vpn-1"].owns("s")
 
 
-def test_a_call_that_fails_halfway_does_not_say_that_nothing_has_happened(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_call_that_fails_halfway_does_not_say_that_nothing_has_happened(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """With a nonce the session is created first and bound afterwards. The node begins to stop in between."""
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        create, runtime = node.create, node._runtime
 
-    async def main() -> None:
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
-            create, runtime = node.create, node._runtime
+        async def create_and_stop(*arguments: Any, **more: Any) -> Session:
+            session = await create(*arguments, **more)
+            runtime.core.stop_taking()
+            return session
 
-            async def create_and_stop(*arguments: Any, **more: Any) -> Session:
-                session = await create(*arguments, **more)
-                runtime.core.stop_taking()
-                return session
-
-            monkeypatch.setattr(node, "create", create_and_stop)
-            with pytest.raises(OutcomeUnknown) as unknown:
-                await node.attach("s", binding=HOME, nonce=1)
-            assert (unknown.value.session_id, unknown.value.reason) == ("s", Reason.NODE_STOPPING)
-            assert node.outcome(unknown.value.op_id) is None
-            assert (await node.get("s", consistency="local")).state is SessionState.RECOVERING
-
-    asyncio.run(main())
+        monkeypatch.setattr(node, "create", create_and_stop)
+        with pytest.raises(OutcomeUnknown) as unknown:
+            await node.attach("s", binding=HOME, nonce=1)
+        assert (unknown.value.session_id, unknown.value.reason) == ("s", Reason.NODE_STOPPING)
+        assert node.outcome(unknown.value.op_id) is None
+        assert (await node.get("s", consistency="local")).state is SessionState.RECOVERING
 
 
 @pytest.mark.plain
-def test_a_client_that_two_nodes_hear_ends_up_at_one(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_that_two_nodes_hear_ends_up_at_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both ask again and again. Whatever they are told, only one of them acts."""
     monkeypatch.setattr(core, "STAYS_MS", 0)
-
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            for turn in range(5):
-                calls = (nodes[node_id].attach("s", binding=HOME, nonce=turn + 1) for node_id in ("vpn-1", "vpn-2"))
-                results = await asyncio.gather(*calls, return_exceptions=True)
-                assert any(isinstance(result, Session) for result in results)
-                assert [nodes[node_id].owns("s") for node_id in ("vpn-1", "vpn-2")].count(True) == 1
-
-    asyncio.run(main())
+    async with local_cluster(3) as nodes:
+        for turn in range(5):
+            calls = (nodes[node_id].attach("s", binding=HOME, nonce=turn + 1) for node_id in ("vpn-1", "vpn-2"))
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            assert any(isinstance(result, Session) for result in results)
+            assert [nodes[node_id].owns("s") for node_id in ("vpn-1", "vpn-2")].count(True) == 1
 
 
 def test_a_client_of_the_api_hears_when_to_try_again() -> None:
@@ -245,110 +213,92 @@ async def refusals_in_trail(node: Node) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("level", [1, 2, 3], indirect=True)
-def test_a_slow_owner_does_not_move_a_session_after_attach_was_refused(level: int) -> None:
+async def test_a_slow_owner_does_not_move_a_session_after_attach_was_refused(level: int) -> None:
     """At level 1 nothing stops the owner, so the caller hears that the session may still come."""
-
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            owner, other, _ = nodes.values()
-            before = await owner.attach("s", binding=HOME)
-            may_release = asyncio.Event()
-            owner.on_release(lambda session: may_release.wait())
-            with pytest.raises(Rejected if level >= 2 else OutcomeUnknown):
-                await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500)
-            assert owner._runtime._handing_over
-            may_release.set()
-            await until(lambda: not owner._runtime._handing_over)
-            if level >= 2:
-                assert await other.get("s") == before and owner.owns("s")
-            else:
-                assert (await other.get("s")).owner == other.node_id
-
-    asyncio.run(main())
+    async with local_cluster(3) as nodes:
+        owner, other, _ = nodes.values()
+        before = await owner.attach("s", binding=HOME)
+        may_release = asyncio.Event()
+        owner.on_release(lambda session: may_release.wait())
+        with pytest.raises(Rejected if level >= 2 else OutcomeUnknown):
+            await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500)
+        assert owner._runtime._handing_over
+        may_release.set()
+        await until(lambda: not owner._runtime._handing_over)
+        if level >= 2:
+            assert await other.get("s") == before and owner.owns("s")
+        else:
+            assert (await other.get("s")).owner == other.node_id
 
 
 @pytest.mark.parametrize("failure", [OutcomeUnknown(OpId("vpn-1", 1, 1), Reason.NO_QUORUM), None])
 @pytest.mark.usefixtures("level")
-def test_a_move_that_has_stopped_after_the_freeze_is_no_refusal(
+async def test_a_move_that_has_stopped_after_the_freeze_is_no_refusal(
     failure: Exception | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The owner does not learn what became of the transfer, or the cluster refuses it."""
+    async with local_cluster(3) as nodes:
+        owner, other, _ = nodes.values()
+        await owner.attach("s", binding=HOME)
+        execute = owner._runtime.execute
 
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            owner, other, _ = nodes.values()
-            await owner.attach("s", binding=HOME)
-            execute = owner._runtime.execute
+        async def without_transfer(request: Any, **options: Any) -> Any:
+            if request.op is ops.transfer:
+                raise failure or Rejected(Reason.NODE_DRAINING)
+            return await execute(request, **options)
 
-            async def without_transfer(request: Any, **options: Any) -> Any:
-                if request.op is ops.transfer:
-                    raise failure or Rejected(Reason.NODE_DRAINING)
-                return await execute(request, **options)
-
-            monkeypatch.setattr(owner._runtime, "execute", without_transfer)
-            with pytest.raises(OutcomeUnknown):
-                await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500)
-            assert (await other.get("s")).state is not SessionState.ATTACHED
-
-    asyncio.run(main())
+        monkeypatch.setattr(owner._runtime, "execute", without_transfer)
+        with pytest.raises(OutcomeUnknown):
+            await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500)
+        assert (await other.get("s")).state is not SessionState.ATTACHED
 
 
-def test_no_reason_is_a_refusal_after_the_session_has_come(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_reason_is_a_refusal_after_the_session_has_come(monkeypatch: pytest.MonkeyPatch) -> None:
     async def expire(*arguments: Any, **more: Any) -> Session:
         raise Rejected(Reason.REQUEST_EXPIRED)
 
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            await nodes["vpn-1"].attach("s", binding=HOME)
-            monkeypatch.setattr(nodes["vpn-2"], "resume", expire)
-            with pytest.raises(OutcomeUnknown) as unknown:
-                await nodes["vpn-2"].attach("s", binding=AWAY, nonce=1, timeout_ms=PATIENCE_MS)
-            assert unknown.value.reason is Reason.REQUEST_EXPIRED
-
-    asyncio.run(main())
+    async with local_cluster(3) as nodes:
+        await nodes["vpn-1"].attach("s", binding=HOME)
+        monkeypatch.setattr(nodes["vpn-2"], "resume", expire)
+        with pytest.raises(OutcomeUnknown) as unknown:
+            await nodes["vpn-2"].attach("s", binding=AWAY, nonce=1, timeout_ms=PATIENCE_MS)
+        assert unknown.value.reason is Reason.REQUEST_EXPIRED
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("resumer", ["run", "gateway", "hook", "program"])
-def test_a_move_leaves_no_refusal_although_the_node_resumes_sessions_itself(resumer: str, tmp_path: Path) -> None:
+async def test_a_move_leaves_no_refusal_although_the_node_resumes_sessions_itself(resumer: str, tmp_path: Path) -> None:
     async def resume(node: Node, session: Session) -> None:
         if session.state is SessionState.FROZEN:
             await node.resume("s", expected_version=session.state_version)
 
-    async def main() -> None:
-        async with AsyncExitStack() as stack:
-            if resumer == "gateway":
-                paths = await stack.enter_async_context(data_path.gateways(3))
-                await data_path.serve(paths, "s")
-                nodes = [path.node for path in paths]
-            elif resumer == "hook":
-                nodes = [vpn.node for vpn in await stack.enter_async_context(test_hook.gateways(tmp_path))]
-            else:
-                nodes = list((await stack.enter_async_context(local_cluster(3))).values())
-                tasks = await stack.enter_async_context(asyncio.TaskGroup())
-                for node in nodes:
-                    program = partial(lambda node, session: tasks.create_task(resume(node, session)), node)
-                    node.on_assigned(Resumer(node) if resumer == "run" else program)
-            await nodes[0].attach("s", binding=HOME, nonce=1, timeout_ms=PATIENCE_MS)
-            before = await refusals_in_trail(nodes[0])
-            for turn in range(1, 7):
-                session = await nodes[turn % 3].attach("s", binding=AWAY, nonce=turn + 1, timeout_ms=PATIENCE_MS)
-                assert session.binding == AWAY
-            # A gateway may note where the client is at the moment at which the next move begins.
-            ours = [event for event in await refusals_in_trail(nodes[0]) if event["op"] == "resume"]
-            assert ours == [] and (resumer == "gateway" or await refusals_in_trail(nodes[0]) == before)
-
-    asyncio.run(main())
+    async with AsyncExitStack() as stack:
+        if resumer == "gateway":
+            paths = await stack.enter_async_context(data_path.gateways(3))
+            await data_path.serve(paths, "s")
+            nodes = [path.node for path in paths]
+        elif resumer == "hook":
+            nodes = [vpn.node for vpn in await stack.enter_async_context(test_hook.gateways(tmp_path))]
+        else:
+            nodes = list((await stack.enter_async_context(local_cluster(3))).values())
+            tasks = await stack.enter_async_context(asyncio.TaskGroup())
+            for node in nodes:
+                program = partial(lambda node, session: tasks.create_task(resume(node, session)), node)
+                node.on_assigned(Resumer(node) if resumer == "run" else program)
+        await nodes[0].attach("s", binding=HOME, nonce=1, timeout_ms=PATIENCE_MS)
+        before = await refusals_in_trail(nodes[0])
+        for turn in range(1, 7):
+            session = await nodes[turn % 3].attach("s", binding=AWAY, nonce=turn + 1, timeout_ms=PATIENCE_MS)
+            assert session.binding == AWAY
+        # A gateway may note where the client is at the moment at which the next move begins.
+        ours = [event for event in await refusals_in_trail(nodes[0]) if event["op"] == "resume"]
+        assert ours == [] and (resumer == "gateway" or await refusals_in_trail(nodes[0]) == before)
 
 
-def test_waiting_for_the_lease_of_the_last_owner_leaves_no_refusal() -> None:
+async def test_waiting_for_the_lease_of_the_last_owner_leaves_no_refusal() -> None:
     """An operator has ended the session, so it may begin again only when the lease of that moment has ended."""
-
-    async def main() -> None:
-        async with local_cluster(3, timing={"lease_ttl_ms": 1_200}) as nodes:
-            await nodes["vpn-1"].attach("s", binding=HOME)
-            await nodes["vpn-2"].terminate("s", expected_version=1, operator=True)
-            await nodes["vpn-2"].attach("s", binding=AWAY, timeout_ms=PATIENCE_MS)
-            assert await refusals_in_trail(nodes["vpn-2"]) == []
-
-    asyncio.run(main())
+    async with local_cluster(3, timing={"lease_ttl_ms": 1_200}) as nodes:
+        await nodes["vpn-1"].attach("s", binding=HOME)
+        await nodes["vpn-2"].terminate("s", expected_version=1, operator=True)
+        await nodes["vpn-2"].attach("s", binding=AWAY, timeout_ms=PATIENCE_MS)
+        assert await refusals_in_trail(nodes["vpn-2"]) == []

@@ -47,185 +47,152 @@ def begin_together(nodes, monkeypatch):
 
 
 @pytest.mark.usefixtures("level")
-def test_the_higher_nonce_wins(monkeypatch):
-    async def main():
-        async with local_cluster(3, timing=CALM) as nodes:
-            owner, second, third = nodes.values()
-            begin_together([second, third], monkeypatch)
-            for _ in range(ROUNDS):
-                name = (await owner.create(binding=address(1))).session_id
-                calls = attach(second, name, 7), attach(third, name, 8)
-                older, newer = await asyncio.gather(*calls, return_exceptions=True)
-                assert newer == await owner.get(name) and newer.binding == address(8) and third.owns(name)
-                assert isinstance(older, Session) or (type(older), older.owner) == (Rejected, third.node_id)
-
-    asyncio.run(main())
+async def test_the_higher_nonce_wins(monkeypatch):
+    async with local_cluster(3, timing=CALM) as nodes:
+        owner, second, third = nodes.values()
+        begin_together([second, third], monkeypatch)
+        for _ in range(ROUNDS):
+            name = (await owner.create(binding=address(1))).session_id
+            calls = attach(second, name, 7), attach(third, name, 8)
+            older, newer = await asyncio.gather(*calls, return_exceptions=True)
+            assert newer == await owner.get(name) and newer.binding == address(8) and third.owns(name)
+            assert isinstance(older, Session) or (type(older), older.owner) == (Rejected, third.node_id)
 
 
 @pytest.mark.parametrize("at_first", ["elsewhere", "at one of them", "nowhere"])
-def test_one_request_at_two_nodes_has_one_loser_who_is_told_the_owner(at_first, monkeypatch):
-    async def main():
-        async with local_cluster(3, timing=CALM) as nodes:
-            first, second, third = nodes.values()
-            begin_together([second, third], monkeypatch)
-            for name in map(str, range(ROUNDS)):
-                if at_first != "nowhere":
-                    await (first if at_first == "elsewhere" else second).create(name, binding=address(1))
-                results = await asyncio.gather(attach(second, name, 7), attach(third, name, 7), return_exceptions=True)
-                [won] = [result for result in results if isinstance(result, Session)]
-                [lost] = [result for result in results if isinstance(result, Rejected)]
-                assert (lost.reason, lost.owner) == (Reason.OWNERSHIP_CONFLICT, won.owner)
-                assert won == await first.get(name) and won.epoch <= 2
-
-    asyncio.run(main())
+async def test_one_request_at_two_nodes_has_one_loser_who_is_told_the_owner(at_first, monkeypatch):
+    async with local_cluster(3, timing=CALM) as nodes:
+        first, second, third = nodes.values()
+        begin_together([second, third], monkeypatch)
+        for name in map(str, range(ROUNDS)):
+            if at_first != "nowhere":
+                await (first if at_first == "elsewhere" else second).create(name, binding=address(1))
+            results = await asyncio.gather(attach(second, name, 7), attach(third, name, 7), return_exceptions=True)
+            [won] = [result for result in results if isinstance(result, Session)]
+            [lost] = [result for result in results if isinstance(result, Rejected)]
+            assert (lost.reason, lost.owner) == (Reason.OWNERSHIP_CONFLICT, won.owner)
+            assert won == await first.get(name) and won.epoch <= 2
 
 
-def test_of_the_calls_that_wait_for_a_lost_owner_only_the_newest_moves_the_session():
+async def test_of_the_calls_that_wait_for_a_lost_owner_only_the_newest_moves_the_session():
     """The client has asked again and again, each time from another port."""
-
-    async def main():
-        async with local_cluster(3) as nodes:
-            leader = nodes[nodes["vpn-1"].status()["leader"]]
-            lost = next(node for node in nodes.values() if node is not leader)
-            before = await lost.create("s", binding=address(1))
-            lost.isolate(set(nodes))
-            leader.isolate({lost.node_id})
-            calls = (attach(leader, "s", nonce) for nonce in (2, 3, 5, 4))
-            *older, newest, late = await asyncio.gather(*calls, return_exceptions=True)
-            assert (newest.binding, newest.state_version) == (address(5), before.state_version + 2)
-            assert [(type(one), one.reason) for one in (*older, late)] == [(Rejected, Reason.OWNERSHIP_CONFLICT)] * 3
-
-    asyncio.run(main())
+    async with local_cluster(3) as nodes:
+        leader = nodes[nodes["vpn-1"].status()["leader"]]
+        lost = next(node for node in nodes.values() if node is not leader)
+        before = await lost.create("s", binding=address(1))
+        lost.isolate(set(nodes))
+        leader.isolate({lost.node_id})
+        calls = (attach(leader, "s", nonce) for nonce in (2, 3, 5, 4))
+        *older, newest, late = await asyncio.gather(*calls, return_exceptions=True)
+        assert (newest.binding, newest.state_version) == (address(5), before.state_version + 2)
+        assert [(type(one), one.reason) for one in (*older, late)] == [(Rejected, Reason.OWNERSHIP_CONFLICT)] * 3
 
 
-def test_the_higher_nonce_goes_on_when_it_has_lost_the_race_for_a_failover(monkeypatch):
-    async def main():
-        async with local_cluster(3, timing=CALM) as nodes:
-            gone = next(node for node in nodes.values() if node.status()["role"] == "follower")
-            faster, slower = (node for node in nodes.values() if node is not gone)
-            await gone.create("s", binding=address(1))
-            await gone.stop()
-            failover = slower.failover
+async def test_the_higher_nonce_goes_on_when_it_has_lost_the_race_for_a_failover(monkeypatch):
+    async with local_cluster(3, timing=CALM) as nodes:
+        gone = next(node for node in nodes.values() if node.status()["role"] == "follower")
+        faster, slower = (node for node in nodes.values() if node is not gone)
+        await gone.create("s", binding=address(1))
+        await gone.stop()
+        failover = slower.failover
 
-            async def after_the_other(*arguments, **more):
-                await attach(faster, "s", 7)
-                return await failover(*arguments, **more)
+        async def after_the_other(*arguments, **more):
+            await attach(faster, "s", 7)
+            return await failover(*arguments, **more)
 
-            monkeypatch.setattr(slower, "failover", after_the_other)
-            won = await attach(slower, "s", 8)
-            assert (won.owner, won.epoch, won.binding) == (slower.node_id, 3, address(8))
-
-    asyncio.run(main())
+        monkeypatch.setattr(slower, "failover", after_the_other)
+        won = await attach(slower, "s", 8)
+        assert (won.owner, won.epoch, won.binding) == (slower.node_id, 3, address(8))
 
 
-def test_an_older_call_goes_on_when_the_newer_one_has_given_up():
-    async def main():
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
-            turns = node._runtime.turns
-            await node.create("s", binding=address(1))
-            async with turns.take("s"):
-                older, newer = (asyncio.create_task(attach(node, "s", nonce)) for nonce in (2, 3))
-                await until(lambda: turns.is_overtaken("s", 2))
-            newer.cancel()
-            assert (await older).binding == address(2)
-            assert turns._queues == {}
-
-    asyncio.run(main())
+async def test_an_older_call_goes_on_when_the_newer_one_has_given_up():
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        turns = node._runtime.turns
+        await node.create("s", binding=address(1))
+        async with turns.take("s"):
+            older, newer = (asyncio.create_task(attach(node, "s", nonce)) for nonce in (2, 3))
+            await until(lambda: turns.is_overtaken("s", 2))
+        newer.cancel()
+        assert (await older).binding == address(2)
+        assert turns._queues == {}
 
 
-def test_a_request_to_a_silent_owner_is_void_when_its_nonce_is_used_up():
+async def test_a_request_to_a_silent_owner_is_void_when_its_nonce_is_used_up():
     """So the loser is refused at once, although its request has a deadline far ahead."""
-
-    async def main():
-        async with local_cluster(3, timing=CALM) as nodes:
-            owner, other, _ = nodes.values()
-            await owner.create("s", binding=address(1))
-            asked = []
-            owner._runtime.core.exchange.on_hand_over = lambda *request: asked.append(request)
-            loser = asyncio.create_task(attach(other, "s", 7))
-            await until(lambda: asked)
-            await attach(owner, "s", 7)
-            other._call(lambda runtime: runtime.core.exchange.link_down(owner.node_id))  # No answer can come.
-            with pytest.raises(Rejected) as refused:
-                await loser
-            assert (refused.value.reason, refused.value.owner) == (Reason.OWNERSHIP_CONFLICT, owner.node_id)
-
-    asyncio.run(main())
+    async with local_cluster(3, timing=CALM) as nodes:
+        owner, other, _ = nodes.values()
+        await owner.create("s", binding=address(1))
+        asked = []
+        owner._runtime.core.exchange.on_hand_over = lambda *request: asked.append(request)
+        loser = asyncio.create_task(attach(other, "s", 7))
+        await until(lambda: asked)
+        await attach(owner, "s", 7)
+        other._call(lambda runtime: runtime.core.exchange.link_down(owner.node_id))  # No answer can come.
+        with pytest.raises(Rejected) as refused:
+            await loser
+        assert (refused.value.reason, refused.value.owner) == (Reason.OWNERSHIP_CONFLICT, owner.node_id)
 
 
-def test_a_node_that_has_missed_events_does_not_say_that_a_silent_owner_has_done_nothing():
+async def test_a_node_that_has_missed_events_does_not_say_that_a_silent_owner_has_done_nothing():
     """A snapshot does not tell whether the session was frozen on the way to it."""
-
-    async def main():
-        async with local_cluster(3, timing=CALM) as nodes:
-            owner, other, _ = nodes.values()
-            await owner.create("s", binding=address(1))
-            asked = []
-            owner._runtime.core.exchange.on_hand_over = lambda *request: asked.append(request)
-            loser = asyncio.create_task(attach(other, "s", 7))
-            await until(lambda: asked)
-            await attach(owner, "s", 7)
-            other._runtime.core.raft.snapshots_installed += 1
-            other._call(lambda runtime: runtime.core.exchange.link_down(owner.node_id))
-            with pytest.raises(OutcomeUnknown):
-                await loser
-
-    asyncio.run(main())
+    async with local_cluster(3, timing=CALM) as nodes:
+        owner, other, _ = nodes.values()
+        await owner.create("s", binding=address(1))
+        asked = []
+        owner._runtime.core.exchange.on_hand_over = lambda *request: asked.append(request)
+        loser = asyncio.create_task(attach(other, "s", 7))
+        await until(lambda: asked)
+        await attach(owner, "s", 7)
+        other._runtime.core.raft.snapshots_installed += 1
+        other._call(lambda runtime: runtime.core.exchange.link_down(owner.node_id))
+        with pytest.raises(OutcomeUnknown):
+            await loser
 
 
-def test_an_owner_does_not_obey_a_request_for_another_epoch():
-    async def main():
-        async with local_cluster(3) as nodes:
-            owner = nodes["vpn-1"]
-            await owner.create("s", binding=address(1))
-            await owner.terminate("s", expected_version=1)
-            again = await owner.create("s", binding=address(1), expected_version=2)
-            answer = await owner._bridge.run(hand_over(owner._runtime, "vpn-2", HandOverRequest("s", 5, epoch=1)))
-            assert answer.reason == Reason.SESSION_FROZEN and await owner.get("s") == again
-
-    asyncio.run(main())
+async def test_an_owner_does_not_obey_a_request_for_another_epoch():
+    async with local_cluster(3) as nodes:
+        owner = nodes["vpn-1"]
+        await owner.create("s", binding=address(1))
+        await owner.terminate("s", expected_version=1)
+        again = await owner.create("s", binding=address(1), expected_version=2)
+        answer = await owner._bridge.run(hand_over(owner._runtime, "vpn-2", HandOverRequest("s", 5, epoch=1)))
+        assert answer.reason == Reason.SESSION_FROZEN and await owner.get("s") == again
 
 
 @pytest.mark.plain
-def test_a_node_that_stops_does_not_speak_of_a_deadline():
-    async def main():
-        async with local_cluster(3, timing=CALM) as nodes:
-            node = next(node for node in nodes.values() if node.status()["role"] == "follower")
-            node._runtime.core.exchange.send = lambda peer_id, message: None
-            call = asyncio.create_task(node.create("s", timeout_ms=PATIENCE_MS))
-            await until(lambda: any(t.proposed and t.request.session_id for t in pending(node)))
-            node._call(lambda runtime: runtime.core.close("stopped"))
-            with pytest.raises(OutcomeUnknown) as unknown:
-                await call
-            assert unknown.value.reason is Reason.NODE_STOPPING and "(session s)" in str(unknown.value)
-
+async def test_a_node_that_stops_does_not_speak_of_a_deadline():
     def pending(node):
         return node._call(lambda runtime: list(runtime.core.proposals._pending.values()))
 
-    asyncio.run(main())
+    async with local_cluster(3, timing=CALM) as nodes:
+        node = next(node for node in nodes.values() if node.status()["role"] == "follower")
+        node._runtime.core.exchange.send = lambda peer_id, message: None
+        call = asyncio.create_task(node.create("s", timeout_ms=PATIENCE_MS))
+        await until(lambda: any(t.proposed and t.request.session_id for t in pending(node)))
+        node._call(lambda runtime: runtime.core.close("stopped"))
+        with pytest.raises(OutcomeUnknown) as unknown:
+            await call
+        assert unknown.value.reason is Reason.NODE_STOPPING and "(session s)" in str(unknown.value)
 
 
-def test_each_refusal_is_counted_once_and_names_the_session():
-    async def main():
-        async with local_cluster(3) as nodes:
-            await attach(nodes["vpn-1"], "s", 10)
-            for node in nodes.values():
-                for _ in range(3):
-                    with pytest.raises(Rejected) as replay:
-                        await attach(node, "s", 9)
-                with pytest.raises(Rejected) as unknown:
-                    await node.attach("t", binding=address(1), create=False)
-                counted = {name: n for name, n in node.status()["counters"].items() if name.startswith("refused:")}
-                assert counted == {"refused:REPLAY_DETECTED": 3, "refused:SESSION_NOT_FOUND": 1}
-            where = "(session s is ATTACHED at vpn-1, epoch 1, version 2)"
-            assert str(replay.value) == f"REPLAY_DETECTED: the last nonce was 10 {where}"
-            with pytest.raises(Rejected) as conflict:
-                await nodes["vpn-2"].renew("s", expected_version=2)
-            assert str(conflict.value) == f"OWNERSHIP_CONFLICT {where}"
-            for told in (replay.value, unknown.value):
-                with pytest.raises(Rejected) as heard:
-                    raise_outcome("unix:api.sock", 409, told.as_dict())
-                assert str(heard.value) == str(told)
-
-    asyncio.run(main())
+async def test_each_refusal_is_counted_once_and_names_the_session():
+    async with local_cluster(3) as nodes:
+        await attach(nodes["vpn-1"], "s", 10)
+        for node in nodes.values():
+            for _ in range(3):
+                with pytest.raises(Rejected) as replay:
+                    await attach(node, "s", 9)
+            with pytest.raises(Rejected) as unknown:
+                await node.attach("t", binding=address(1), create=False)
+            counted = {name: n for name, n in node.status()["counters"].items() if name.startswith("refused:")}
+            assert counted == {"refused:REPLAY_DETECTED": 3, "refused:SESSION_NOT_FOUND": 1}
+        where = "(session s is ATTACHED at vpn-1, epoch 1, version 2)"
+        assert str(replay.value) == f"REPLAY_DETECTED: the last nonce was 10 {where}"
+        with pytest.raises(Rejected) as conflict:
+            await nodes["vpn-2"].renew("s", expected_version=2)
+        assert str(conflict.value) == f"OWNERSHIP_CONFLICT {where}"
+        for told in (replay.value, unknown.value):
+            with pytest.raises(Rejected) as heard:
+                raise_outcome("unix:api.sock", 409, told.as_dict())
+            assert str(heard.value) == str(told)

@@ -77,7 +77,7 @@ class Program:
 
 
 @pytest.mark.parametrize("releases", [False, True])
-def test_a_program_knows_what_its_node_owns(monkeypatch: pytest.MonkeyPatch, releases: bool) -> None:
+async def test_a_program_knows_what_its_node_owns(monkeypatch: pytest.MonkeyPatch, releases: bool) -> None:
     """Several callers at each node want the same sessions at once, and some of them leave early."""
     monkeypatch.setattr(core, "STAYS_MS", 0)
     rng = random.Random(1)
@@ -88,36 +88,29 @@ def test_a_program_knows_what_its_node_owns(monkeypatch: pytest.MonkeyPatch, rel
             async with asyncio.timeout(rng.choice((0.002, 0.01, None, None))):
                 await program.ask(name, rng.choice(SESSIONS), to)
 
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            programs = [Program(node, rng, releases=releases) for node in nodes.values()]
-            for _ in range(ROUNDS):
-                await asyncio.gather(*(caller(rng.choice(programs), rng.choice([*nodes])) for _ in range(5)))
-                await until(lambda: all(program.is_right() for program in programs))
-
-    asyncio.run(main())
+    async with local_cluster(3) as nodes:
+        programs = [Program(node, rng, releases=releases) for node in nodes.values()]
+        for _ in range(ROUNDS):
+            await asyncio.gather(*(caller(rng.choice(programs), rng.choice([*nodes])) for _ in range(5)))
+            await until(lambda: all(program.is_right() for program in programs))
 
 
 @pytest.mark.parametrize("name", ["detach", "terminate"])
-def test_a_program_hears_of_a_session_that_its_cancelled_call_has_given_up(name: str) -> None:
+async def test_a_program_hears_of_a_session_that_its_cancelled_call_has_given_up(name: str) -> None:
     """No answer tells it. And it may have heard from `attach` or `on_assigned` meanwhile that it has the session."""
     told: list[tuple[str, int, str]] = []
-
-    async def main() -> None:
-        async with local_cluster(1) as nodes:
-            (node,) = nodes.values()
-            node.on_fenced(lambda *news: told.append(news))
-            session = await node.attach("a", binding=BINDING)
-            is_cancelled = threading.Event()
-            node._bridge.inbox.post(is_cancelled.wait)  # The node's thread gets no CPU until then.
-            call = asyncio.ensure_future(getattr(node, name)("a", expected_version=session.state_version))
-            await asyncio.sleep(0)
-            call.cancel()
-            await asyncio.wait((call,))
-            is_owned_still = node.owns("a")
-            is_cancelled.set()
-            assert is_owned_still
-            await until(lambda: told)
-            assert (told[0], node.owns("a")) == (("a", session.epoch, "GIVEN_UP"), False)
-
-    asyncio.run(main())
+    async with local_cluster(1) as nodes:
+        (node,) = nodes.values()
+        node.on_fenced(lambda *news: told.append(news))
+        session = await node.attach("a", binding=BINDING)
+        is_cancelled = threading.Event()
+        node._bridge.inbox.post(is_cancelled.wait)  # The node's thread gets no CPU until then.
+        call = asyncio.ensure_future(getattr(node, name)("a", expected_version=session.state_version))
+        await asyncio.sleep(0)
+        call.cancel()
+        await asyncio.wait((call,))
+        is_owned_still = node.owns("a")
+        is_cancelled.set()
+        assert is_owned_still
+        await until(lambda: told)
+        assert (told[0], node.owns("a")) == (("a", session.epoch, "GIVEN_UP"), False)

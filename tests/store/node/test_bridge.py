@@ -67,36 +67,28 @@ def test_everyone_hears_that_the_node_s_loop_is_closed() -> None:
             inbox.post(lambda: None)
 
 
-def test_answers_cross_together_and_skip_who_has_left() -> None:
+async def test_answers_cross_together_and_skip_who_has_left() -> None:
     """Answers that gather wake the caller's loop once. Cancelled futures get none."""
-
-    async def main() -> None:
-        loop = asyncio.get_running_loop()
-        node_loop: Any = CountingLoop()
-        caller_loop: Any = CountingLoop()
-        bridge = Bridge(node_loop, None, lambda: None)
-        waits, left = loop.create_future(), loop.create_future()
-        left.cancel()
-        bridge._answer(caller_loop, left, 1)
-        bridge._answer(caller_loop, waits, 2)
-        node_loop.run()
-        assert not waits.done() and caller_loop.wakes == 1
-        caller_loop.run()
-        assert await waits == 2
-
-    asyncio.run(main())
+    loop = asyncio.get_running_loop()
+    node_loop: Any = CountingLoop()
+    caller_loop: Any = CountingLoop()
+    bridge = Bridge(node_loop, None, lambda: None)
+    waits, left = loop.create_future(), loop.create_future()
+    left.cancel()
+    bridge._answer(caller_loop, left, 1)
+    bridge._answer(caller_loop, waits, 2)
+    node_loop.run()
+    assert not waits.done() and caller_loop.wakes == 1
+    caller_loop.run()
+    assert await waits == 2
 
 
-def test_a_caller_s_loop_that_was_closed_costs_the_node_nothing() -> None:
+async def test_a_caller_s_loop_that_was_closed_costs_the_node_nothing() -> None:
     """The node drops the answers for it."""
-
-    async def main() -> None:
-        node_loop: Any = CountingLoop()
-        caller_loop: Any = CountingLoop()
-        caller_loop.closed = True
-        bridge = Bridge(node_loop, None, lambda: None)
-        for _ in range(2):
-            bridge._answer(caller_loop, asyncio.get_running_loop().create_future(), 1)
-            node_loop.run()
-
-    asyncio.run(main())
+    node_loop: Any = CountingLoop()
+    caller_loop: Any = CountingLoop()
+    caller_loop.closed = True
+    bridge = Bridge(node_loop, None, lambda: None)
+    for _ in range(2):
+        bridge._answer(caller_loop, asyncio.get_running_loop().create_future(), 1)
+        node_loop.run()

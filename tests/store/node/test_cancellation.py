@@ -50,51 +50,44 @@ def a_read() -> Waiting:
 
 @pytest.mark.parametrize("make", [an_answer, news, a_read])
 @pytest.mark.parametrize("turns", TURNS)
-def test_a_cancellation_that_comes_with_the_news_counts(make: Callable[[], Waiting], turns: int) -> None:
+async def test_a_cancellation_that_comes_with_the_news_counts(make: Callable[[], Waiting], turns: int) -> None:
     """Unless the task had ended before, it ends as cancelled."""
-
-    async def main() -> None:
-        work, end = make()
-        task = asyncio.ensure_future(work)
-        for _ in TURNS:
-            await asyncio.sleep(0)
-        end()
-        for _ in range(turns):
-            await asyncio.sleep(0)
-        if task.cancel():
-            async with asyncio.timeout(5):
-                await asyncio.wait([task])
-            assert task.cancelled()
-
-    asyncio.run(main())
+    work, end = make()
+    task = asyncio.ensure_future(work)
+    for _ in TURNS:
+        await asyncio.sleep(0)
+    end()
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    if task.cancel():
+        async with asyncio.timeout(5):
+            await asyncio.wait([task])
+        assert task.cancelled()
 
 
 @pytest.mark.parametrize("turns", TURNS)
-def test_a_dialer_that_is_woken_and_closed_at_once_ends(turns: int) -> None:
+async def test_a_dialer_that_is_woken_and_closed_at_once_ends(turns: int) -> None:
     """If it did not end, its node could not stop."""
 
-    async def main() -> None:
-        async def resolve(_address: object) -> object:
-            raise OSError("no such name")
+    async def resolve(_address: object) -> object:
+        raise OSError("no such name")
 
-        links: Any = SimpleNamespace(
-            node_id="n1",
-            limits=LinkLimits(),
-            clock=SystemClock(),
-            rng=random.Random(1),
-            current={},
-            tls=None,
-            resolver=SimpleNamespace(resolve=resolve),
-            count=lambda _: None,
-        )
-        dialer = Dialer(links, "n2", (Endpoint("localhost", 1),))
-        for _ in TURNS:
-            await asyncio.sleep(0)
-        dialer.wake()
-        for _ in range(turns):
-            await asyncio.sleep(0)
-        dialer.stop()
-        await asyncio.wait([dialer.task], timeout=5)
-        assert dialer.task.cancelled()
-
-    asyncio.run(main())
+    links: Any = SimpleNamespace(
+        node_id="n1",
+        limits=LinkLimits(),
+        clock=SystemClock(),
+        rng=random.Random(1),
+        current={},
+        tls=None,
+        resolver=SimpleNamespace(resolve=resolve),
+        count=lambda _: None,
+    )
+    dialer = Dialer(links, "n2", (Endpoint("localhost", 1),))
+    for _ in TURNS:
+        await asyncio.sleep(0)
+    dialer.wake()
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    dialer.stop()
+    await asyncio.wait([dialer.task], timeout=5)
+    assert dialer.task.cancelled()

@@ -5,20 +5,16 @@ import asyncio
 from raftstore import local_cluster
 
 
-def test_a_node_says_when_its_certificate_ends() -> None:
+async def test_a_node_says_when_its_certificate_ends() -> None:
     """The status and the readiness check have the date."""
-
-    async def main() -> None:
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
-            end, status = node.certificates.checked.end, node.status()
-            assert status["certificate_end_ms"] == end.timestamp() * 1_000
-            assert status["certificate_renew_ms"] == status["certificate_end_ms"] - 30 * 86_400_000
-            assert status["authority_renew_ms"] > status["certificate_end_ms"] and status["link_problems"] == []
-            assert status["authorities"] == [status["authority"]]
-            assert ("certificate", True, f"expires on {end:%Y-%m-%d}") in node.ready()
-
-    asyncio.run(main())
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        end, status = node.certificates.checked.end, node.status()
+        assert status["certificate_end_ms"] == end.timestamp() * 1_000
+        assert status["certificate_renew_ms"] == status["certificate_end_ms"] - 30 * 86_400_000
+        assert status["authority_renew_ms"] > status["certificate_end_ms"] and status["link_problems"] == []
+        assert status["authorities"] == [status["authority"]]
+        assert ("certificate", True, f"expires on {end:%Y-%m-%d}") in node.ready()
 
 
 def test_a_node_says_whom_it_refuses_and_which_line_is_unclear(caplog) -> None:

@@ -86,7 +86,7 @@ def test_an_edited_file_changes_no_shared_setting() -> None:
     assert node.cor.config.timing.election_timeout_min_ms == SLOW["election_timeout_min_ms"]
 
 
-def test_a_follower_gets_entries_that_are_larger_than_the_lowered_limits_allow(tmp_path: Path) -> None:
+async def test_a_follower_gets_entries_that_are_larger_than_the_lowered_limits_allow(tmp_path: Path) -> None:
     """Nodes still read, send and store such entries, although nobody could propose them any more."""
     ports = free_ports(3)
     nodes = [{"id": f"vpn-{i}", "peer": f"127.0.0.1:{port}"} for i, port in enumerate(ports, 1)]
@@ -97,25 +97,21 @@ def test_a_follower_gets_entries_that_are_larger_than_the_lowered_limits_allow(t
 
     large = config({"entry_bytes_max": 4 << 20}, {"wal_segment_bytes": 16 << 20})
     small = config({"entry_bytes_max": 4_096, "send_queue_bytes_max": 65_536}, {"wal_segment_bytes": 1 << 20})
-
-    async def main() -> None:
-        one, two, three = await started(large, *large.node_ids)
-        await three.stop()
-        leader = await the_leader(one, two)
-        index = leader.core.raft.propose(bytes(6 << 20))
-        assert index is not None
-        leader.core.ask_step()
-        await until(lambda: all(runtime_of(node).core.raft.last_applied >= index for node in (one, two)))
-        await one.stop()
-        await two.stop()
-        again = await started(small, *small.node_ids)  # vpn-3 lacks the large entry and is ready only when it has it.
-        assert all(runtime_of(node).core.raft.last_applied >= index for node in again)
-        # The nodes apply entries one after another.
-        await until(lambda: len({runtime_of(node).machine.head for node in again}) == 1)
-        for node in again:
-            await node.stop()
-
-    asyncio.run(main())
+    one, two, three = await started(large, *large.node_ids)
+    await three.stop()
+    leader = await the_leader(one, two)
+    index = leader.core.raft.propose(bytes(6 << 20))
+    assert index is not None
+    leader.core.ask_step()
+    await until(lambda: all(runtime_of(node).core.raft.last_applied >= index for node in (one, two)))
+    await one.stop()
+    await two.stop()
+    again = await started(small, *small.node_ids)  # vpn-3 lacks the large entry and is ready only when it has it.
+    assert all(runtime_of(node).core.raft.last_applied >= index for node in again)
+    # The nodes apply entries one after another.
+    await until(lambda: len({runtime_of(node).machine.head for node in again}) == 1)
+    for node in again:
+        await node.stop()
 
 
 async def started(config: ClusterConfig, *node_ids: str) -> list[Node]:

@@ -36,115 +36,98 @@ async def outage(node, nodes):
     await node.wait_ready(PATIENCE_MS)
 
 
-def test_the_sessions_that_are_still_here_come_back_and_no_others():
-    async def main():
-        async with local_cluster(3, timing=SHORT_LEASE) as nodes:
-            node = a_follower(nodes)
-            named = {}
-            node.on_assigned(lambda session: named.update({session.session_id: (session, node.owns("stays"))}))
-            for name in ("taken", "ended", "detached", "stays"):
-                stays = await node.create(name, binding=HOME)
-            await node.detach("detached", expected_version=1)
-            async with outage(node, nodes) as other:
-                assert "has no lease" in other.explain("stays")["unserved"]
-                assert "has no lease" in node.explain("stays")["unserved"]
-                await other.failover("taken", expected_version=1, binding=HOME)
-                await other.terminate("ended", expected_version=1, operator=True)
-                named.clear()
-            await until(lambda: named)
-            assert named == {"stays": (stays, True)}
-            assert [node.owns(name) for name in ("taken", "ended", "detached")] == [False] * 3
-            assert node.status()["sessions_unserved"] == 0 and node.explain("stays")["unserved"] is None
-
-    asyncio.run(main())
+async def test_the_sessions_that_are_still_here_come_back_and_no_others():
+    async with local_cluster(3, timing=SHORT_LEASE) as nodes:
+        node = a_follower(nodes)
+        named = {}
+        node.on_assigned(lambda session: named.update({session.session_id: (session, node.owns("stays"))}))
+        for name in ("taken", "ended", "detached", "stays"):
+            stays = await node.create(name, binding=HOME)
+        await node.detach("detached", expected_version=1)
+        async with outage(node, nodes) as other:
+            assert "has no lease" in other.explain("stays")["unserved"]
+            assert "has no lease" in node.explain("stays")["unserved"]
+            await other.failover("taken", expected_version=1, binding=HOME)
+            await other.terminate("ended", expected_version=1, operator=True)
+            named.clear()
+        await until(lambda: named)
+        assert named == {"stays": (stays, True)}
+        assert [node.owns(name) for name in ("taken", "ended", "detached")] == [False] * 3
+        assert node.status()["sessions_unserved"] == 0 and node.explain("stays")["unserved"] is None
 
 
-def test_a_session_that_waits_to_be_resumed_is_named_again():
+async def test_a_session_that_waits_to_be_resumed_is_named_again():
     """The program could not take it up when it came."""
-
-    async def main():
-        async with local_cluster(3, timing=SHORT_LEASE, sessions={"freeze_timeout_ms": 60_000}) as nodes:
-            node = a_follower(nodes)
-            named = []
-            node.on_assigned(named.append)
-            sender = next(other for other in nodes.values() if other is not node)
-            await sender.create("s", binding=HOME)
-            moved = await sender.migrate("s", expected_version=1, to=node.node_id)
-            await until(lambda: named)
-            async with outage(node, nodes):
-                named.clear()
-            await until(lambda: named)
-            assert named[0] == moved and moved.state is SessionState.FROZEN and not node.owns("s")
-
-    asyncio.run(main())
+    async with local_cluster(3, timing=SHORT_LEASE, sessions={"freeze_timeout_ms": 60_000}) as nodes:
+        node = a_follower(nodes)
+        named = []
+        node.on_assigned(named.append)
+        sender = next(other for other in nodes.values() if other is not node)
+        await sender.create("s", binding=HOME)
+        moved = await sender.migrate("s", expected_version=1, to=node.node_id)
+        await until(lambda: named)
+        async with outage(node, nodes):
+            named.clear()
+        await until(lambda: named)
+        assert named[0] == moved and moved.state is SessionState.FROZEN and not node.owns("s")
 
 
-def test_a_session_whose_move_the_outage_has_cut_short_comes_back():
+async def test_a_session_whose_move_the_outage_has_cut_short_comes_back():
     """The program has released it, and the freeze never reaches the log."""
-
-    async def main():
-        async with local_cluster(3, timing=SHORT_LEASE) as nodes:
-            node = a_follower(nodes)
-            named = []
-            node.on_assigned(named.append)
-            node.on_release(lambda session: node.isolate(set(nodes)))
-            session = await node.create("s", binding=HOME)
-            to = next(name for name in nodes if name != node.node_id)
-            move = asyncio.create_task(node.migrate("s", expected_version=1, to=to, timeout_ms=200))
-            with pytest.raises(RaftstoreError):
-                await move
-            async with outage(node, nodes):
-                named.clear()
-            await until(lambda: named)
-            assert named[-1] == session and node.owns("s")
-            node._runtime.dispatcher.on_release.clear()
-
-    asyncio.run(main())
+    async with local_cluster(3, timing=SHORT_LEASE) as nodes:
+        node = a_follower(nodes)
+        named = []
+        node.on_assigned(named.append)
+        node.on_release(lambda session: node.isolate(set(nodes)))
+        session = await node.create("s", binding=HOME)
+        to = next(name for name in nodes if name != node.node_id)
+        move = asyncio.create_task(node.migrate("s", expected_version=1, to=to, timeout_ms=200))
+        with pytest.raises(RaftstoreError):
+            await move
+        async with outage(node, nodes):
+            named.clear()
+        await until(lambda: named)
+        assert named[-1] == session and node.owns("s")
+        node._runtime.dispatcher.on_release.clear()
 
 
-def test_a_late_binding_does_not_come_back_while_the_program_decides_about_it():
-    async def main():
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
-            runtime = node._runtime
-            named, asked = [], asyncio.Event()
-            node.on_assigned(lambda session: named.append(session.session_id))
-            node.on_late_commit(lambda op_id, session: (asked.set(), asyncio.Event().wait())[1])
-            await node.create("late", binding=HOME)
-            await node.create("stays", binding=HOME)
+async def test_a_late_binding_does_not_come_back_while_the_program_decides_about_it():
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        runtime = node._runtime
+        named, asked = [], asyncio.Event()
+        node.on_assigned(lambda session: named.append(session.session_id))
+        node.on_late_commit(lambda op_id, session: (asked.set(), asyncio.Event().wait())[1])
+        await node.create("late", binding=HOME)
+        await node.create("stays", binding=HOME)
 
-            def bind_late(runtime):
-                runtime.owned.strike("late")
-                runtime.committed_late(1, runtime.machine.sessions["late"])
+        def bind_late(runtime):
+            runtime.owned.strike("late")
+            runtime.committed_late(1, runtime.machine.sessions["late"])
 
-            node._call(bind_late)
-            await asked.wait()
-            runtime._stalled(1_000)
-            await until(lambda: named)
-            assert named == ["stays"] and node.owns("stays") and not node.owns("late")
-
-    asyncio.run(main())
+        node._call(bind_late)
+        await asked.wait()
+        runtime._stalled(1_000)
+        await until(lambda: named)
+        assert named == ["stays"] and node.owns("stays") and not node.owns("late")
 
 
-def test_without_a_program_that_listens_the_operator_is_told():
-    async def main():
-        async with local_cluster(3, timing=SHORT_LEASE) as nodes:
-            node = a_follower(nodes)
-            await node.create("s", binding=HOME)
+async def test_without_a_program_that_listens_the_operator_is_told():
+    async with local_cluster(3, timing=SHORT_LEASE) as nodes:
+        node = a_follower(nodes)
+        await node.create("s", binding=HOME)
 
-            def views():
-                return {name: one.status() for name, one in nodes.items()}
+        def views():
+            return {name: one.status() for name, one in nodes.items()}
 
-            async with outage(node, nodes):
-                pass
-            await until(lambda: "does not act for 1 session that is bound there" in verdict(views()).sentence)
-            assert verdict(views()).condition is Condition.DEGRADED and not node.owns("s")
-            assert not any("bound there" in remark for remark in remarks(views()))  # The verdict has said it.
-            assert "has to attach again" in node.explain("s")["unserved"]
-            await node.attach("s", binding=HOME)
-            await until(lambda: verdict(views()).condition is Condition.OK)
-
-    asyncio.run(main())
+        async with outage(node, nodes):
+            pass
+        await until(lambda: "does not act for 1 session that is bound there" in verdict(views()).sentence)
+        assert verdict(views()).condition is Condition.DEGRADED and not node.owns("s")
+        assert not any("bound there" in remark for remark in remarks(views()))  # The verdict has said it.
+        assert "has to attach again" in node.explain("s")["unserved"]
+        await node.attach("s", binding=HOME)
+        await until(lambda: verdict(views()).condition is Condition.OK)
 
 
 def comes_back(*, incarnation=INCARNATION, keeps_lease=True):
@@ -189,38 +172,31 @@ def test_nothing_comes_back_when_the_lease_is_lost_again_before_the_sessions_are
     assert not comes_back(keeps_lease=False)
 
 
-def test_only_unwanted_losses_count_as_fenced():
+async def test_only_unwanted_losses_count_as_fenced():
     """The counter wakes somebody up."""
-
-    async def main():
-        async with local_cluster(3, timing=SHORT_LEASE) as nodes:
-            node = a_follower(nodes)
-            other = next(other for other in nodes.values() if other is not node)
-            reasons = []
-            node.on_fenced(lambda session_id, epoch, reason: reasons.append(reason))
-            for name in ("removed", "lost"):
-                await node.create(name, binding=HOME)
-            await other.terminate("removed", expected_version=1, reason="REMOVED", operator=True)
-            await until(lambda: reasons == ["REMOVED"])
-            before = node.status()
-            assert "fenced_sessions" not in before["counters"] and before["last_fenced_ms"] is None
-            async with outage(node, nodes):
-                await until(lambda: node.status()["counters"].get("fenced_sessions") == 1)
-                assert await until(lambda: node.status()["last_fenced_ms"]) >= before["wall_ms"]
-
-    asyncio.run(main())
+    async with local_cluster(3, timing=SHORT_LEASE) as nodes:
+        node = a_follower(nodes)
+        other = next(other for other in nodes.values() if other is not node)
+        reasons = []
+        node.on_fenced(lambda session_id, epoch, reason: reasons.append(reason))
+        for name in ("removed", "lost"):
+            await node.create(name, binding=HOME)
+        await other.terminate("removed", expected_version=1, reason="REMOVED", operator=True)
+        await until(lambda: reasons == ["REMOVED"])
+        before = node.status()
+        assert "fenced_sessions" not in before["counters"] and before["last_fenced_ms"] is None
+        async with outage(node, nodes):
+            await until(lambda: node.status()["counters"].get("fenced_sessions") == 1)
+            assert await until(lambda: node.status()["last_fenced_ms"]) >= before["wall_ms"]
 
 
-def test_a_session_whose_renewal_is_applied_after_its_time_to_live_comes_back():
-    async def main():
-        async with local_cluster(1) as nodes:
-            node, heard = nodes["vpn-1"], []
-            node.on_fenced(lambda session_id, epoch, reason: heard.append(reason))
-            node.on_assigned(lambda session: heard.append(node.owns("s")))
-            await node.create("s", binding=HOME)
-            node._call(lambda runtime: runtime.owned.grant("s", 1, runtime.clock.now_ns()))  # It has just run out here.
-            await node.renew("s", expected_version=1)
-            await until(lambda: len(heard) == 2)
-            assert heard == ["TTL_EXPIRED", True]
-
-    asyncio.run(main())
+async def test_a_session_whose_renewal_is_applied_after_its_time_to_live_comes_back():
+    async with local_cluster(1) as nodes:
+        node, heard = nodes["vpn-1"], []
+        node.on_fenced(lambda session_id, epoch, reason: heard.append(reason))
+        node.on_assigned(lambda session: heard.append(node.owns("s")))
+        await node.create("s", binding=HOME)
+        node._call(lambda runtime: runtime.owned.grant("s", 1, runtime.clock.now_ns()))  # It has just run out here.
+        await node.renew("s", expected_version=1)
+        await until(lambda: len(heard) == 2)
+        assert heard == ["TTL_EXPIRED", True]

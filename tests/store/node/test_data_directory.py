@@ -90,7 +90,7 @@ def test_an_empty_volume_stops_the_node_and_stays_empty(config, tmp_path):
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ESTALE, errno.EACCES, errno.ENOENT])
-def test_a_passing_error_stops_no_node(config, monkeypatch, number):
+async def test_a_passing_error_stops_no_node(config, monkeypatch, number):
     directory = str(config.node("vpn-1").data_dir)
     failures_left = {"stat": 2, "statvfs": 1}
 
@@ -105,19 +105,16 @@ def test_a_passing_error_stops_no_node(config, monkeypatch, number):
 
         return call
 
-    async def story():
-        async with LocalNode(config, "vpn-1", insecure=True) as node, asyncio.timeout(PATIENCE_S):
-            for name in failures_left:
-                monkeypatch.setattr(os, name, failing(name))
-            while any(failures_left.values()):
-                assert node.status()["stopped"] is None
-                await asyncio.sleep(0.05)
-            await node.create("s", binding=BINDING)
-
-    asyncio.run(story())
+    async with LocalNode(config, "vpn-1", insecure=True) as node, asyncio.timeout(PATIENCE_S):
+        for name in failures_left:
+            monkeypatch.setattr(os, name, failing(name))
+        while any(failures_left.values()):
+            assert node.status()["stopped"] is None
+            await asyncio.sleep(0.05)
+        await node.create("s", binding=BINDING)
 
 
-def test_a_volume_that_comes_during_the_start_is_the_one_that_is_used(config, monkeypatch):
+async def test_a_volume_that_comes_during_the_start_is_the_one_that_is_used(config, monkeypatch):
     store_id = make_other(config)
     lock = OsDisk.lock
 
@@ -127,11 +124,8 @@ def test_a_volume_that_comes_during_the_start_is_the_one_that_is_used(config, mo
         lead_to(config, "other")
         return unlock
 
-    async def story():
-        async with LocalNode(config, "vpn-1", insecure=True) as node:
-            assert node._runtime.persistence.store_id == store_id
-            with pytest.raises(BlockingIOError):
-                OsDisk().lock(f"{config.base_dir}/other/vpn-1/lock")
-
     monkeypatch.setattr(OsDisk, "lock", lock_and_mount)
-    asyncio.run(story())
+    async with LocalNode(config, "vpn-1", insecure=True) as node:
+        assert node._runtime.persistence.store_id == store_id
+        with pytest.raises(BlockingIOError):
+            OsDisk().lock(f"{config.base_dir}/other/vpn-1/lock")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import os
@@ -69,55 +68,45 @@ def segments(node: Node) -> int:
     return len(list((node.config.node("vpn-1").data_dir / "wal").iterdir()))
 
 
-def test_a_gateway_that_uses_all_descriptors_does_not_starve_its_own_store(tmp_path: Path) -> None:
+async def test_a_gateway_that_uses_all_descriptors_does_not_starve_its_own_store(tmp_path: Path) -> None:
     """The node keeps a few descriptors in reserve, so its log can still open new files."""
-
-    async def main() -> None:
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
-            before = segments(node)
-            with none_left():
-                await create(node, 0)
-            assert segments(node) > before + 1
-
-    asyncio.run(main())
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+        before = segments(node)
+        with none_left():
+            await create(node, 0)
+        assert segments(node) > before + 1
 
 
-def test_a_shortage_that_outlasts_the_reserve_is_waited_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_shortage_that_outlasts_the_reserve_is_waited_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Operations wait as if the disk hung. Once there are descriptors again, the node continues by itself."""
-
-    async def main() -> None:
-        monkeypatch.setattr(descriptors, "SPARES_MAX", 0)
-        monkeypatch.setattr(descriptors.RESERVE, "_spares", [])
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
-            with none_left(), pytest.raises(OutcomeUnknown):
-                await create(node, 0, timeout_ms=500)
-            await create(node, OPS)
-            assert node.status()["stopped"] is None
-
-    asyncio.run(main())
+    monkeypatch.setattr(descriptors, "SPARES_MAX", 0)
+    monkeypatch.setattr(descriptors.RESERVE, "_spares", [])
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+        with none_left(), pytest.raises(OutcomeUnknown):
+            await create(node, 0, timeout_ms=500)
+        await create(node, OPS)
+        assert node.status()["stopped"] is None
 
 
-def test_a_stop_does_not_wait_for_descriptors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_stop_does_not_wait_for_descriptors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Everything acknowledged is in the log, and the directory can be opened again."""
     monkeypatch.setattr("raftstore.store.node.runtime.STOP_STEP_MS", 100)
-
-    async def main() -> None:
-        monkeypatch.setattr(descriptors, "SPARES_MAX", 0)
-        monkeypatch.setattr(descriptors.RESERVE, "_spares", [])
-        config = config_in(tmp_path)
-        node = LocalNode(config, "vpn-1", insecure=True)
-        await node.start()
-        await node.create("known")
-        with none_left():
-            with pytest.raises(OutcomeUnknown):
-                await create(node, 0, timeout_ms=500)
-            await node.stop()
-        async with LocalNode(config, "vpn-1", insecure=True) as again:
-            assert (await again.get("known")).state_version == 1
-            first = await again.get("s-0")  # It is detached as soon as the lease of the former process is over.
-            assert first.state_version == (1 if first.binding else 2) and first.last_binding is not None
-
-    asyncio.run(main())
+    monkeypatch.setattr(descriptors, "SPARES_MAX", 0)
+    monkeypatch.setattr(descriptors.RESERVE, "_spares", [])
+    config = config_in(tmp_path)
+    node = LocalNode(config, "vpn-1", insecure=True)
+    await node.start()
+    await node.create("known")
+    with none_left():
+        with pytest.raises(OutcomeUnknown):
+            await create(node, 0, timeout_ms=500)
+        await node.stop()
+    async with LocalNode(config, "vpn-1", insecure=True) as again:
+        assert (await again.get("known")).state_version == 1
+        first = await again.get("s-0")  # It is detached as soon as the lease of the former process is over.
+        assert first.state_version == (1 if first.binding else 2) and first.last_binding is not None
 
 
 def test_a_start_without_descriptors_says_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -155,7 +154,9 @@ def test_the_operator_learns_that_descriptors_are_missing_and_not_the_disk(monke
     assert watch.why_refused() is None and watch.health()[0]
 
 
-def test_a_snapshot_that_has_failed_is_not_tried_again_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_snapshot_that_has_failed_is_not_tried_again_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise a node whose disk is too small would write its whole state twice a second."""
     tries: list[int] = []
 
@@ -163,17 +164,14 @@ def test_a_snapshot_that_has_failed_is_not_tried_again_at_once(tmp_path: Path, m
         tries.append(index)
         done(StorageError("no space left"))
 
-    async def main() -> None:
-        config = config_in(tmp_path)
-        config = replace(config, storage=replace(config.storage, snapshot_every_entries=1))
-        async with LocalNode(config, "vpn-1", insecure=True, own_thread=False) as node:
-            tick = node._runtime.persistence.tick
-            tick(), tick()
-            assert len(tries) == 1
-            monkeypatch.setattr("raftstore.store.node.persistence.SNAPSHOT_AGAIN_S", 0)
-            node._runtime.persistence._snapshot_again_ns = 0
-            tick(), tick()
-            assert len(tries) == 3
-
     monkeypatch.setattr(Worker, "write_snapshot", write_snapshot)
-    asyncio.run(main())
+    config = config_in(tmp_path)
+    config = replace(config, storage=replace(config.storage, snapshot_every_entries=1))
+    async with LocalNode(config, "vpn-1", insecure=True, own_thread=False) as node:
+        tick = node._runtime.persistence.tick
+        tick(), tick()
+        assert len(tries) == 1
+        monkeypatch.setattr("raftstore.store.node.persistence.SNAPSHOT_AGAIN_S", 0)
+        node._runtime.persistence._snapshot_again_ns = 0
+        tick(), tick()
+        assert len(tries) == 3

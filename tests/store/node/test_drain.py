@@ -133,22 +133,18 @@ def test_sessions_that_cannot_move_keep_their_time() -> None:
     assert (progress["remaining"], progress["empty_in_ms"]) == (2, last_ms - node.machine.clock_ms)
 
 
-def test_sessions_that_cannot_move_are_ended_at_a_time_that_is_given() -> None:
+async def test_sessions_that_cannot_move_are_ended_at_a_time_that_is_given() -> None:
     """The embedding program is told of each. If two times are given, the last one counts."""
     node = SteppedNode()
     names = [f"s{i}" for i in range(SESSIONS_AT_ONCE + 2)]
     node.create(*names)
     # Another node terminates this session first.
     node.before["terminate"] = [("vpn-2", ops.terminate, "s0", 1, "POLICY", True)]
-
-    async def work() -> None:
-        emptying = StickyDrain(node)
-        assert (await emptying.run(node.requests, 60_000))["empty_in_ms"] == 60_000
-        assert (await emptying.run(node.requests, 0))["remaining"] == len(names)
-        await until(lambda: not emptying.progress()["remaining"], within_s=30)
-        emptying.cancel()
-
-    asyncio.run(work())
+    emptying = StickyDrain(node)
+    assert (await emptying.run(node.requests, 60_000))["empty_in_ms"] == 60_000
+    assert (await emptying.run(node.requests, 0))["remaining"] == len(names)
+    await until(lambda: not emptying.progress()["remaining"], within_s=30)
+    emptying.cancel()
     expected = {"s0": "POLICY"} | dict.fromkeys(names[1:], "DRAIN")
     assert {name: node.rig.record(name).reason for name in names} == expected
     assert {name: reason for name, _, reason in node.rig.news.fenced_log} == expected

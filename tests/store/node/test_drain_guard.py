@@ -143,54 +143,42 @@ def test_below_level_3_the_clients_stay_and_the_drain_says_that_the_node_is_stil
 
 @pytest.mark.parametrize("anchor", [None, "a"])
 @pytest.mark.parametrize("end", ["undo", "failure"])
-def test_a_drain_that_waits_for_fetches_ends_at_once(anchor, end):
+async def test_a_drain_that_waits_for_fetches_ends_at_once(anchor, end):
     node = Gateways(HEALTHY, HEALTHY, UNABLE)
     node.gateway.steering = Steering(anchor, lambda session: True, patience_s=3_600)
     stay = len(NAMES) - bool(anchor)
-
-    async def main():
-        running = asyncio.create_task(node.drain.run(node.requests, None))
-        await until(lambda: (node.drain.progress() or {}).get("remaining") == stay)
-        if end == "undo":
-            await node.drain.undo(node.requests)
-            assert not node.drain.progress()["running"]
-        else:
-            node.report("vpn-2", UNABLE)
-        await asyncio.wait([running], timeout=30)
-        assert running.done() and isinstance(running.exception(), Unavailable) == (end == "failure" and not anchor)
-
-    asyncio.run(main())
+    running = asyncio.create_task(node.drain.run(node.requests, None))
+    await until(lambda: (node.drain.progress() or {}).get("remaining") == stay)
+    if end == "undo":
+        await node.drain.undo(node.requests)
+        assert not node.drain.progress()["running"]
+    else:
+        node.report("vpn-2", UNABLE)
+    await asyncio.wait([running], timeout=30)
+    assert running.done() and isinstance(running.exception(), Unavailable) == (end == "failure" and not anchor)
     progress = node.drain.progress()
     assert progress["failed"] == stay == node.owners().count(ME) and "was taken back" in progress["last_problem"]
     assert not node.is_drained()
 
 
-def test_a_node_without_a_gateway_is_drained_again_after_a_drain_was_taken_back_at_once():
+async def test_a_node_without_a_gateway_is_drained_again_after_a_drain_was_taken_back_at_once():
     node = Gateways(None, None, None)
-
-    async def main():
-        progress, _ = await asyncio.gather(node.drain.run(node.requests, None), node.drain.undo(node.requests))
-        assert progress["failed"] == len(NAMES) and node.kinds == ["drain", "undrain"]
-        assert (await node.drain.run(node.requests, None))["moved"] == len(NAMES)
-
-    asyncio.run(main())
+    progress, _ = await asyncio.gather(node.drain.run(node.requests, None), node.drain.undo(node.requests))
+    assert progress["failed"] == len(NAMES) and node.kinds == ["drain", "undrain"]
+    assert (await node.drain.run(node.requests, None))["moved"] == len(NAMES)
 
 
-def test_a_drain_goes_on_if_its_undoing_is_refused():
+async def test_a_drain_goes_on_if_its_undoing_is_refused():
     node = Gateways(None, None, None, level=2)
-
-    async def main():
-        running = asyncio.create_task(node.drain.run(node.requests, None))
-        await asyncio.sleep(0)
-        with pytest.raises(Rejected):
-            await node.drain.undo(node.requests)
-        assert (await running)["moved"] == len(NAMES)
-
-    asyncio.run(main())
+    running = asyncio.create_task(node.drain.run(node.requests, None))
+    await asyncio.sleep(0)
+    with pytest.raises(Rejected):
+        await node.drain.undo(node.requests)
+    assert (await running)["moved"] == len(NAMES)
 
 
 @pytest.mark.parametrize("is_known", [True, False])
-def test_a_sticky_node_ends_no_session_after_its_drain_was_taken_back(is_known):
+async def test_a_sticky_node_ends_no_session_after_its_drain_was_taken_back(is_known):
     node = SteppedNode()
     node.create("s")
     emptying = StickyDrain(node)
@@ -198,15 +186,12 @@ def test_a_sticky_node_ends_no_session_after_its_drain_was_taken_back(is_known):
     async def unanswered(request):
         raise OutcomeUnknown(OpId(ME, INCARNATION, 1), Reason.DEADLINE_PASSED)
 
-    async def main():
-        await emptying.run(node.requests, 60_000)
-        if is_known:
+    await emptying.run(node.requests, 60_000)
+    if is_known:
+        await emptying.undo(node.requests)
+        assert emptying.progress() is None and not node.is_draining and not node.machine.nodes[ME].draining
+    else:
+        node.execute = unanswered
+        with pytest.raises(OutcomeUnknown):
             await emptying.undo(node.requests)
-            assert emptying.progress() is None and not node.is_draining and not node.machine.nodes[ME].draining
-        else:
-            node.execute = unanswered
-            with pytest.raises(OutcomeUnknown):
-                await emptying.undo(node.requests)
-        await until(lambda: len(asyncio.all_tasks()) == 1, "nothing waits to end the sessions", within_s=10)
-
-    asyncio.run(main())
+    await until(lambda: len(asyncio.all_tasks()) == 1, "nothing waits to end the sessions", within_s=10)

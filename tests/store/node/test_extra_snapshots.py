@@ -83,39 +83,32 @@ def test_a_snapshot_that_fails_at_the_shutdown_is_reported(start, monkeypatch, c
     assert "SNAPSHOT_FAILED: no space left" in caplog.text
 
 
-def test_the_log_of_an_earlier_process_counts_for_the_next_snapshot(start, monkeypatch):
+async def test_the_log_of_an_earlier_process_counts_for_the_next_snapshot(start, monkeypatch):
     monkeypatch.setattr(persistence, "EXTRA_LOG_BYTES_MIN", 1 << 20)
-
-    async def main():
-        async with start() as node:
-            await fill(node)
-        async with start() as node:
-            assert node._runtime.persistence.bytes_since_snapshot >= LOG_BYTES
-
-    asyncio.run(main())
+    async with start() as node:
+        await fill(node)
+    async with start() as node:
+        assert node._runtime.persistence.bytes_since_snapshot >= LOG_BYTES
 
 
-def test_an_early_snapshot_is_due_only_where_it_is_cheap(start, monkeypatch):
-    async def main():
-        async with start() as node:
-            storage = node._runtime.persistence
-            storage._write_snapshot()
-            await storage._snapshot_ended.wait()
-            await fill(node)
-            quarter = INTERVAL_BYTES // 4
-            latest = storage.keeper.latest()
+async def test_an_early_snapshot_is_due_only_where_it_is_cheap(start, monkeypatch):
+    async with start() as node:
+        storage = node._runtime.persistence
+        storage._write_snapshot()
+        await storage._snapshot_ended.wait()
+        await fill(node)
+        quarter = INTERVAL_BYTES // 4
+        latest = storage.keeper.latest()
 
-            def is_due(log_bytes, snapshot_bytes):
-                with monkeypatch.context() as patch:
-                    patch.setattr(storage, "bytes_since_snapshot", log_bytes)
-                    patch.setattr(storage.keeper, "latest", lambda: replace(latest, size_bytes=snapshot_bytes))
-                    return storage._is_snapshot_due()
+        def is_due(log_bytes, snapshot_bytes):
+            with monkeypatch.context() as patch:
+                patch.setattr(storage, "bytes_since_snapshot", log_bytes)
+                patch.setattr(storage.keeper, "latest", lambda: replace(latest, size_bytes=snapshot_bytes))
+                return storage._is_snapshot_due()
 
-            assert is_due(quarter, 8 * quarter)
-            assert not is_due(quarter - 1, 100)
-            assert not is_due(quarter, 9 * quarter)
-            monkeypatch.setattr(persistence, "PACKED_LEVEL", 99)
-            assert not is_due(quarter, 100)
-            assert is_due(INTERVAL_BYTES, 100 * INTERVAL_BYTES)
-
-    asyncio.run(main())
+        assert is_due(quarter, 8 * quarter)
+        assert not is_due(quarter - 1, 100)
+        assert not is_due(quarter, 9 * quarter)
+        monkeypatch.setattr(persistence, "PACKED_LEVEL", 99)
+        assert not is_due(quarter, 100)
+        assert is_due(INTERVAL_BYTES, 100 * INTERVAL_BYTES)

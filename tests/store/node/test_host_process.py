@@ -185,81 +185,68 @@ def successor_of(node: LocalNode, *, api: bool = False) -> tuple[LocalNode, Coun
     return LocalNode(node.config, "vpn-1", insecure=True, api=api, environment=Environment(disk=lambda: disk)), disk
 
 
-def test_a_start_waits_for_the_directory_of_its_predecessor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_start_waits_for_the_directory_of_its_predecessor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A server that reloads its worker starts the new one first. The API's address is free before the directory."""
     stop_api = AdminServer.stop
+    old = LocalNode(config_in(tmp_path), "vpn-1", insecure=True, api=True)
+    new, disk = successor_of(old, api=True)
 
-    async def main() -> None:
-        old = LocalNode(config_in(tmp_path), "vpn-1", insecure=True, api=True)
-        new, disk = successor_of(old, api=True)
+    async def stop_api_slowly(server: AdminServer) -> None:
+        attempts = disk.attempts
+        await until(lambda: disk.attempts > attempts + 1 or start.done())
+        await stop_api(server)
 
-        async def stop_api_slowly(server: AdminServer) -> None:
-            attempts = disk.attempts
-            await until(lambda: disk.attempts > attempts + 1 or start.done())
-            await stop_api(server)
-
-        await old.start()
-        await old.create("s", binding=BINDING)
-        start = asyncio.create_task(new.start())
-        await until(lambda: disk.attempts > 1 or start.done())
-        with monkeypatch.context() as patch:
-            patch.setattr(AdminServer, "stop", stop_api_slowly)
-            await old.stop()
-        await start
-        assert (await new.get("s")).epoch == 1
-        await new.stop()
-
-    asyncio.run(main())
+    await old.start()
+    await old.create("s", binding=BINDING)
+    start = asyncio.create_task(new.start())
+    await until(lambda: disk.attempts > 1 or start.done())
+    with monkeypatch.context() as patch:
+        patch.setattr(AdminServer, "stop", stop_api_slowly)
+        await old.stop()
+    await start
+    assert (await new.get("s")).epoch == 1
+    await new.stop()
 
 
-def test_the_wait_for_the_directory_ends(tmp_path: Path) -> None:
+async def test_the_wait_for_the_directory_ends(tmp_path: Path) -> None:
     """It ends with `wait_ms` and with a stop. Without `wait_ms` there is one attempt."""
-
-    async def main() -> None:
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as old:
-            for wait_ms in (200, None):
-                new, disk = successor_of(old)
-                with pytest.raises(StorageError, match="in use"):
-                    await new.start(wait_ms=wait_ms)
-            assert disk.attempts == 1
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as old:
+        for wait_ms in (200, None):
             new, disk = successor_of(old)
-            start = asyncio.create_task(new.start(wait_ms=3_600_000))
-            await until(lambda: disk.attempts > 1 or start.done())
-            async with asyncio.timeout(PATIENCE_S):
-                await new.stop()
-                with pytest.raises(Unavailable, match="NODE_STOPPING"):
-                    await start
+            with pytest.raises(StorageError, match="in use"):
+                await new.start(wait_ms=wait_ms)
+        assert disk.attempts == 1
+        new, disk = successor_of(old)
+        start = asyncio.create_task(new.start(wait_ms=3_600_000))
+        await until(lambda: disk.attempts > 1 or start.done())
+        async with asyncio.timeout(PATIENCE_S):
+            await new.stop()
+            with pytest.raises(Unavailable, match="NODE_STOPPING"):
+                await start
 
-    asyncio.run(main())
 
-
-def test_the_whole_start_has_one_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_whole_start_has_one_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The wait for the lease gets only what the wait for the directory has left."""
     budgets: list[int] = []
 
     async def note(_runtime: Runtime, wait_ms: int) -> None:
         budgets.append(wait_ms)
 
-    async def main() -> None:
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as old:
-            new, disk = successor_of(old)
-            monkeypatch.setattr(Runtime, "wait_ready", note)
-            start = asyncio.create_task(new.start(wait_ms=60_000))
-            await until(lambda: disk.attempts > 1 or start.done())
-        await start
-        await new.stop()
-
-    asyncio.run(main())
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as old:
+        new, disk = successor_of(old)
+        monkeypatch.setattr(Runtime, "wait_ready", note)
+        start = asyncio.create_task(new.start(wait_ms=60_000))
+        await until(lambda: disk.attempts > 1 or start.done())
+    await start
+    await new.stop()
     assert 0 < budgets[0] < 60_000
 
 
-def test_a_stopped_node_leaves_no_thread(tmp_path: Path) -> None:
+async def test_a_stopped_node_leaves_no_thread(tmp_path: Path) -> None:
     """A program may start and stop many nodes."""
-
-    async def main() -> None:
-        before = set(threading.enumerate())
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, api=True):
-            pass
-        await until(lambda: set(threading.enumerate()) <= before)
-
-    asyncio.run(main())
+    before = set(threading.enumerate())
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, api=True):
+        pass
+    await until(lambda: set(threading.enumerate()) <= before)

@@ -30,17 +30,14 @@ def let_later_reads_time_out(node):
 
 
 @pytest.mark.parametrize("call", ["attach", "login"])
-def test_the_refusal_names_the_obstacle(call):
-    async def main():
-        async with local_cluster(3, **SETTINGS) as nodes:
-            first, second, third = nodes.values()
-            second.on_assigned(lambda session: None)
-            bind = third.attach if call == "attach" else SessionHost(third).login
-            await first.create("s", binding=BINDING)
-            await first.migrate("s", expected_version=1, to="vpn-2")
-            let_later_reads_time_out(third)
-            with pytest.raises(Rejected) as refused:
-                await bind("s", binding=BINDING, timeout_ms=2_000)
-            assert refused.value.reason is Reason.OWNER_STILL_LIVE
-
-    asyncio.run(main())
+async def test_the_refusal_names_the_obstacle(call):
+    async with local_cluster(3, **SETTINGS) as nodes:
+        first, second, third = nodes.values()
+        second.on_assigned(lambda session: None)
+        bind = third.attach if call == "attach" else SessionHost(third).login
+        await first.create("s", binding=BINDING)
+        await first.migrate("s", expected_version=1, to="vpn-2")
+        let_later_reads_time_out(third)
+        with pytest.raises(Rejected) as refused:
+            await bind("s", binding=BINDING, timeout_ms=2_000)
+        assert refused.value.reason is Reason.OWNER_STILL_LIVE

@@ -148,83 +148,67 @@ class CountedIds:
 
 
 @pytest.mark.parametrize("owner", ["a", "b", None])
-def test_each_turn_of_the_loop_does_one_slice_however_many_list(owner: str | None) -> None:
+async def test_each_turn_of_the_loop_does_one_slice_however_many_list(owner: str | None) -> None:
     """Many callers list at once while sessions are created. In one case the owner has only one session."""
-
-    async def main() -> None:
-        sessions = Sessions()
-        sessions.add(record(f"{n * 7_919 % 6_000:05d}", "b" if n == 5 else "a") for n in range(6_000))
-        counted = CountedSessions(sessions)
-        listings = Listings(lambda: machine_of(counted))
-        work = asyncio.gather(*(listings.page(owner, None, 1_000, None) for _ in range(LISTINGS_MAX)))
-        most_looks = most_reads = turns = 0
-        while not work.done():
-            counted.looks = counted.reads = 0
-            await asyncio.sleep(0)
-            most_looks, most_reads = max(most_looks, counted.looks), max(most_reads, counted.reads)
-            turns += 1
-            if turns <= 100:  # New sessions are not packed yet, so listing must read their records to see the owner.
-                sessions[f"new-{turns}"] = record(f"new-{turns}")
-        assert {len(page) for page in await work} == {1 if owner == "b" else 1_000}
-        assert 0 < most_looks <= IDS_AT_ONCE and 0 < most_reads <= RECORDS_AT_ONCE
-
-    asyncio.run(main())
-
-
-def test_one_listing_too_many_is_refused_with_words_and_leaves_the_others_alone() -> None:
-    """A cancelled listing makes room for another one."""
-
-    async def main() -> None:
-        sessions = Sessions()
-        sessions["s"] = record("s")
-        listings = Listings(lambda: machine_of(sessions))
-        under_way = [asyncio.ensure_future(listings.page(None, None, 1, None)) for _ in range(LISTINGS_MAX)]
+    sessions = Sessions()
+    sessions.add(record(f"{n * 7_919 % 6_000:05d}", "b" if n == 5 else "a") for n in range(6_000))
+    counted = CountedSessions(sessions)
+    listings = Listings(lambda: machine_of(counted))
+    work = asyncio.gather(*(listings.page(owner, None, 1_000, None) for _ in range(LISTINGS_MAX)))
+    most_looks = most_reads = turns = 0
+    while not work.done():
+        counted.looks = counted.reads = 0
         await asyncio.sleep(0)
-        with pytest.raises(Unavailable, match="32 listings of sessions are under way") as refused:
-            await listings.page(None, None, 1, None)
-        assert refused.value.reason is Reason.OVERLOADED
-        under_way[0].cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await under_way[0]
-        assert len(await listings.page(None, None, 1, None)) == 1
-        assert [len(page) for page in await asyncio.gather(*under_way[1:])] == [1] * (LISTINGS_MAX - 1)
-
-    asyncio.run(main())
+        most_looks, most_reads = max(most_looks, counted.looks), max(most_reads, counted.reads)
+        turns += 1
+        if turns <= 100:  # New sessions are not packed yet, so listing must read their records to see the owner.
+            sessions[f"new-{turns}"] = record(f"new-{turns}")
+    assert {len(page) for page in await work} == {1 if owner == "b" else 1_000}
+    assert 0 < most_looks <= IDS_AT_ONCE and 0 < most_reads <= RECORDS_AT_ONCE
 
 
-def test_who_lists_no_more_costs_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_listing_too_many_is_refused_with_words_and_leaves_the_others_alone() -> None:
+    """A cancelled listing makes room for another one."""
+    sessions = Sessions()
+    sessions["s"] = record("s")
+    listings = Listings(lambda: machine_of(sessions))
+    under_way = [asyncio.ensure_future(listings.page(None, None, 1, None)) for _ in range(LISTINGS_MAX)]
+    await asyncio.sleep(0)
+    with pytest.raises(Unavailable, match="32 listings of sessions are under way") as refused:
+        await listings.page(None, None, 1, None)
+    assert refused.value.reason is Reason.OVERLOADED
+    under_way[0].cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await under_way[0]
+    assert len(await listings.page(None, None, 1, None)) == 1
+    assert [len(page) for page in await asyncio.gather(*under_way[1:])] == [1] * (LISTINGS_MAX - 1)
+
+
+async def test_who_lists_no_more_costs_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """The sorted ids are dropped when many sessions have come since. The next listing sorts them again."""
     monkeypatch.setattr(sessions_module, "CHANGED_MAX", 3)
-
-    async def main() -> None:
-        sessions = Sessions()
-        listings = Listings(lambda: machine_of(sessions))
-        assert await all_pages(listings, 5) == [] and sessions.order is not None
-        for session_id in "dcba":
-            assert sessions.order is not None
-            sessions[session_id] = record(session_id)
-        assert sessions.order is None
-        assert await all_pages(listings, 1) == ["a", "b", "c", "d"]
-
-    asyncio.run(main())
+    sessions = Sessions()
+    listings = Listings(lambda: machine_of(sessions))
+    assert await all_pages(listings, 5) == [] and sessions.order is not None
+    for session_id in "dcba":
+        assert sessions.order is not None
+        sessions[session_id] = record(session_id)
+    assert sessions.order is None
+    assert await all_pages(listings, 1) == ["a", "b", "c", "d"]
 
 
-def test_pages_are_filtered_by_owner_and_state() -> None:
+async def test_pages_are_filtered_by_owner_and_state() -> None:
     """The state may be given by its name. An unknown name is refused."""
-
-    async def main() -> None:
-        sessions = Sessions()
-        for number, session_id in enumerate("fedcba"):
-            state = SessionState.FROZEN if number % 3 == 0 else SessionState.ATTACHED
-            sessions[session_id] = record(session_id, "ab"[number % 2], state)
-        listings = Listings(lambda: machine_of(sessions))
-        assert await all_pages(listings, 2) == list("abcdef")
-        assert await all_pages(listings, 2, owner="b") == ["a", "c", "e"]
-        assert await all_pages(listings, 2, state="FROZEN") == ["c", "f"]
-        assert await all_pages(listings, 2, owner="b", state="FROZEN") == ["c"]
-        for field, arguments in {"limit": (None, None, 1_001), "state": (None, "GONE", 1)}.items():
-            with pytest.raises(InvalidArgument) as refused:
-                await listings.page(*arguments, None)
-            assert refused.value.field == field
-
-    asyncio.run(main())
+    sessions = Sessions()
+    for number, session_id in enumerate("fedcba"):
+        state = SessionState.FROZEN if number % 3 == 0 else SessionState.ATTACHED
+        sessions[session_id] = record(session_id, "ab"[number % 2], state)
+    listings = Listings(lambda: machine_of(sessions))
+    assert await all_pages(listings, 2) == list("abcdef")
+    assert await all_pages(listings, 2, owner="b") == ["a", "c", "e"]
+    assert await all_pages(listings, 2, state="FROZEN") == ["c", "f"]
+    assert await all_pages(listings, 2, owner="b", state="FROZEN") == ["c"]
+    for field, arguments in {"limit": (None, None, 1_001), "state": (None, "GONE", 1)}.items():
+        with pytest.raises(InvalidArgument) as refused:
+            await listings.page(*arguments, None)
+        assert refused.value.field == field

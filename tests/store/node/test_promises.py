@@ -69,111 +69,91 @@ async def promised_until_ns(node, for_ms=PROMISE_MAX_MS):
 @pytest.mark.parametrize(
     "leave", [migrate, hand_over, terminate, terminate_for_an_operator, detach_and_migrate, drain, stop]
 )
-def test_no_other_node_acts_while_a_promise_runs(leave):
-    async def main():
-        async with local_cluster(3) as nodes:
-            owner, other = nodes["vpn-1"], nodes["vpn-2"]
-            session = await owner.attach("alice", binding=HERE)
-            until_ns = await promised_until_ns(owner)
-            await promised_until_ns(owner, for_ms=1)  # A shorter promise does not replace the longer one.
-            await leave(owner, other, session)
-            assert await first_moment_at(other) >= until_ns
-
-    asyncio.run(main())
+async def test_no_other_node_acts_while_a_promise_runs(leave):
+    async with local_cluster(3) as nodes:
+        owner, other = nodes["vpn-1"], nodes["vpn-2"]
+        session = await owner.attach("alice", binding=HERE)
+        until_ns = await promised_until_ns(owner)
+        await promised_until_ns(owner, for_ms=1)  # A shorter promise does not replace the longer one.
+        await leave(owner, other, session)
+        assert await first_moment_at(other) >= until_ns
 
 
-def test_a_program_that_keeps_asking_cannot_keep_the_session():
-    async def main():
-        async with local_cluster(3) as nodes:
-            owner, other = nodes["vpn-1"], nodes["vpn-2"]
-            session = await owner.attach("alice", binding=HERE)
-            until_ns = await promised_until_ns(owner)
-            moving = asyncio.ensure_future(migrate(owner, other, session))
-            while not moving.done():
-                asked_ns = SystemClock.now_ns()
-                answer = await owner.promise("alice", for_ms=PROMISE_MAX_MS)
-                until_ns = max(until_ns, asked_ns + answer["valid_ms"] * MS if answer["owns"] else 0)
-                await asyncio.sleep(POLL_S)
-            await moving
-            assert await first_moment_at(other) >= until_ns
-
-    asyncio.run(main())
+async def test_a_program_that_keeps_asking_cannot_keep_the_session():
+    async with local_cluster(3) as nodes:
+        owner, other = nodes["vpn-1"], nodes["vpn-2"]
+        session = await owner.attach("alice", binding=HERE)
+        until_ns = await promised_until_ns(owner)
+        moving = asyncio.ensure_future(migrate(owner, other, session))
+        while not moving.done():
+            asked_ns = SystemClock.now_ns()
+            answer = await owner.promise("alice", for_ms=PROMISE_MAX_MS)
+            until_ns = max(until_ns, asked_ns + answer["valid_ms"] * MS if answer["owns"] else 0)
+            await asyncio.sleep(POLL_S)
+        await moving
+        assert await first_moment_at(other) >= until_ns
 
 
-def test_a_promise_that_comes_between_the_look_and_the_proposal_is_kept(monkeypatch):
+async def test_a_promise_that_comes_between_the_look_and_the_proposal_is_kept(monkeypatch):
     """A program without `on_release` proposes directly, after a look from its own thread."""
-
-    async def main():
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
-            session = await node.attach("alice", binding=HERE)
-            runtime = node._runtime
-            monkeypatch.setitem(runtime.promises._until_ns, "alice", SystemClock.now_ns() + int(PATIENCE_S * 1e9))
-            request = runtime.requests.make(ops.terminate, ("alice", session.state_version, "LOGOUT", False))
-            with pytest.raises(Unavailable) as refusal:
-                await node._propose(runtime, request)
-            monkeypatch.undo()
-            assert refusal.value.reason is Reason.NOT_RELEASED
-            assert node.owns("alice")
-
-    asyncio.run(main())
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        session = await node.attach("alice", binding=HERE)
+        runtime = node._runtime
+        monkeypatch.setitem(runtime.promises._until_ns, "alice", SystemClock.now_ns() + int(PATIENCE_S * 1e9))
+        request = runtime.requests.make(ops.terminate, ("alice", session.state_version, "LOGOUT", False))
+        with pytest.raises(Unavailable) as refusal:
+            await node._propose(runtime, request)
+        monkeypatch.undo()
+        assert refusal.value.reason is Reason.NOT_RELEASED
+        assert node.owns("alice")
 
 
-def test_nothing_is_promised_beyond_what_the_node_has():
-    async def main():
-        async with local_cluster(1, timing={"lease_ttl_ms": 3_000, "max_clock_drift_ppm": 50_000}) as nodes:
-            node = nodes["vpn-1"]
-            epoch = (await node.attach("alice", binding=HERE)).epoch
-            assert await node.promise("bob") == {"owns": False, "epoch": None, "valid_ms": 0}
-            assert await node.promise("alice", epoch + 1) == {"owns": False, "epoch": epoch, "valid_ms": 0}
-            assert await node.promise("alice", epoch, for_ms=0) == {"owns": True, "epoch": epoch, "valid_ms": 0}
-            assert not node._runtime.promises._until_ns
-            assert 0 < (await node.promise("alice", for_ms=200))["valid_ms"] <= 190  # less the drift
+async def test_nothing_is_promised_beyond_what_the_node_has():
+    async with local_cluster(1, timing={"lease_ttl_ms": 3_000, "max_clock_drift_ppm": 50_000}) as nodes:
+        node = nodes["vpn-1"]
+        epoch = (await node.attach("alice", binding=HERE)).epoch
+        assert await node.promise("bob") == {"owns": False, "epoch": None, "valid_ms": 0}
+        assert await node.promise("alice", epoch + 1) == {"owns": False, "epoch": epoch, "valid_ms": 0}
+        assert await node.promise("alice", epoch, for_ms=0) == {"owns": True, "epoch": epoch, "valid_ms": 0}
+        assert not node._runtime.promises._until_ns
+        assert 0 < (await node.promise("alice", for_ms=200))["valid_ms"] <= 190  # less the drift
 
-            await node.create("brief", binding=HERE, ttl_ms=300)
-            assert (await node.promise("brief", for_ms=PROMISE_MAX_MS))["valid_ms"] <= 300
-            with pytest.raises(InvalidArgument, match="for_ms"):
-                await node.promise("alice", for_ms=PROMISE_MAX_MS + 1)
-        assert await node.promise("alice") == {"owns": False, "epoch": None, "valid_ms": 0}
-
-    asyncio.run(main())
+        await node.create("brief", binding=HERE, ttl_ms=300)
+        assert (await node.promise("brief", for_ms=PROMISE_MAX_MS))["valid_ms"] <= 300
+        with pytest.raises(InvalidArgument, match="for_ms"):
+            await node.promise("alice", for_ms=PROMISE_MAX_MS + 1)
+    assert await node.promise("alice") == {"owns": False, "epoch": None, "valid_ms": 0}
 
 
-def test_the_last_promises_of_a_node_that_is_cut_off_end_with_its_lease():
-    async def main():
-        async with local_cluster(3) as nodes:
-            owner = nodes["vpn-1"]
-            await owner.attach("alice", binding=HERE)
-            owner.isolate(["vpn-2", "vpn-3"])
-            taken = asyncio.ensure_future(first_moment_at(nodes["vpn-2"]))
-            until_ns = 0
-            while owner.owns("alice"):
-                asked_ns = SystemClock.now_ns()
-                answer = await owner.promise("alice", for_ms=PROMISE_MAX_MS)
-                until_ns = max(until_ns, asked_ns + answer["valid_ms"] * MS)
-                await asyncio.sleep(POLL_S)
-            assert await taken >= until_ns > 0
-            owner.isolate([])
-
-    asyncio.run(main())
+async def test_the_last_promises_of_a_node_that_is_cut_off_end_with_its_lease():
+    async with local_cluster(3) as nodes:
+        owner = nodes["vpn-1"]
+        await owner.attach("alice", binding=HERE)
+        owner.isolate(["vpn-2", "vpn-3"])
+        taken = asyncio.ensure_future(first_moment_at(nodes["vpn-2"]))
+        until_ns = 0
+        while owner.owns("alice"):
+            asked_ns = SystemClock.now_ns()
+            answer = await owner.promise("alice", for_ms=PROMISE_MAX_MS)
+            until_ns = max(until_ns, asked_ns + answer["valid_ms"] * MS)
+            await asyncio.sleep(POLL_S)
+        assert await taken >= until_ns > 0
+        owner.isolate([])
 
 
 @pytest.mark.parametrize("leave", [migrate, terminate, terminate_for_an_operator])
-def test_an_old_version_is_refused_as_such_while_a_promise_runs(leave, monkeypatch):
+async def test_an_old_version_is_refused_as_such_while_a_promise_runs(leave, monkeypatch):
     """A caller who heard "try again" would do that for as long as a program keeps asking."""
-
-    async def main():
-        async with local_cluster(3) as nodes:
-            owner, other = nodes["vpn-1"], nodes["vpn-2"]
-            old = await owner.attach("alice", binding=HERE)
-            await owner.renew("alice", expected_version=old.state_version)
-            with monkeypatch.context() as patch, pytest.raises(RaftstoreError) as refusal:
-                patch.setitem(owner._runtime.promises._until_ns, "alice", SystemClock.now_ns() + int(PATIENCE_S * 1e9))
-                await leave(owner, other, old)
-            assert refusal.value.reason is Reason.VERSION_MISMATCH
-            assert owner.owns("alice")
-
-    asyncio.run(main())
+    async with local_cluster(3) as nodes:
+        owner, other = nodes["vpn-1"], nodes["vpn-2"]
+        old = await owner.attach("alice", binding=HERE)
+        await owner.renew("alice", expected_version=old.state_version)
+        with monkeypatch.context() as patch, pytest.raises(RaftstoreError) as refusal:
+            patch.setitem(owner._runtime.promises._until_ns, "alice", SystemClock.now_ns() + int(PATIENCE_S * 1e9))
+            await leave(owner, other, old)
+        assert refusal.value.reason is Reason.VERSION_MISMATCH
+        assert owner.owns("alice")
 
 
 async def promises_on_virtual_time(**for_ms):
@@ -188,27 +168,21 @@ async def promises_on_virtual_time(**for_ms):
     return rig, promises
 
 
-def test_a_promise_outlasts_later_ones_for_other_sessions():
-    async def main():
-        rig, promises = await promises_on_virtual_time(alice=20, bob=10)
-        ending = REQUESTS.terminate("alice", 1, "LOGOUT", None)
-        rig.clock.pass_ms(19)
-        await promises.make("bob", None, 10)
-        assert promises.would_break(ending)
-        rig.clock.pass_ms(1)
-        assert not promises.would_break(ending)
-
-    asyncio.run(main())
+async def test_a_promise_outlasts_later_ones_for_other_sessions():
+    rig, promises = await promises_on_virtual_time(alice=20, bob=10)
+    ending = REQUESTS.terminate("alice", 1, "LOGOUT", None)
+    rig.clock.pass_ms(19)
+    await promises.make("bob", None, 10)
+    assert promises.would_break(ending)
+    rig.clock.pass_ms(1)
+    assert not promises.would_break(ending)
 
 
-def test_a_node_that_leaves_waits_for_the_longest_of_its_promises():
-    async def main():
-        rig, promises = await promises_on_virtual_time(alice=10, bob=20, carol=10)
-        rig.clock.pass_ms(19)
-        waiting = asyncio.create_task(promises.wait_for_all())
-        await asyncio.sleep(0)
-        assert not waiting.done()
-        rig.clock.pass_ms(1)
-        await waiting
-
-    asyncio.run(main())
+async def test_a_node_that_leaves_waits_for_the_longest_of_its_promises():
+    rig, promises = await promises_on_virtual_time(alice=10, bob=20, carol=10)
+    rig.clock.pass_ms(19)
+    waiting = asyncio.create_task(promises.wait_for_all())
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    rig.clock.pass_ms(1)
+    await waiting

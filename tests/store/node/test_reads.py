@@ -36,88 +36,74 @@ def on_the_loop(node: Node, work: Callable[[], None]) -> None:
 
 @pytest.mark.plain
 @pytest.mark.parametrize("own_thread", [True, False])
-def test_a_linearizable_read_waits_for_the_majority_and_a_local_one_does_not(tmp_path: Path, own_thread: bool) -> None:
+async def test_a_linearizable_read_waits_for_the_majority_and_a_local_one_does_not(
+    tmp_path: Path, own_thread: bool
+) -> None:
     """This holds with the configured timeout and with one that the caller gives."""
-
-    async def main() -> None:
-        async with node_with_a_deaf_leader(tmp_path, own_thread=own_thread) as (node, waiters):
-            assert (await node.get("s", consistency="local")).state_version == 1
-            assert not waiters
-            for timeout_ms in (None, 20_000):
-                read = asyncio.create_task(node.get("s", timeout_ms=timeout_ms))
-                await until(lambda: bool(waiters))
-                await asyncio.sleep(0)
-                assert not read.done()
-                on_the_loop(node, lambda: waiters.pop()(True))
-                assert (await read).state_version == 1
-
-    asyncio.run(main())
+    async with node_with_a_deaf_leader(tmp_path, own_thread=own_thread) as (node, waiters):
+        assert (await node.get("s", consistency="local")).state_version == 1
+        assert not waiters
+        for timeout_ms in (None, 20_000):
+            read = asyncio.create_task(node.get("s", timeout_ms=timeout_ms))
+            await until(lambda: bool(waiters))
+            await asyncio.sleep(0)
+            assert not read.done()
+            on_the_loop(node, lambda: waiters.pop()(True))
+            assert (await read).state_version == 1
 
 
 @pytest.mark.plain
-def test_a_read_whose_leader_is_gone_asks_the_next_one(tmp_path: Path) -> None:
+async def test_a_read_whose_leader_is_gone_asks_the_next_one(tmp_path: Path) -> None:
     """A late answer of the first leader changes nothing."""
-
-    async def main() -> None:
-        async with node_with_a_deaf_leader(tmp_path, own_thread=True) as (node, waiters):
-            read = asyncio.create_task(node.get("s"))
-            await until(lambda: len(waiters) == 1)
-            on_the_loop(node, lambda: waiters[0](False))
-            await until(lambda: len(waiters) == 2)
-            assert not read.done()
-            on_the_loop(node, lambda: waiters[1](True))
-            await read
-            on_the_loop(node, lambda: waiters[0](True))
-
-    asyncio.run(main())
+    async with node_with_a_deaf_leader(tmp_path, own_thread=True) as (node, waiters):
+        read = asyncio.create_task(node.get("s"))
+        await until(lambda: len(waiters) == 1)
+        on_the_loop(node, lambda: waiters[0](False))
+        await until(lambda: len(waiters) == 2)
+        assert not read.done()
+        on_the_loop(node, lambda: waiters[1](True))
+        await read
+        on_the_loop(node, lambda: waiters[0](True))
 
 
 @pytest.mark.plain
 @pytest.mark.parametrize("answer", [None, False])
-def test_a_read_that_no_majority_confirms_is_refused_in_time(tmp_path: Path, answer: bool | None) -> None:
+async def test_a_read_that_no_majority_confirms_is_refused_in_time(tmp_path: Path, answer: bool | None) -> None:
     """Either nobody answers, or each leader is lost at once."""
-
-    async def main() -> None:
-        async with node_with_a_deaf_leader(tmp_path, own_thread=True) as (node, waiters):
-            read = asyncio.create_task(node.get("s", timeout_ms=100))
-            while not read.done():
-                if waiters and answer is not None:
-                    on_the_loop(node, lambda: waiters.pop()(False))
-                await asyncio.wait([read], timeout=0.005)
-            with pytest.raises(Unavailable, match=r"no majority has confirmed to .* within 100 ms") as refused:
-                await read
-            assert refused.value.reason is Reason.NO_QUORUM
-
-    asyncio.run(main())
+    async with node_with_a_deaf_leader(tmp_path, own_thread=True) as (node, waiters):
+        read = asyncio.create_task(node.get("s", timeout_ms=100))
+        while not read.done():
+            if waiters and answer is not None:
+                on_the_loop(node, lambda: waiters.pop()(False))
+            await asyncio.wait([read], timeout=0.005)
+        with pytest.raises(Unavailable, match=r"no majority has confirmed to .* within 100 ms") as refused:
+            await read
+        assert refused.value.reason is Reason.NO_QUORUM
 
 
 @pytest.mark.plain
-def test_what_waits_as_the_node_s_loop_ends_is_told_so(tmp_path: Path) -> None:
+async def test_what_waits_as_the_node_s_loop_ends_is_told_so(tmp_path: Path) -> None:
     """This concerns a read that came at the last moment, and unfinished work on that loop."""
+    node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
+    await node.start()
+    node._runtime.core.may_read_now = lambda: False  # type: ignore[method-assign]
+    node._bridge.inbox.post = lambda task: None  # type: ignore[method-assign]  # posted, but never run
 
-    async def main() -> None:
-        node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
-        await node.start()
-        node._runtime.core.may_read_now = lambda: False  # type: ignore[method-assign]
-        node._bridge.inbox.post = lambda task: None  # type: ignore[method-assign]  # posted, but never run
+    async def never() -> Session:
+        await asyncio.Event().wait()
+        raise AssertionError
 
-        async def never() -> Session:
-            await asyncio.Event().wait()
-            raise AssertionError
-
-        callers = [asyncio.create_task(node.get("s")), asyncio.create_task(node._bridge.run(never()))]
-        await asyncio.sleep(0)
-        await node.stop()
-        for caller in callers:
-            with pytest.raises(Unavailable) as refused:
-                await caller
-            assert refused.value.reason is Reason.NODE_STOPPING
-
-    asyncio.run(main())
+    callers = [asyncio.create_task(node.get("s")), asyncio.create_task(node._bridge.run(never()))]
+    await asyncio.sleep(0)
+    await node.stop()
+    for caller in callers:
+        with pytest.raises(Unavailable) as refused:
+            await caller
+        assert refused.value.reason is Reason.NODE_STOPPING
 
 
 @pytest.mark.plain
-def test_a_call_does_not_wait_for_ever_for_a_node_that_stands_still(
+async def test_a_call_does_not_wait_for_ever_for_a_node_that_stands_still(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The error says how long the call has waited, and the function is not called later.
@@ -126,22 +112,19 @@ def test_a_call_does_not_wait_for_ever_for_a_node_that_stands_still(
     """
     monkeypatch.setattr("raftstore.store.node.bridge.CALL_WAIT_S", 0.05)
 
-    async def main() -> None:
-        def late() -> None:
-            raise TimeoutError("its own")
+    def late() -> None:
+        raise TimeoutError("its own")
 
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
-            with pytest.raises(TimeoutError, match="its own"):
-                node._bridge.call(late)
-            post, waiting, called = node._bridge.inbox.post, [], []
-            node._bridge.inbox.post = waiting.append  # type: ignore[method-assign]
-            with pytest.raises(Unavailable, match=r"has not answered for 0\.05 s"):
-                node._bridge.call(lambda: called.append("too late"))
-            waiting[0]()
-            assert not called
-            node._bridge.inbox.post = post  # type: ignore[method-assign]
-
-    asyncio.run(main())
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+        with pytest.raises(TimeoutError, match="its own"):
+            node._bridge.call(late)
+        post, waiting, called = node._bridge.inbox.post, [], []
+        node._bridge.inbox.post = waiting.append  # type: ignore[method-assign]
+        with pytest.raises(Unavailable, match=r"has not answered for 0\.05 s"):
+            node._bridge.call(lambda: called.append("too late"))
+        waiting[0]()
+        assert not called
+        node._bridge.inbox.post = post  # type: ignore[method-assign]
 
 
 def test_a_node_that_stands_still_takes_a_bounded_number_of_requests(tmp_path: Path) -> None:

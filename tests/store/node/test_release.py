@@ -58,280 +58,225 @@ GIVING_UP: dict[str, Callable[[Node], Any]] = {
 
 
 @pytest.mark.parametrize("name", GIVING_UP)
-def test_a_session_is_released_before_it_is_given_up(name: str) -> None:
+async def test_a_session_is_released_before_it_is_given_up(name: str) -> None:
     """The program may await something. Until it has ended, the session stays as it is."""
-
-    async def main() -> None:
-        async with serving(3) as (nodes, node, gateway):
-            gateway.may_end.clear()
-            leaving = asyncio.ensure_future(GIVING_UP[name](node))
-            await until(lambda: gateway.heard == [("release", "s")])
-            before = await nodes["vpn-2"].get("s")
-            gateway.may_end.set()
-            await leaving
-            assert before.state is SessionState.ATTACHED
-            assert gateway.heard == [("release", "s"), ("released", "s")]
-            assert (await nodes["vpn-2"].get("s")).state_version > 1
-
-    asyncio.run(main())
+    async with serving(3) as (nodes, node, gateway):
+        gateway.may_end.clear()
+        leaving = asyncio.ensure_future(GIVING_UP[name](node))
+        await until(lambda: gateway.heard == [("release", "s")])
+        before = await nodes["vpn-2"].get("s")
+        gateway.may_end.set()
+        await leaving
+        assert before.state is SessionState.ATTACHED
+        assert gateway.heard == [("release", "s"), ("released", "s")]
+        assert (await nodes["vpn-2"].get("s")).state_version > 1
 
 
-def test_a_session_is_released_even_if_its_node_does_not_act_for_it() -> None:
+async def test_a_session_is_released_even_if_its_node_does_not_act_for_it() -> None:
     """The node has lost its lease for a moment, and the data path goes on."""
-
-    async def main() -> None:
-        async with serving(3) as (_, node, gateway):
-            runtime = node._runtime
-            runtime.comeback.is_wanted = False  # as with a gateway, which binds its sessions again by itself
-            node._bridge.call(runtime.owned.fence)
-            await node.wait_ready(int(PATIENCE_S * 1_000))
-            await node.migrate("s", expected_version=1, to="vpn-2")
-            assert gateway.heard == [("release", "s"), ("released", "s")]
-
-    asyncio.run(main())
+    async with serving(3) as (_, node, gateway):
+        runtime = node._runtime
+        runtime.comeback.is_wanted = False  # as with a gateway, which binds its sessions again by itself
+        node._bridge.call(runtime.owned.fence)
+        await node.wait_ready(int(PATIENCE_S * 1_000))
+        await node.migrate("s", expected_version=1, to="vpn-2")
+        assert gateway.heard == [("release", "s"), ("released", "s")]
 
 
 @pytest.mark.parametrize("failure", [ValueError("the device is busy"), asyncio.CancelledError(), None])
-def test_a_session_that_is_not_released_stays(failure: BaseException | None, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_session_that_is_not_released_stays(
+    failure: BaseException | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The callback fails, is cancelled or never ends. The status names the session until a later attempt succeeds."""
-
-    async def main() -> None:
-        async with serving(1) as (_, node, gateway):
-            gateway.fails = failure
-            if failure is None:
-                gateway.may_end.clear()
-                monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 0.05)
-            with pytest.raises(Unavailable) as refused:
-                await node.detach("s", expected_version=1)
-            assert refused.value.reason is Reason.NOT_RELEASED
-            assert (await node.get("s")).state_version == 1 and node.owns("s", epoch=1)
-            await until(lambda: gateway.heard[-1] == ("assigned", SessionState.ATTACHED))
-            assert [shown["session_id"] for shown in node.status()["unreleased"]] == ["s"]
-            monkeypatch.undo()
-            gateway.fails = None
-            gateway.may_end.set()
+    async with serving(1) as (_, node, gateway):
+        gateway.fails = failure
+        if failure is None:
+            gateway.may_end.clear()
+            monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 0.05)
+        with pytest.raises(Unavailable) as refused:
             await node.detach("s", expected_version=1)
-            assert not node.status()["unreleased"]
+        assert refused.value.reason is Reason.NOT_RELEASED
+        assert (await node.get("s")).state_version == 1 and node.owns("s", epoch=1)
+        await until(lambda: gateway.heard[-1] == ("assigned", SessionState.ATTACHED))
+        assert [shown["session_id"] for shown in node.status()["unreleased"]] == ["s"]
+        monkeypatch.undo()
+        gateway.fails = None
+        gateway.may_end.set()
+        await node.detach("s", expected_version=1)
+        assert not node.status()["unreleased"]
 
-    asyncio.run(main())
 
-
-def test_a_released_session_that_stays_is_taken_up_again() -> None:
+async def test_a_released_session_that_stays_is_taken_up_again() -> None:
     """The cluster refuses the move. The node acts for the session again, and the program hears that."""
-
-    async def main() -> None:
-        async with serving(3) as (nodes, node, gateway):
-            await until(lambda: [row["live"] for row in nodes["vpn-2"].status()["nodes"]] == [True] * 3)
-            await nodes["vpn-2"].drain()
-            with pytest.raises(Rejected) as refused:
-                await node.migrate("s", expected_version=1, to="vpn-2")
-            assert refused.value.reason is Reason.NODE_DRAINING and node.owns("s")
-            expected = [("release", "s"), ("released", "s"), ("assigned", SessionState.ATTACHED)]
-            await until(lambda: gateway.heard == expected)
-
-    asyncio.run(main())
+    async with serving(3) as (nodes, node, gateway):
+        await until(lambda: [row["live"] for row in nodes["vpn-2"].status()["nodes"]] == [True] * 3)
+        await nodes["vpn-2"].drain()
+        with pytest.raises(Rejected) as refused:
+            await node.migrate("s", expected_version=1, to="vpn-2")
+        assert refused.value.reason is Reason.NODE_DRAINING and node.owns("s")
+        expected = [("release", "s"), ("released", "s"), ("assigned", SessionState.ATTACHED)]
+        await until(lambda: gateway.heard == expected)
 
 
 @pytest.mark.parametrize("releases", [False, True])
-def test_an_outdated_version_interrupts_nobody(releases: bool) -> None:
+async def test_an_outdated_version_interrupts_nobody(releases: bool) -> None:
     """The cluster will certainly refuse it. So the node goes on, and the program need not release the session."""
-
-    async def main() -> None:
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
-            heard: list[Session] = []
-            if releases:
-                node.on_release(heard.append)
-            await node.create("s", binding=BINDING)
-            await node.renew("s", expected_version=1)
-            with pytest.raises(Rejected) as refused:
-                await node.detach("s", expected_version=1)
-            assert refused.value.reason is Reason.VERSION_MISMATCH
-            assert node.owns("s") and not heard
-
-    asyncio.run(main())
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        heard: list[Session] = []
+        if releases:
+            node.on_release(heard.append)
+        await node.create("s", binding=BINDING)
+        await node.renew("s", expected_version=1)
+        with pytest.raises(Rejected) as refused:
+            await node.detach("s", expected_version=1)
+        assert refused.value.reason is Reason.VERSION_MISMATCH
+        assert node.owns("s") and not heard
 
 
-def test_two_moves_at_once_wait_for_one_release() -> None:
+async def test_two_moves_at_once_wait_for_one_release() -> None:
     """Otherwise the second one would be proposed while the program still releases the session for the first one."""
-
-    async def main() -> None:
-        async with serving(3) as (nodes, node, gateway):
-            gateway.may_end.clear()
-            moves = [asyncio.ensure_future(node.migrate("s", expected_version=1, to=to)) for to in ("vpn-2", "vpn-3")]
-            await until(lambda: gateway.heard == [("release", "s")])
-            assert (await nodes["vpn-2"].get("s")).state_version == 1
-            gateway.may_end.set()
-            results = await asyncio.gather(*moves, return_exceptions=True)
-            assert [type(result) for result in results] == [Session, Rejected]
-            assert gateway.heard == [("release", "s"), ("released", "s")]
-
-    asyncio.run(main())
+    async with serving(3) as (nodes, node, gateway):
+        gateway.may_end.clear()
+        moves = [asyncio.ensure_future(node.migrate("s", expected_version=1, to=to)) for to in ("vpn-2", "vpn-3")]
+        await until(lambda: gateway.heard == [("release", "s")])
+        assert (await nodes["vpn-2"].get("s")).state_version == 1
+        gateway.may_end.set()
+        results = await asyncio.gather(*moves, return_exceptions=True)
+        assert [type(result) for result in results] == [Session, Rejected]
+        assert gateway.heard == [("release", "s"), ("released", "s")]
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_node_says_goodbye_only_when_all_is_released(fails: bool) -> None:
+async def test_a_node_says_goodbye_only_when_all_is_released(fails: bool) -> None:
     """Otherwise another node could act at once, while the traffic still flows here. It has to wait for the lease."""
-
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            gateway = Gateway(nodes["vpn-1"])
-            for session_id in ("a", "b"):
-                await nodes["vpn-1"].create(session_id, binding=BINDING)
-            gateway.fails = OSError("the device is gone") if fails else None
-            await nodes["vpn-1"].stop()
-            # The node that has stopped may have been the leader.
-            await nodes["vpn-2"].wait_ready(int(PATIENCE_S * 1_000))
-            await nodes["vpn-2"].get("a")  # This node knows everything now that was committed before the question.
-            rows = {row["node"]: row for row in nodes["vpn-2"].status()["nodes"]}
-            assert rows["vpn-1"]["left"] is not fails
-            kinds = [kind for kind, _ in gateway.heard]
-            assert kinds.count("release") == 2
-            assert kinds.count("fenced") == (2 if fails else 0) and kinds.count("released") == (0 if fails else 2)
-
-    asyncio.run(main())
+    async with local_cluster(3) as nodes:
+        gateway = Gateway(nodes["vpn-1"])
+        for session_id in ("a", "b"):
+            await nodes["vpn-1"].create(session_id, binding=BINDING)
+        gateway.fails = OSError("the device is gone") if fails else None
+        await nodes["vpn-1"].stop()
+        # The node that has stopped may have been the leader.
+        await nodes["vpn-2"].wait_ready(int(PATIENCE_S * 1_000))
+        await nodes["vpn-2"].get("a")  # This node knows everything now that was committed before the question.
+        rows = {row["node"]: row for row in nodes["vpn-2"].status()["nodes"]}
+        assert rows["vpn-1"]["left"] is not fails
+        kinds = [kind for kind, _ in gateway.heard]
+        assert kinds.count("release") == 2
+        assert kinds.count("fenced") == (2 if fails else 0) and kinds.count("released") == (0 if fails else 2)
 
 
-def test_a_node_that_stops_hands_leadership_over_before_it_releases() -> None:
+async def test_a_node_that_stops_hands_leadership_over_before_it_releases() -> None:
     """From the release until another node takes over, nobody serves the clients. An election then would add to that."""
-
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            node = nodes[nodes["vpn-1"].status()["leader"]]
-            gateway = Gateway(node)
-            await node.create("s", binding=BINDING)
-            gateway.may_end.clear()
-            stop = asyncio.ensure_future(node.stop())
-            await until(lambda: gateway.heard == [("release", "s")])
-            assert node.status()["leader"] not in (None, node.node_id)
-            gateway.may_end.set()
-            await stop
-
-    asyncio.run(main())
+    async with local_cluster(3) as nodes:
+        node = nodes[nodes["vpn-1"].status()["leader"]]
+        gateway = Gateway(node)
+        await node.create("s", binding=BINDING)
+        gateway.may_end.clear()
+        stop = asyncio.ensure_future(node.stop())
+        await until(lambda: gateway.heard == [("release", "s")])
+        assert node.status()["leader"] not in (None, node.node_id)
+        gateway.may_end.set()
+        await stop
 
 
-def test_a_node_that_stops_also_releases_what_it_has_just_lost() -> None:
+async def test_a_node_that_stops_also_releases_what_it_has_just_lost() -> None:
     """Its event loop hung for a moment. The program may still be removing the session from its data path."""
-
-    async def main() -> None:
-        async with serving(3) as (_, node, gateway):
-            runtime = node._runtime
-            runtime.comeback.is_wanted = False  # Otherwise the next lease may come before the stop.
-            node._bridge.call(runtime.owned.fence)
-            await node.stop()
-            assert gateway.heard == [("release", "s"), ("released", "s")]
-
-    asyncio.run(main())
+    async with serving(3) as (_, node, gateway):
+        runtime = node._runtime
+        runtime.comeback.is_wanted = False  # Otherwise the next lease may come before the stop.
+        node._bridge.call(runtime.owned.fence)
+        await node.stop()
+        assert gateway.heard == [("release", "s"), ("released", "s")]
 
 
 @pytest.mark.plain
-def test_a_node_that_stops_also_releases_what_it_gets_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_node_that_stops_also_releases_what_it_gets_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its caller had asked before, and the program may serve the session by now."""
-
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            leader = nodes["vpn-1"].status()["leader"]
-            node = next(node for node in nodes.values() if node.node_id != leader)
-            gateway, runtime = Gateway(node), node._runtime
-            await node.create("a", binding=BINDING)
-            gateway.may_end.clear()
-            monkeypatch.setattr(runtime.core.exchange, "forward", lambda: None)  # The creation stays here for a while.
-            creation = asyncio.ensure_future(node.create("b", binding=BINDING))
-            await until(lambda: len(runtime.core.proposals) > 0)
-            stop = asyncio.ensure_future(node.stop())
-            await until(lambda: gateway.heard == [("release", "a")])
-            monkeypatch.undo()
-            node._bridge.call(runtime.core.ask_step)
-            await creation
-            gateway.may_end.set()
-            await stop
-            assert [heard for heard in gateway.heard if heard[0] != "release"] == [("released", "a"), ("released", "b")]
-
-    asyncio.run(main())
+    async with local_cluster(3) as nodes:
+        leader = nodes["vpn-1"].status()["leader"]
+        node = next(node for node in nodes.values() if node.node_id != leader)
+        gateway, runtime = Gateway(node), node._runtime
+        await node.create("a", binding=BINDING)
+        gateway.may_end.clear()
+        monkeypatch.setattr(runtime.core.exchange, "forward", lambda: None)  # The creation stays here for a while.
+        creation = asyncio.ensure_future(node.create("b", binding=BINDING))
+        await until(lambda: len(runtime.core.proposals) > 0)
+        stop = asyncio.ensure_future(node.stop())
+        await until(lambda: gateway.heard == [("release", "a")])
+        monkeypatch.undo()
+        node._bridge.call(runtime.core.ask_step)
+        await creation
+        gateway.may_end.set()
+        await stop
+        assert [heard for heard in gateway.heard if heard[0] != "release"] == [("released", "a"), ("released", "b")]
 
 
 @pytest.mark.parametrize("name", [*GIVING_UP, "attach", "stop"])
-def test_a_write_inside_on_release_does_not_pin_the_session(name):
-    async def main():
-        async with local_cluster(3) as nodes:
-            node, other = nodes["vpn-1"], nodes["vpn-2"]
-            released = []
+async def test_a_write_inside_on_release_does_not_pin_the_session(name):
+    async with local_cluster(3) as nodes:
+        node, other = nodes["vpn-1"], nodes["vpn-2"]
+        released = []
 
-            async def release(session):
-                saved = await node.set_value("s", expected_version=session.state_version, value=b"quota")
-                released.append(await node.renew("s", expected_version=saved.state_version))
+        async def release(session):
+            saved = await node.set_value("s", expected_version=session.state_version, value=b"quota")
+            released.append(await node.renew("s", expected_version=saved.state_version))
 
-            node.on_release(release)
-            await node.create("s", binding=BINDING)
-            calls = GIVING_UP | {"attach": lambda _: other.attach("s", binding=BINDING, nonce=1), "stop": Node.stop}
-            await calls[name](node)
-            session = await until(lambda: other.get("s"), forgiven=(Unavailable,))
-            assert len(released) == 1 and not node.owns("s")
-            assert session.value == (None if name == "terminate" else b"quota")
-
-    asyncio.run(main())
+        node.on_release(release)
+        await node.create("s", binding=BINDING)
+        calls = GIVING_UP | {"attach": lambda _: other.attach("s", binding=BINDING, nonce=1), "stop": Node.stop}
+        await calls[name](node)
+        session = await until(lambda: other.get("s"), forgiven=(Unavailable,))
+        assert len(released) == 1 and not node.owns("s")
+        assert session.value == (None if name == "terminate" else b"quota")
 
 
-def test_a_callers_version_still_guards_against_a_write_from_outside_on_release():
-    async def main():
-        async with serving(3) as (_, node, gateway):
-            node._runtime.dispatcher.on_release[:] = [lambda _: gateway.may_end.wait()]
-            gateway.may_end.clear()
-            move = asyncio.create_task(GIVING_UP["migrate"](node))
-            await until(lambda: not node.owns("s"))
-            await node.set_value("s", expected_version=1, value=b"other")
-            gateway.may_end.set()
-            with pytest.raises(Rejected, match="VERSION_MISMATCH"):
-                await move
-
-    asyncio.run(main())
+async def test_a_callers_version_still_guards_against_a_write_from_outside_on_release():
+    async with serving(3) as (_, node, gateway):
+        node._runtime.dispatcher.on_release[:] = [lambda _: gateway.may_end.wait()]
+        gateway.may_end.clear()
+        move = asyncio.create_task(GIVING_UP["migrate"](node))
+        await until(lambda: not node.owns("s"))
+        await node.set_value("s", expected_version=1, value=b"other")
+        gateway.may_end.set()
+        with pytest.raises(Rejected, match="VERSION_MISMATCH"):
+            await move
 
 
-def test_on_release_cannot_wait_for_its_own_end():
-    async def main():
-        async with local_cluster(1) as nodes:
-            node = nodes["vpn-1"]
+async def test_on_release_cannot_wait_for_its_own_end():
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
 
-            async def release(session):
-                with pytest.raises(Rejected, match="SESSION_FROZEN: on_release is running"):
-                    await node.terminate("s", expected_version=session.state_version)
+        async def release(session):
+            with pytest.raises(Rejected, match="SESSION_FROZEN: on_release is running"):
+                await node.terminate("s", expected_version=session.state_version)
 
-            node.on_release(release)
-            await node.create("s", binding=BINDING)
-            assert (await GIVING_UP["detach"](node)).state is SessionState.RECOVERING
-            node._runtime.dispatcher.on_release.clear()
-
-    asyncio.run(main())
+        node.on_release(release)
+        await node.create("s", binding=BINDING)
+        assert (await GIVING_UP["detach"](node)).state is SessionState.RECOVERING
+        node._runtime.dispatcher.on_release.clear()
 
 
-def test_a_program_without_on_release_hears_that_a_move_has_failed():
+async def test_a_program_without_on_release_hears_that_a_move_has_failed():
     """`owns` was false in between, so the program may have skipped the client."""
-
-    async def main():
-        async with local_cluster(3) as nodes:
-            node, named = nodes["vpn-1"], []
-            node.on_assigned(named.append)
-            session = await node.create("s", binding=BINDING)
-            await nodes["vpn-2"].drain()
-            with pytest.raises(Rejected, match="NODE_DRAINING"):
-                await GIVING_UP["migrate"](node)
-            await until(lambda: named)
-            assert named == [session] and node.owns("s")
-
-    asyncio.run(main())
+    async with local_cluster(3) as nodes:
+        node, named = nodes["vpn-1"], []
+        node.on_assigned(named.append)
+        session = await node.create("s", binding=BINDING)
+        await nodes["vpn-2"].drain()
+        with pytest.raises(Rejected, match="NODE_DRAINING"):
+            await GIVING_UP["migrate"](node)
+        await until(lambda: named)
+        assert named == [session] and node.owns("s")
 
 
-def test_calls_that_queue_behind_a_hung_release_share_its_wait(monkeypatch):
+async def test_calls_that_queue_behind_a_hung_release_share_its_wait(monkeypatch):
     """Otherwise each would wait for all before it, and end long after its timeout."""
     monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 0.5)
-
-    async def main():
-        async with serving(1) as (_, node, gateway):
-            gateway.may_end.clear()
-            results = await asyncio.gather(*(GIVING_UP["detach"](node) for _ in range(8)), return_exceptions=True)
-            assert {result.reason for result in results} == {Reason.NOT_RELEASED}
-            assert gateway.heard.count(("release", "s")) < len(results)
-            await until(lambda: node.owns("s"))
-            gateway.may_end.set()
-
-    asyncio.run(main())
+    async with serving(1) as (_, node, gateway):
+        gateway.may_end.clear()
+        results = await asyncio.gather(*(GIVING_UP["detach"](node) for _ in range(8)), return_exceptions=True)
+        assert {result.reason for result in results} == {Reason.NOT_RELEASED}
+        assert gateway.heard.count(("release", "s")) < len(results)
+        await until(lambda: node.owns("s"))
+        gateway.may_end.set()

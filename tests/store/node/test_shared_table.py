@@ -19,22 +19,18 @@ from raftstore.types import Reason, Table
 from tests.store.node.one_node import blocking_node, config_in
 
 
-def test_all_nodes_know_the_table() -> None:
+async def test_all_nodes_know_the_table() -> None:
     """Whoever names an old version is refused, and has a table by then that is new enough to decide again."""
-
-    async def main() -> None:
-        async with local_cluster() as nodes:
-            one, two, _ = nodes.values()
-            assert one.table() == Table()
-            assert await one.change_table(0, {"alice": b"10.0.0.2", "bob": b"10.0.0.3"}) == 1
-            assert await two.read_table() == Table(1, {"alice": b"10.0.0.2", "bob": b"10.0.0.3"})
-            assert await one.change_table(1, {"alice": None}) == 2
-            with pytest.raises(Rejected, match="somebody else has changed the table") as refused:
-                await two.change_table(1, {"carol": b"10.0.0.4"})
-            assert refused.value.reason is Reason.VERSION_MISMATCH and two.table().version == 2
-            assert await two.change_table(2, {"carol": b"10.0.0.2"}) == 3
-
-    asyncio.run(main())
+    async with local_cluster() as nodes:
+        one, two, _ = nodes.values()
+        assert one.table() == Table()
+        assert await one.change_table(0, {"alice": b"10.0.0.2", "bob": b"10.0.0.3"}) == 1
+        assert await two.read_table() == Table(1, {"alice": b"10.0.0.2", "bob": b"10.0.0.3"})
+        assert await one.change_table(1, {"alice": None}) == 2
+        with pytest.raises(Rejected, match="somebody else has changed the table") as refused:
+            await two.change_table(1, {"carol": b"10.0.0.4"})
+        assert refused.value.reason is Reason.VERSION_MISMATCH and two.table().version == 2
+        assert await two.change_table(2, {"carol": b"10.0.0.2"}) == 3
 
 
 def test_a_full_table_says_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -48,41 +44,33 @@ def test_a_full_table_says_what_to_do(tmp_path: Path, monkeypatch: pytest.Monkey
         assert node.read_table() == node.table() == Table()
 
 
-def test_a_gateway_is_told_the_table_at_its_start_and_after_each_change(tmp_path: Path) -> None:
+async def test_a_gateway_is_told_the_table_at_its_start_and_after_each_change(tmp_path: Path) -> None:
     """At the next start it does not hear of old tables, although the node goes through all old entries."""
     told: list[Table] = []
-
-    async def main() -> None:
-        for version in (0, 2):
-            told.clear()
-            node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
-            node.on_table_changed(told.append)
-            async with node:
-                await until(lambda: len(told) == 1)
-                for number in (1, 2):
-                    assert await node.change_table(told[-1].version, {"n": bytes([number])}) == version + number
-                    await until(lambda number=number: len(told) == 1 + number)  # type: ignore[misc]
-            assert [table.version for table in told] == [version, version + 1, version + 2]
-            assert told[-1].entries == {"n": b"\x02"}
-
-    asyncio.run(main())
+    for version in (0, 2):
+        told.clear()
+        node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
+        node.on_table_changed(told.append)
+        async with node:
+            await until(lambda: len(told) == 1)
+            for number in (1, 2):
+                assert await node.change_table(told[-1].version, {"n": bytes([number])}) == version + number
+                await until(lambda number=number: len(told) == 1 + number)  # type: ignore[misc]
+        assert [table.version for table in told] == [version, version + 1, version + 2]
+        assert told[-1].entries == {"n": b"\x02"}
 
 
-def test_a_slow_program_gets_the_newest_table() -> None:
+async def test_a_slow_program_gets_the_newest_table() -> None:
     """So no older tables have to wait for it in memory."""
     told: list[Table] = []
-
-    async def main() -> None:
-        dispatcher = Dispatcher()
-        dispatcher.loop = asyncio.get_running_loop()
-        dispatcher.on_table_changed += [lambda _: 1 / 0, told.append]
-        for version in (1, 2, 3, 3):
-            dispatcher.table_changed(Table(version))
-        await until(lambda: len(told) == 3)
-        dispatcher.table_changed(Table(4))
-        await until(lambda: len(told) == 4)
-
-    asyncio.run(main())
+    dispatcher = Dispatcher()
+    dispatcher.loop = asyncio.get_running_loop()
+    dispatcher.on_table_changed += [lambda _: 1 / 0, told.append]
+    for version in (1, 2, 3, 3):
+        dispatcher.table_changed(Table(version))
+    await until(lambda: len(told) == 3)
+    dispatcher.table_changed(Table(4))
+    await until(lambda: len(told) == 4)
     assert [table.version for table in told] == [3, 3, 3, 4]
 
 
@@ -96,17 +84,14 @@ def test_sticky_nodes_share_no_table(tmp_path: Path) -> None:
 MANY = {f"client-{number}": b"x" * 100 for number in range(200)}
 
 
-def test_every_node_takes_a_large_change_if_entries_have_room_for_it() -> None:
-    async def main() -> None:
-        async with local_cluster(3) as nodes:
-            for version, node in enumerate(nodes.values()):
-                assert await node.change_table(version, MANY) == version + 1
-            assert await node.read_table() == Table(3, MANY)
-        async with local_cluster(1, limits={"entry_bytes_max": 65_536}) as nodes:
-            with pytest.raises(InvalidArgument, match="1 to 32 names"):
-                await nodes["vpn-1"].change_table(0, MANY)
-
-    asyncio.run(main())
+async def test_every_node_takes_a_large_change_if_entries_have_room_for_it() -> None:
+    async with local_cluster(3) as nodes:
+        for version, node in enumerate(nodes.values()):
+            assert await node.change_table(version, MANY) == version + 1
+        assert await node.read_table() == Table(3, MANY)
+    async with local_cluster(1, limits={"entry_bytes_max": 65_536}) as nodes:
+        with pytest.raises(InvalidArgument, match="1 to 32 names"):
+            await nodes["vpn-1"].change_table(0, MANY)
 
 
 def test_a_large_change_is_not_sent_when_entries_have_become_too_small_for_it() -> None:

@@ -57,19 +57,17 @@ async def on_loop(node: LocalNode, work: Callable[[], object]) -> None:
 
 @pytest.mark.parametrize("own_thread", [True, False])
 @pytest.mark.parametrize("name", ["raftstore", "raftstore.transport", "asyncio"])
-def test_the_node_works_while_a_handler_hangs(tmp_path: Path, handler: Gated, own_thread: bool, name: str) -> None:
+async def test_the_node_works_while_a_handler_hangs(
+    tmp_path: Path, handler: Gated, own_thread: bool, name: str
+) -> None:
     """The records arrive in order, at the latest when the stop returns."""
-
-    async def main() -> None:
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=own_thread) as node:
-            await on_loop(node, lambda: [logging.getLogger(name).warning("test %d", number) for number in range(3)])
-            await until(handler.is_called.is_set)
-            await node.create("s", binding=BINDING)
-            assert node.owns("s")
-            handler.go_on.set()
-        assert handler.messages == ["test 0", "test 1", "test 2"]
-
-    asyncio.run(main())
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=own_thread) as node:
+        await on_loop(node, lambda: [logging.getLogger(name).warning("test %d", number) for number in range(3)])
+        await until(handler.is_called.is_set)
+        await node.create("s", binding=BINDING)
+        assert node.owns("s")
+        handler.go_on.set()
+    assert handler.messages == ["test 0", "test 1", "test 2"]
 
 
 def test_the_watchdog_fences_while_a_handler_hangs(tmp_path: Path, handler: Gated) -> None:
@@ -83,48 +81,42 @@ def test_the_watchdog_fences_while_a_handler_hangs(tmp_path: Path, handler: Gate
         handler.go_on.set()
 
 
-def test_dropped_records_are_counted_and_the_stop_gives_up(
+async def test_dropped_records_are_counted_and_the_stop_gives_up(
     tmp_path: Path, handler: Gated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log says how many are missing as soon as it works again."""
     monkeypatch.setattr("raftstore.system.log_queue.LOG_QUEUE_MAX", 3)
     monkeypatch.setattr("raftstore.system.log_queue.LOG_FLUSH_MAX_S", 0.05)
-
-    async def main() -> None:
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
-            await on_loop(node, lambda: log.warning("test"))
-            await until(handler.is_called.is_set)
-            await on_loop(node, lambda: [log.warning("test %d", number) for number in range(10)])
-        handler.go_on.set()
-        await until(lambda: len(handler.messages) == 5)
-
-    asyncio.run(main())
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+        await on_loop(node, lambda: log.warning("test"))
+        await until(handler.is_called.is_set)
+        await on_loop(node, lambda: [log.warning("test %d", number) for number in range(10)])
+    handler.go_on.set()
+    await until(lambda: len(handler.messages) == 5)
     assert handler.messages[:4] == ["test", "test 0", "test 1", "test 2"]
     assert handler.messages[4].startswith("7 log records were dropped")
 
 
-def test_records_pass_while_others_are_dropped(tmp_path: Path, handler: Gated, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_records_pass_while_others_are_dropped(
+    tmp_path: Path, handler: Gated, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The reports of drops do not crowd out the queue, even if more is dropped during each of them."""
     monkeypatch.setattr("raftstore.system.log_queue.LOG_QUEUE_MAX", 3)
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
 
-    async def main() -> None:
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+        def flood(record: logging.LogRecord) -> bool:
+            if len(handler.messages) < 20:
+                node._bridge.call(lambda: [log.warning("test") for _ in range(5)])
+            return True
 
-            def flood(record: logging.LogRecord) -> bool:
-                if len(handler.messages) < 20:
-                    node._bridge.call(lambda: [log.warning("test") for _ in range(5)])
-                return True
-
-            handler.addFilter(flood)
-            handler.go_on.set()
-            await on_loop(node, lambda: log.warning("test"))
-            await until(lambda: len(handler.messages) > 20)
-
-    asyncio.run(main())
+        handler.addFilter(flood)
+        handler.go_on.set()
+        await on_loop(node, lambda: log.warning("test"))
+        await until(lambda: len(handler.messages) > 20)
     assert "test" in handler.messages[15:20]
 
 
-def test_the_programs_configuration_applies(
+async def test_the_programs_configuration_applies(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Levels, filters, handlers of child loggers and propagation work as without the queue."""
@@ -133,30 +125,22 @@ def test_the_programs_configuration_applies(
     monkeypatch.setattr(child, "handlers", [own])
     monkeypatch.setattr(child, "propagate", False)
     monkeypatch.setattr(child, "filters", [lambda record: filtered.append(record.msg) or record.msg != "test no"])
-
-    async def main() -> None:
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
-            await on_loop(node, lambda: (child.warning("test yes"), child.warning("test no"), child.debug("test low")))
-            await on_loop(node, lambda: log.warning("test root"))
-
-    asyncio.run(main())
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+        await on_loop(node, lambda: (child.warning("test yes"), child.warning("test no"), child.debug("test low")))
+        await on_loop(node, lambda: log.warning("test root"))
     assert (own.messages, filtered) == (["test yes"], ["test yes", "test no"])
     (record,) = (record for record in caplog.records if record.msg.startswith("test"))
     assert (record.msg, record.threadName) == ("test root", "raftstore-vpn-1")
 
 
-def test_a_handler_that_raises_does_not_end_the_log(
+async def test_a_handler_that_raises_does_not_end_the_log(
     tmp_path: Path, handler: Gated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broken = logging.getLogger("raftstore.transport")
     monkeypatch.setattr(broken, "handlers", [logging.Handler()])  # Its `emit` raises NotImplementedError.
     handler.go_on.set()
-
-    async def main() -> None:
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
-            await on_loop(node, lambda: (broken.warning("lost"), log.warning("test")))
-
-    asyncio.run(main())
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+        await on_loop(node, lambda: (broken.warning("lost"), log.warning("test")))
     assert handler.messages == ["test"]
 
 

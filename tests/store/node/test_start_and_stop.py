@@ -27,122 +27,99 @@ from tests.support.virtual_cluster import BINDING
 
 
 @pytest.mark.plain
-def test_a_stop_fences_before_it_leaves_the_cluster(tmp_path: Path) -> None:
+async def test_a_stop_fences_before_it_leaves_the_cluster(tmp_path: Path) -> None:
     """Others may take over as soon as they see "leave", so the node must own nothing by then."""
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False) as node:
+        await node.create("s", binding=BINDING)
+        runtime, owned_then = node._runtime, []
+        told: list[str] = []
+        node.on_fenced(lambda _session_id, _epoch, reason: told.append(reason))
+        on_its_way = asyncio.ensure_future(node.create("t", binding=BINDING))
+        await asyncio.sleep(0)
+        submit = runtime.core.submit
 
-    async def main() -> None:
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False) as node:
-            await node.create("s", binding=BINDING)
-            runtime, owned_then = node._runtime, []
-            told: list[str] = []
-            node.on_fenced(lambda _session_id, _epoch, reason: told.append(reason))
-            on_its_way = asyncio.ensure_future(node.create("t", binding=BINDING))
-            await asyncio.sleep(0)
-            submit = runtime.core.submit
+        def watch(ticket: Ticket) -> int:
+            if ticket.request.op is ops.leave:
+                owned_then.append((runtime.owned.owns("s"), runtime.core.lease.is_held, list(told)))
+            return submit(ticket)
 
-            def watch(ticket: Ticket) -> int:
-                if ticket.request.op is ops.leave:
-                    owned_then.append((runtime.owned.owns("s"), runtime.core.lease.is_held, list(told)))
-                return submit(ticket)
-
-            runtime.core.submit = watch  # type: ignore[method-assign]
-            await node.stop()
-            assert owned_then == [(False, False, ["NODE_STOPPING", "GIVEN_UP"])]
-            assert (await on_its_way).state is SessionState.ATTACHED
-
-    asyncio.run(main())
+        runtime.core.submit = watch  # type: ignore[method-assign]
+        await node.stop()
+        assert owned_then == [(False, False, ["NODE_STOPPING", "GIVEN_UP"])]
+        assert (await on_its_way).state is SessionState.ATTACHED
 
 
-def test_a_node_does_not_leave_while_its_embedder_may_still_act(
+async def test_a_node_does_not_leave_while_its_embedder_may_still_act(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If `on_fenced` cannot be called, the others must wait for the lease to lapse."""
     monkeypatch.setattr("raftstore.store.node.runtime.STOP_STEP_MS", 50)
-
-    async def main() -> None:
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
-            await node.create("s", binding=BINDING)
-            runtime, bridge = node._runtime, node._bridge
-            asyncio.run_coroutine_threadsafe(runtime.stop(drain=False), bridge.loop).result(PATIENCE_S)
-            assert not runtime.machine.nodes["vpn-1"].left
-
-    asyncio.run(main())
-
-
-def test_a_node_starts_once_and_stops_as_often_as_one_likes(tmp_path: Path) -> None:
-    """A second start is refused and does no harm. After a stop the node refuses everything."""
-
-    async def main() -> None:
-        node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
-        await node.stop()
-        await node.start()
-        with pytest.raises(Unavailable, match="started before"):
-            await node.start()
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
         await node.create("s", binding=BINDING)
-        assert node.owns("s")
-        await asyncio.gather(node.stop(), node.stop())
-        await node.stop()
-        assert not node.owns("s") and node.owned_epoch("s") is None
-        for ask in (node.create("t"), node.get("s"), node.start(), node.drain()):
-            with pytest.raises(Unavailable) as refused:
-                await ask
-            assert refused.value.reason is Reason.NODE_STOPPING
-
-    asyncio.run(main())
+        runtime, bridge = node._runtime, node._bridge
+        asyncio.run_coroutine_threadsafe(runtime.stop(drain=False), bridge.loop).result(PATIENCE_S)
+        assert not runtime.machine.nodes["vpn-1"].left
 
 
-def test_a_second_process_on_the_same_directory_is_refused(tmp_path: Path) -> None:
+async def test_a_node_starts_once_and_stops_as_often_as_one_likes(tmp_path: Path) -> None:
+    """A second start is refused and does no harm. After a stop the node refuses everything."""
+    node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
+    await node.stop()
+    await node.start()
+    with pytest.raises(Unavailable, match="started before"):
+        await node.start()
+    await node.create("s", binding=BINDING)
+    assert node.owns("s")
+    await asyncio.gather(node.stop(), node.stop())
+    await node.stop()
+    assert not node.owns("s") and node.owned_epoch("s") is None
+    for ask in (node.create("t"), node.get("s"), node.start(), node.drain()):
+        with pytest.raises(Unavailable) as refused:
+            await ask
+        assert refused.value.reason is Reason.NODE_STOPPING
+
+
+async def test_a_second_process_on_the_same_directory_is_refused(tmp_path: Path) -> None:
     """The first one is not disturbed. When it has stopped, another one can use the directory and its data."""
-
-    async def main() -> None:
-        config = config_in(tmp_path)
-        async with LocalNode(config, "vpn-1", insecure=True) as first:
-            await first.create("s", binding=BINDING)
-            with pytest.raises(StorageError):
-                await LocalNode(config, "vpn-1", insecure=True).start(wait_ms=None)
-            assert first.owns("s")
-        async with LocalNode(config, "vpn-1", insecure=True) as again:
-            assert (await again.get("s")).state_version >= 1
-            assert not again.owns("s")
-
-    asyncio.run(main())
+    config = config_in(tmp_path)
+    async with LocalNode(config, "vpn-1", insecure=True) as first:
+        await first.create("s", binding=BINDING)
+        with pytest.raises(StorageError):
+            await LocalNode(config, "vpn-1", insecure=True).start(wait_ms=None)
+        assert first.owns("s")
+    async with LocalNode(config, "vpn-1", insecure=True) as again:
+        assert (await again.get("s")).state_version >= 1
+        assert not again.owns("s")
 
 
-def test_the_end_of_the_audit_trail_is_known_before_the_log_is_applied_again(tmp_path: Path) -> None:
+async def test_the_end_of_the_audit_trail_is_known_before_the_log_is_applied_again(tmp_path: Path) -> None:
     """After a start the files know more than the machine."""
     config = config_in(tmp_path)
-
-    async def main() -> None:
-        async with LocalNode(config, "vpn-1", insecure=True, own_thread=False) as node:
-            await node.create("s")
-        again = LocalNode(config, "vpn-1", insecure=True, own_thread=False)
-        await again.start(wait_ms=None)
-        assert again.audit_end() == again.status()["event_seq"] > 0
-        await again.stop()
-
-    asyncio.run(main())
+    async with LocalNode(config, "vpn-1", insecure=True, own_thread=False) as node:
+        await node.create("s")
+    again = LocalNode(config, "vpn-1", insecure=True, own_thread=False)
+    await again.start(wait_ms=None)
+    assert again.audit_end() == again.status()["event_seq"] > 0
+    await again.stop()
 
 
-def test_a_failed_start_leaves_the_directory_free(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_failed_start_leaves_the_directory_free(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After the cause is gone, the next start works."""
 
     def unreadable(*_: object) -> None:
         raise StorageError("cannot be restored")
 
-    async def main() -> None:
-        config = config_in(tmp_path)
-        with monkeypatch.context() as patch:
-            patch.setattr(Persistence, "_restore", unreadable)
-            with pytest.raises(StorageError, match="cannot be restored"):
-                await LocalNode(config, "vpn-1", insecure=True).start()
-        async with LocalNode(config, "vpn-1", insecure=True) as node:
-            assert node.status()["ready"]
-
-    asyncio.run(main())
+    config = config_in(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(Persistence, "_restore", unreadable)
+        with pytest.raises(StorageError, match="cannot be restored"):
+            await LocalNode(config, "vpn-1", insecure=True).start()
+    async with LocalNode(config, "vpn-1", insecure=True) as node:
+        assert node.status()["ready"]
 
 
 @pytest.mark.parametrize("syncs", [0, 4])
-def test_a_cancelled_start_leaves_the_directory_free(tmp_path: Path, syncs: int) -> None:
+async def test_a_cancelled_start_leaves_the_directory_free(tmp_path: Path, syncs: int) -> None:
     """The thread that opens the log, or the audit files, goes on after the caller has gone."""
     left, is_waiting, goes_on = iter(range(syncs)), threading.Event(), threading.Event()
 
@@ -151,26 +128,23 @@ def test_a_cancelled_start_leaves_the_directory_free(tmp_path: Path, syncs: int)
             is_waiting.set()
             goes_on.wait()
 
-    async def main() -> None:
-        disk, config = DiskThatFails(), config_in(tmp_path)
-        async with LocalNode(config, "vpn-1", insecure=True) as first:
-            await first.create("s")
-        disk.before_sync = before_sync
-        node = LocalNode(config, "vpn-1", insecure=True, environment=Environment(disk=lambda: disk))
-        start = asyncio.create_task(node.start())
-        await until(is_waiting.is_set)
-        start.cancel()
-        await asyncio.sleep(0)
-        goes_on.set()
-        with pytest.raises(asyncio.CancelledError):
-            await start
-        async with LocalNode(config, "vpn-1", insecure=True) as again:
-            assert (await again.get("s")).state_version == 1
-
-    asyncio.run(main())
+    disk, config = DiskThatFails(), config_in(tmp_path)
+    async with LocalNode(config, "vpn-1", insecure=True) as first:
+        await first.create("s")
+    disk.before_sync = before_sync
+    node = LocalNode(config, "vpn-1", insecure=True, environment=Environment(disk=lambda: disk))
+    start = asyncio.create_task(node.start())
+    await until(is_waiting.is_set)
+    start.cancel()
+    await asyncio.sleep(0)
+    goes_on.set()
+    with pytest.raises(asyncio.CancelledError):
+        await start
+    async with LocalNode(config, "vpn-1", insecure=True) as again:
+        assert (await again.get("s")).state_version == 1
 
 
-def test_a_cancelled_start_closes_the_audit_files_only_when_they_are_open(tmp_path: Path) -> None:
+async def test_a_cancelled_start_closes_the_audit_files_only_when_they_are_open(tmp_path: Path) -> None:
     """Otherwise a thread would go on to write them while the next node has the directory."""
     steps: list[str] = []
     goes_on = threading.Event()
@@ -186,56 +160,45 @@ def test_a_cancelled_start_closes_the_audit_files_only_when_they_are_open(tmp_pa
             steps.append("closes")
             super().close(timeout_s)
 
-    async def main() -> None:
-        environment = Environment(audit_trail=SlowTrail)
-        node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False, environment=environment)
-        start = asyncio.create_task(node.start())
-        await until(lambda: bool(steps))
-        start.cancel()
-        await asyncio.sleep(0)
-        await asyncio.to_thread(goes_on.set)  # This comes after all that the cancelled start has given to a thread.
-        with pytest.raises(asyncio.CancelledError):
-            await start
-
-    asyncio.run(main())
+    environment = Environment(audit_trail=SlowTrail)
+    node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False, environment=environment)
+    start = asyncio.create_task(node.start())
+    await until(lambda: bool(steps))
+    start.cancel()
+    await asyncio.sleep(0)
+    await asyncio.to_thread(goes_on.set)  # This comes after all that the cancelled start has given to a thread.
+    with pytest.raises(asyncio.CancelledError):
+        await start
     assert steps == ["opens", "is open", "closes"]
 
 
 @pytest.mark.plain
-def test_an_op_posted_as_the_loop_ends_is_answered(tmp_path: Path) -> None:
+async def test_an_op_posted_as_the_loop_ends_is_answered(tmp_path: Path) -> None:
     """A caller that comes at the last moment learns that the outcome is unknown, and does not wait for ever."""
-
-    async def main() -> None:
-        node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
-        await node.start()
-        node._bridge.inbox.post = lambda task: None  # type: ignore[method-assign]  # posted, but never run
-        caller = asyncio.create_task(node.create("s"))
-        await asyncio.sleep(0)
-        await node.stop()
-        with pytest.raises(OutcomeUnknown):
-            await caller
-
-    asyncio.run(main())
+    node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
+    await node.start()
+    node._bridge.inbox.post = lambda task: None  # type: ignore[method-assign]  # posted, but never run
+    caller = asyncio.create_task(node.create("s"))
+    await asyncio.sleep(0)
+    await node.stop()
+    with pytest.raises(OutcomeUnknown):
+        await caller
 
 
-def test_a_disk_that_fails_during_a_stop_is_reported_and_stops_nobody(tmp_path: Path) -> None:
+async def test_a_disk_that_fails_during_a_stop_is_reported_and_stops_nobody(tmp_path: Path) -> None:
     """Everything acknowledged is durable already. So the node ends, frees its directory and reports the failure."""
-
-    async def main() -> None:
-        disk = DiskThatFails()
-        node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True, environment=Environment(disk=lambda: disk))
-        await node.start()
-        await node.create("s")
-        runtime = node._runtime
-        runtime.core.close("stopped")  # From now on only the stop itself writes anything.
-        disk.fails = True
-        await node.stop()
-        assert "STORAGE_FAILED" in [event["kind"] for event in runtime.security_events]
-        disk.fails = False
-        async with LocalNode(node.config, "vpn-1", insecure=True) as again:
-            assert (await again.get("s")).state_version == 1
-
-    asyncio.run(main())
+    disk = DiskThatFails()
+    node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True, environment=Environment(disk=lambda: disk))
+    await node.start()
+    await node.create("s")
+    runtime = node._runtime
+    runtime.core.close("stopped")  # From now on only the stop itself writes anything.
+    disk.fails = True
+    await node.stop()
+    assert "STORAGE_FAILED" in [event["kind"] for event in runtime.security_events]
+    disk.fails = False
+    async with LocalNode(node.config, "vpn-1", insecure=True) as again:
+        assert (await again.get("s")).state_version == 1
 
 
 def test_a_disk_that_hangs_during_a_stop_keeps_nobody_from_stopping(
@@ -293,67 +256,51 @@ def test_readers_of_audit_files_that_hang_keep_nobody_from_stopping(
 
 
 @pytest.mark.parametrize("own_thread", [True, False])
-def test_readers_of_events_hear_that_the_node_has_stopped(tmp_path: Path, own_thread: bool) -> None:
+async def test_readers_of_events_hear_that_the_node_has_stopped(tmp_path: Path, own_thread: bool) -> None:
     """One of them waits for an event at that moment. The other one is busy, and asks again later."""
-
-    async def main() -> None:
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=own_thread) as node:
-            waiting, busy = asyncio.ensure_future(anext(node.events(after=1_000))), node.events()
-            await anext(busy)
-            await node.create("s")
-        async with asyncio.timeout(PATIENCE_S):
-            with pytest.raises(Unavailable, match="NODE_STOPPING"):
-                await waiting
-            with pytest.raises(Unavailable, match="NODE_STOPPING"):
-                async for _ in busy:
-                    pass
-
-    asyncio.run(main())
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=own_thread) as node:
+        waiting, busy = asyncio.ensure_future(anext(node.events(after=1_000))), node.events()
+        await anext(busy)
+        await node.create("s")
+    async with asyncio.timeout(PATIENCE_S):
+        with pytest.raises(Unavailable, match="NODE_STOPPING"):
+            await waiting
+        with pytest.raises(Unavailable, match="NODE_STOPPING"):
+            async for _ in busy:
+                pass
 
 
-def test_a_failed_node_that_is_stopped_ends_no_more_sessions(tmp_path: Path) -> None:
+async def test_a_failed_node_that_is_stopped_ends_no_more_sessions(tmp_path: Path) -> None:
     """Otherwise a task would keep trying for ever on the loop of the embedding program."""
-
-    async def main() -> None:
-        config = replace(config_in(tmp_path), strategy="sticky")
-        async with LocalNode(config, "vpn-1", insecure=True, own_thread=False) as node:
-            await node.create(binding=BINDING)
-            before = asyncio.all_tasks()
-            await node.drain(end_in_ms=3_600_000)
-            (ending,) = asyncio.all_tasks() - before
-            node._runtime.core.fail("INTERNAL_ERROR", "made up")
-        await until(ending.done)
-
-    asyncio.run(main())
+    config = replace(config_in(tmp_path), strategy="sticky")
+    async with LocalNode(config, "vpn-1", insecure=True, own_thread=False) as node:
+        await node.create(binding=BINDING)
+        before = asyncio.all_tasks()
+        await node.drain(end_in_ms=3_600_000)
+        (ending,) = asyncio.all_tasks() - before
+        node._runtime.core.fail("INTERNAL_ERROR", "made up")
+    await until(ending.done)
 
 
 @pytest.mark.plain
-def test_a_node_that_cannot_look_after_its_files_stops_serving(tmp_path: Path) -> None:
+async def test_a_node_that_cannot_look_after_its_files_stops_serving(tmp_path: Path) -> None:
     """It would go on without snapshots otherwise, until its memory or its disk is full, and nobody would know."""
-
-    async def main() -> None:
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
-            node._runtime.persistence.tick = lambda: {}["missing"]  # type: ignore[method-assign]
-            async with asyncio.timeout(PATIENCE_S):
-                assert await node.wait_failed() == "INTERNAL_ERROR: KeyError('missing')"
-
-    asyncio.run(main())
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+        node._runtime.persistence.tick = lambda: {}["missing"]  # type: ignore[method-assign]
+        async with asyncio.timeout(PATIENCE_S):
+            assert await node.wait_failed() == "INTERNAL_ERROR: KeyError('missing')"
 
 
 @pytest.mark.parametrize("own_thread", [True, False])
-def test_a_stop_ends_the_wait_for_a_failure(tmp_path: Path, own_thread: bool) -> None:
+async def test_a_stop_ends_the_wait_for_a_failure(tmp_path: Path, own_thread: bool) -> None:
     """The caller gets an error, and no task stays behind on the node's event loop."""
-
-    async def main() -> None:
-        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=own_thread) as node:
-            waiting = asyncio.create_task(node.wait_failed())
-            await node.create("alice")  # Meanwhile the wait begins.
-        assert asyncio.all_tasks(node._bridge.loop) <= {asyncio.current_task(), waiting}
-        with pytest.raises(Unavailable) as refused:
-            await asyncio.wait_for(waiting, PATIENCE_S)
-        assert refused.value.reason is Reason.NODE_STOPPING
-
-    asyncio.run(main())
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=own_thread) as node:
+        waiting = asyncio.create_task(node.wait_failed())
+        await node.create("alice")  # Meanwhile the wait begins.
+    assert asyncio.all_tasks(node._bridge.loop) <= {asyncio.current_task(), waiting}
+    with pytest.raises(Unavailable) as refused:
+        await asyncio.wait_for(waiting, PATIENCE_S)
+    assert refused.value.reason is Reason.NODE_STOPPING
 
 
 def test_the_api_is_imported_before_the_node_runs(tmp_path: Path) -> None:

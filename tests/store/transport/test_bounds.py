@@ -431,37 +431,31 @@ def test_running_out_of_descriptors_passes_by_itself(pki: Pki) -> None:
         assert "recovered" in done.stdout
 
 
-def test_a_second_lookup_needs_no_new_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_second_lookup_needs_no_new_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python 3.12 refuses new threads at its shutdown, while the node may still have to reconnect."""
 
     def start(_thread: threading.Thread) -> None:
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
-    async def main() -> None:
-        resolver = Resolver(timeout_s=5)
-        first = await resolver.resolve(Endpoint("localhost", 1))
-        monkeypatch.setattr(threading.Thread, "start", start)
-        assert await resolver.resolve(Endpoint("localhost", 1)) == first
-        monkeypatch.undo()
-        resolver.close()
-
-    asyncio.run(main())
+    resolver = Resolver(timeout_s=5)
+    first = await resolver.resolve(Endpoint("localhost", 1))
+    monkeypatch.setattr(threading.Thread, "start", start)
+    assert await resolver.resolve(Endpoint("localhost", 1)) == first
+    monkeypatch.undo()
+    resolver.close()
 
 
-def test_a_process_without_a_free_thread_looks_names_up_later(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_process_without_a_free_thread_looks_names_up_later(monkeypatch: pytest.MonkeyPatch) -> None:
     """The dialer takes this for a failed attempt and goes on. Any other error would end it for ever."""
 
     def start(_thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
-    async def main() -> None:
-        resolver = Resolver(timeout_s=5)
-        with monkeypatch.context() as patch:
-            patch.setattr(threading.Thread, "start", start)
-            for _ in range(LOOKUPS_MAX + 1):
-                with pytest.raises(OSError, match="can't start new thread"):
-                    await resolver.resolve(Endpoint("localhost", 1))
-        assert await resolver.resolve(Endpoint("localhost", 1))
-        resolver.close()
-
-    asyncio.run(main())
+    resolver = Resolver(timeout_s=5)
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", start)
+        for _ in range(LOOKUPS_MAX + 1):
+            with pytest.raises(OSError, match="can't start new thread"):
+                await resolver.resolve(Endpoint("localhost", 1))
+    assert await resolver.resolve(Endpoint("localhost", 1))
+    resolver.close()

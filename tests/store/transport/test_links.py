@@ -367,18 +367,14 @@ def test_what_was_sent_before_close_still_arrives(run: Run, pki: Pki) -> None:
     run(main)
 
 
-def test_backoff_doubles_to_its_bound_and_starts_anew_after_a_lasting_link() -> None:
+async def test_backoff_doubles_to_its_bound_and_starts_anew_after_a_lasting_link() -> None:
     """While links fail or break soon, a node dials more and more rarely."""
-
-    async def main() -> None:
-        dialer = Dialer(make(None, "a", AB, limits=LinkLimits(backoff_min_ms=50, backoff_max_ms=1_000)).links, "b", ())
-        for bound in (50, 100, 200, 400, 800, 1_000, 1_000):
-            assert bound / 2 <= dialer.backoff_ms(None) <= bound
-        assert 500 <= dialer.backoff_ms(999) <= 1_000
-        assert 25 <= dialer.backoff_ms(1_000) <= 50
-        dialer.stop()
-
-    asyncio.run(main())
+    dialer = Dialer(make(None, "a", AB, limits=LinkLimits(backoff_min_ms=50, backoff_max_ms=1_000)).links, "b", ())
+    for bound in (50, 100, 200, 400, 800, 1_000, 1_000):
+        assert bound / 2 <= dialer.backoff_ms(None) <= bound
+    assert 500 <= dialer.backoff_ms(999) <= 1_000
+    assert 25 <= dialer.backoff_ms(1_000) <= 50
+    dialer.stop()
 
 
 def test_closing_twice_or_before_start_is_harmless(run: Run, pki: Pki) -> None:
