@@ -34,7 +34,7 @@ def test_the_readme_shows_an_example() -> None:
 
 
 # The units of docs/limits.md and the endings of names in the code, each in seconds, bytes or pieces.
-UNITS = {"ms": 0.001, "s": 1, "minutes": 60, "day": 86_400, "days": 86_400, "KiB": 2**10, "MiB": 2**20}
+UNITS = {"ms": 0.001, "s": 1, "minutes": 60, "day": 86_400, "days": 86_400, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
 ENDINGS = {"ns": 1e-9, "ms": 0.001}
 
 
