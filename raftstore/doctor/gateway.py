@@ -23,8 +23,8 @@ from raftstore.store.transport.key_modes import advice_on_mode
 from raftstore.system.programs import which
 from raftstore.wireguard.clients.keys import read_key
 from raftstore.wireguard.kernel import inspection
+from raftstore.wireguard.kernel.address_conflicts import check_address_conflicts
 from raftstore.wireguard.kernel.inspection import Finding, Severity, is_port_in_use
-from raftstore.wireguard.kernel.rivals import check_rivals
 from raftstore.wireguard.kernel.state import links as links_now
 
 VERDICTS = {
@@ -70,7 +70,9 @@ def wireguard_jobs(
     yield inspect("devices", check_links, f"there is a link on {links}", shown_by="the gateway's look at its links")
     if settings.mode != BALANCED:
         is_free = f"no other machine on {settings.outer} answers for the virtual IP"
-        yield inspect("address", check_rivals, is_free, shown_by="the gateway that answers for the virtual IP")
+        yield inspect(
+            "address", check_address_conflicts, is_free, shown_by="the gateway that answers for the virtual IP"
+        )
     check_device = partial(inspection.check_device, node_id=node_id, read_links=read_links)
     yield inspect("devices", check_device, f"no other program uses the name {settings.device}")
     check_port = old.check_port if old else partial(inspection.check_port, node_id=node_id)

@@ -21,7 +21,7 @@ from raftstore.doctor.jobs import Job, count_unfinished
 from raftstore.doctor.report import Check, Verdict
 from raftstore.errors import ConfigError
 from raftstore.status import Objection
-from raftstore.wireguard.kernel.changes import ROUTING, KernelChanges, Schedule
+from raftstore.wireguard.kernel.changes import ROUTING, CheckSchedule, KernelChanges
 from raftstore.wireguard.kernel.inspection import is_port_in_use
 from raftstore.wireguard.kernel.notifications import Subject
 
@@ -39,7 +39,7 @@ class NetworkFindings:
 
     def __init__(self, running: WireguardTable) -> None:
         subjects = (*ROUTING, Subject.FILTERS)
-        self._schedule = Schedule(KernelChanges(subjects, running.device, running.inner), subjects, pause_s=0.0)
+        self._schedule = CheckSchedule(KernelChanges(subjects, running.device, running.inner), subjects, pause_s=0.0)
         self._inputs: object = None
         self._found: dict[int, list[Check]] = {}  # by the number of the job
 
@@ -50,7 +50,7 @@ class NetworkFindings:
         nodes = [(node, names.resolved(node.peer)) for node in config.nodes]
         inputs = (config.wireguard, nodes, len(jobs), is_port_in_use("udp", config.wireguard.port))
         if inputs != self._inputs or self._schedule.is_due():
-            with self._schedule.looking():
+            with self._schedule.checking():
                 self._inputs = inputs
                 self._found = {}  # A job that hangs writes into the former one.
         return [

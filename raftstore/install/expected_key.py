@@ -10,7 +10,7 @@ from raftstore.manage.wireguard.server_key import rotated_key
 from raftstore.types import Table
 from raftstore.wireguard.clients.entry import CLIENTS
 from raftstore.wireguard.clients.keys import public_key
-from raftstore.wireguard.terms import ExpectedKeys
+from raftstore.wireguard.shared_settings import ExpectedKeys
 
 
 def is_unexpected(private_key: str, cluster: Cluster) -> bool:

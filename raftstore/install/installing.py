@@ -29,7 +29,7 @@ from raftstore.status import Status
 from raftstore.store.storage.identity import FILE_NAME as IDENTITY
 from raftstore.system.shell import shell_command
 from raftstore.system.steps import PlannedStep, take_steps
-from raftstore.wireguard.kernel.removal import present_sysctls
+from raftstore.wireguard.kernel.removal import current_sysctls
 
 _OF_THE_BUNDLE = ("certificate", "key")  # the checks whose problems would also harm a node that runs
 
@@ -258,7 +258,7 @@ class _Plan:
         gateways = self._config.wireguard
         if gateways is None or self._node.role == WITNESS or self._state.is_running:
             return self._former.sysctls
-        return dict(sorted((present_sysctls(gateways) | self._former.sysctls).items()))
+        return dict(sorted((current_sysctls(gateways) | self._former.sysctls).items()))
 
     def _record_file(self, record: InstallRecord) -> WantedFile:
         return WantedFile(record_path(self._machine), record.as_bytes())

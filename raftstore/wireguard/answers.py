@@ -30,7 +30,7 @@ REKEY_TIMEOUT_S = 5  # If that does not come either, the sender initiates a hand
 HANDSHAKE_MESSAGES_MAX = 4  # of each kind between two readings
 HANDSHAKE_KEEPALIVES = 3  # So many further keepalives can come with a handshake.
 HEARD_NS = (KEEPALIVE_TIMEOUT_S + 2) * SECOND_NS
-PATIENCE_NS = 7 * SECOND_NS  # A client counts as asking this long after it has first repeated itself.
+UNANSWERED_NS = 7 * SECOND_NS  # A client counts as asking this long after it has first repeated itself.
 PAUSE_MAX_NS = 35 * SECOND_NS  # After a longer pause it starts anew. TCP repeats its first packet at least so often.
 
 
@@ -42,7 +42,7 @@ class _Client:
     answered_ns: int = 0
     asked_ns: int = 0  # when it last sent data, unless it was answered since
     repeated_ns: int = 0  # when it did so for the second time
-    called_ns: int = 0  # when the gateway first sent an initiation because the client had fallen silent
+    initiated_ns: int = 0  # when the gateway first sent an initiation because the client had fallen silent
     is_stuck: bool = False
 
     def note_question(self, now_ns: int) -> None:
@@ -57,10 +57,10 @@ class _Client:
     def is_asking(self, now_ns: int) -> bool:
         if self.is_stuck and now_ns <= self.heard_ns + HEARD_NS:
             return True
-        if self.repeated_ns and self.repeated_ns + PATIENCE_NS <= now_ns <= self.asked_ns + PAUSE_MAX_NS:
+        if self.repeated_ns and self.repeated_ns + UNANSWERED_NS <= now_ns <= self.asked_ns + PAUSE_MAX_NS:
             return True
         was_served = self.answered_ns > 0 and now_ns <= self.answered_ns + ASKING_NS
-        return was_served and self.called_ns > 0 and now_ns >= self.called_ns + REKEY_TIMEOUT_S * SECOND_NS
+        return was_served and self.initiated_ns > 0 and now_ns >= self.initiated_ns + REKEY_TIMEOUT_S * SECOND_NS
 
 
 class AnswerWatch:
@@ -107,9 +107,9 @@ class AnswerWatch:
 
         if received:
             client.heard_ns = now_ns
-            client.called_ns = 0
+            client.initiated_ns = 0
         elif sent % PADDING_BYTES and now_ns >= client.heard_ns + HEARD_NS:
-            client.called_ns = client.called_ns or now_ns
+            client.initiated_ns = client.initiated_ns or now_ns
 
         own_keepalives = 2 + int(seconds / min(peer.keepalive or KEEPALIVE_TIMEOUT_S, KEEPALIVE_TIMEOUT_S))
         can_receive = last_ns <= client.heard_ns + HEARD_NS and not initiations

@@ -24,9 +24,9 @@ from raftstore.status import GatewayStatus
 from raftstore.store.gateway_api import Fitness, GatewayApi
 from raftstore.system.wording import counted
 from raftstore.wireguard.kernel.forwarding import FurtherLan
-from raftstore.wireguard.terms import PUBLIC_KEY, ExpectedKeys, digest, pack, terms_of, unpack
+from raftstore.wireguard.shared_settings import PUBLIC_KEY, ExpectedKeys, digest, pack, shared_settings_of, unpack
 
-DIALLED_TERMS = ("address", "port")  # No client reaches a gateway that has wrong ones.
+ENDPOINT_SETTINGS = ("address", "port")  # No client reaches a gateway that has wrong ones.
 LANS = "lans"  # In a report this is no term. It lists the digests of the further LANs for which the gateway forwards.
 REPORTED_LANS_MAX = 6  # The others do not compare further ones.
 
@@ -34,7 +34,7 @@ Digests = Mapping[str, Mapping[str, str]]  # of each other gateway, by the names
 
 
 class Comparison:
-    """The comparison of one gateway. Call `look` in the event loop. Any thread may read the results."""
+    """The comparison of one gateway. Call `poll` in the event loop. Any thread may read the results."""
 
     def __init__(self, store: GatewayApi, settings: WireguardTable) -> None:
         self._store = store
@@ -47,15 +47,15 @@ class Comparison:
         self.warnings: list[str] = []
         self.status = GatewayStatus()
 
-    def look(self, public_key: str, clients: Mapping[str, bytes], lans: Sequence[FurtherLan], *, is_idle: bool) -> None:
+    def poll(self, public_key: str, clients: Mapping[str, bytes], lans: Sequence[FurtherLan], *, is_idle: bool) -> None:
         """Compare anew, and let the next report tell this gateway's terms. `is_idle` says that it serves nobody."""
-        terms = terms_of(self._settings, public_key)
+        terms = shared_settings_of(self._settings, public_key)
         own = {name: digest(text) for name, text in terms.items()}
         forwarded = islice((digest(str(lan.network)) for lan in lans if lan.is_forwarded()), REPORTED_LANS_MAX)
         self.terms = pack({**own, LANS: ",".join(forwarded)})
         others = self._reported()
         differing = {name: ids for name in own if (ids := _differing(name, own[name], others))}
-        self.fault = self._unexpected_key(public_key, clients) or (_outvoted_term(own, others) if is_idle else None)
+        self.fault = self._unexpected_key(public_key, clients) or (_outvoted_setting(own, others) if is_idle else None)
         self.warnings = [self._about(name, ids) for name, ids in differing.items()] + list(_about_lans(lans, others))
         self.status = GatewayStatus(settings=terms, differs_in=list(differing))
 
@@ -85,12 +85,12 @@ class Comparison:
 
 
 def _differing(name: str, own: str, others: Digests) -> list[str]:
-    return sorted(node_id for node_id, told in others.items() if told.get(name, own) != own)
+    return sorted(node_id for node_id, reported in others.items() if reported.get(name, own) != own)
 
 
-def _outvoted_term(own: Mapping[str, str], others: Digests) -> Fault | None:
-    for name in DIALLED_TERMS:
-        votes = Counter([own[name], *(told[name] for told in others.values() if name in told)])
+def _outvoted_setting(own: Mapping[str, str], others: Digests) -> Fault | None:
+    for name in ENDPOINT_SETTINGS:
+        votes = Counter([own[name], *(reported[name] for reported in others.values() if name in reported)])
         if votes[own[name]] < max(votes.values()):
             return Fault(f"most gateways have another wireguard.{name}, so clients may not reach this one")
     return None
@@ -100,8 +100,10 @@ def _about_lans(lans: Iterable[FurtherLan], others: Digests) -> Iterator[str]:
     """A machine that routes of its own accord, as each former VPN server does, forwards for all its cards."""
     for lan in (lan for lan in lans if not lan.is_forwarded()):
         wanted = digest(str(lan.network))
-        if ids := sorted(node_id for node_id, told in others.items() if wanted in told.get(LANS, "").split(",")):
+        if ids := sorted(
+            node_id for node_id, reported in others.items() if wanted in reported.get(LANS, "").split(",")
+        ):
             yield (
                 f"clients reach {lan.network} through {' and '.join(ids)}, but this gateway does not forward from "
-                f"{lan.card}; add that network to wireguard.networks on all gateways, or end the forwarding there"
+                f"{lan.interface}; add that network to wireguard.networks on all gateways, or end the forwarding there"
             )

@@ -75,14 +75,14 @@ class CounterWatch:
         sender = self._senders.get(session_id)
         return 0 if sender is None else sender.initiations
 
-    def look(self, peers: Mapping[str, Peer], now_ns: int) -> Senders:
+    def poll(self, peers: Mapping[str, Peer], now_ns: int) -> Senders:
         """Return what these peers have done since the last look. The keys are the ids of their sessions."""
-        former, self._peers = self._peers, peers
+        previous, self._peers = self._peers, peers
         senders = {s: one for s, one in self._senders.items() if s in peers and now_ns < one.sent_ns + HEARD_NS}
         self._senders = senders
         is_heard = False
         for session_id, peer in peers.items():
-            before = former.get(session_id)
+            before = previous.get(session_id)
             if count := _growth(before, peer):
                 has_handshake = peer.last_handshake not in (0, before and before.last_handshake)
                 sender = senders.setdefault(session_id, _Sender())
@@ -97,5 +97,5 @@ def _growth(before: Peer | None, peer: Peer) -> int:
     """An earlier process may have left the peer, with bytes from long ago. One that is set anew counts from 0."""
     if before is None:
         return peer.received_bytes if peer.is_connected else 0
-    is_anew = peer.received_bytes < before.received_bytes
-    return peer.received_bytes - (0 if is_anew else before.received_bytes)
+    was_reset = peer.received_bytes < before.received_bytes
+    return peer.received_bytes - (0 if was_reset else before.received_bytes)

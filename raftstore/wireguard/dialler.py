@@ -29,14 +29,14 @@ FIRST_ANSWER_S = 5.0  # how long a client that has arrived may take to answer at
 DIAL_EVERY_S = 15.0  # between two attempts to dial a missing client, unless its name changes
 QUIET_S = 12.0  # WireGuard answers data within 10 s, by a keepalive if it has nothing else to send.
 UNANSWERED_S = 18.0  # WireGuard begins a handshake after 15 s, which a client that has only restarted answers.
-NAMES_TOLD_MAX = 10  # about so many names that cannot be looked up the gateway warns
+NAMES_SHOWN_MAX = 10  # about so many names that cannot be looked up the gateway warns
 
 _KEEPALIVE_BYTES = 32
 _SPARE_KEEPALIVES = 2  # that a peer may get between two looks beyond its persistent ones
 
 
 @dataclass(slots=True)
-class _Answers:
+class _PeerActivity:
     """Reads from the byte counters of a peer whether it answers."""
 
     heard_at: str | None = None  # the endpoint from which it has sent last
@@ -46,7 +46,7 @@ class _Answers:
     _sent_bytes: int = 0
     _sent_s: float = 0.0
 
-    def look(self, peer: Peer, now_s: float) -> None:
+    def poll(self, peer: Peer, now_s: float) -> None:
         """Compare the peer with the last look. The counters of one that was set anew begin at 0."""
         if peer.received_bytes not in (0, self._received_bytes):
             self.heard_at = peer.endpoint
@@ -68,7 +68,7 @@ class _Answers:
 class _Dialled:
     place: Address
     addresses: tuple[kernel.Address, ...]  # of `place`, as the resolver has told them last
-    answers: _Answers = field(default_factory=_Answers)
+    answers: _PeerActivity = field(default_factory=_PeerActivity)
     has_moved: bool = False  # whether the name has changed and leads elsewhere, and was not dialled since
     is_missing: bool = True
     next_s: float = 0.0  # when it may be dialled again
@@ -109,7 +109,7 @@ class Dialler:
         for key, client in self._clients.items():
             if (peer := peers.get(key)) is None:
                 continue
-            client.answers.look(peer, now_s)
+            client.answers.poll(peer, now_s)
             self._follow_name(client, peer)
             client.is_missing = _is_missing(client, peer, now_s)
             if client.is_missing and now_s >= client.next_s and (endpoint := self._dial(client, peer, now_s)):
@@ -118,8 +118,8 @@ class Dialler:
 
     def _follow_name(self, client: _Dialled, peer: Peer) -> None:
         """A name server may list the same addresses in another order each time."""
-        former, client.addresses = client.addresses, self._names.known(client.place)
-        has_changed = bool(former) and former != client.addresses and set(former) != set(client.addresses)
+        previous, client.addresses = client.addresses, self._names.known(client.place)
+        has_changed = bool(previous) and previous != client.addresses and set(previous) != set(client.addresses)
         if has_changed or client.has_moved:
             client.has_moved = _host_of(peer.endpoint) not in map(_host_of, self._endpoints_of(client))
         if has_changed and client.has_moved:
@@ -171,7 +171,7 @@ class Dialler:
         problems = {place.host: why for place in places if (why := self._names.problem(place))}
         return [
             f"the endpoint {host} of a client cannot be looked up ({why}); check the name and this machine's DNS"
-            for host, why in sorted(problems.items())[:NAMES_TOLD_MAX]
+            for host, why in sorted(problems.items())[:NAMES_SHOWN_MAX]
         ]
 
 

@@ -31,7 +31,7 @@ from raftstore.system.programs import CommandError, NotReadyYet
 from raftstore.wireguard.clients.entry import printable
 from raftstore.wireguard.clients.hosts import NamedHosts
 from raftstore.wireguard.kernel.absent_clients import AbsencePlan, plan_absences
-from raftstore.wireguard.kernel.changes import ROUTING, KernelChanges, Schedule
+from raftstore.wireguard.kernel.changes import ROUTING, CheckSchedule, KernelChanges
 from raftstore.wireguard.kernel.client_setup import Prefixes, prefixes_of
 from raftstore.wireguard.kernel.data_path import KernelPath
 from raftstore.wireguard.kernel.device import Batches, Device, Peer
@@ -43,7 +43,7 @@ from raftstore.wireguard.kernel.state import Address
 from raftstore.wireguard.kernel.surroundings import Surroundings, Topology
 
 FOLLOW_EVERY_S = 0.25  # A new client is served a lease after its entry has come. All gateways must know it by then.
-CLIENTS_TOLD_MAX = 3  # in the warnings of each kind
+CLIENTS_SHOWN_MAX = 3  # in the warnings of each kind
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -74,8 +74,8 @@ class EntryGuard:
         self._do = do
         self._table = table
         self._has_clients = has_clients
-        self._reviews = Schedule(changes, (*ROUTING, Subject.TUNNEL))  # The last client takes its routes along.
-        self._neighbour_checks = Schedule(changes, [Subject.FAILED_NEIGHBOURS])
+        self._reviews = CheckSchedule(changes, (*ROUTING, Subject.TUNNEL))  # The last client takes its routes along.
+        self._neighbour_checks = CheckSchedule(changes, [Subject.FAILED_NEIGHBOURS])
         self._names = NamedHosts(settings)
         self._neighbours = SilentNeighbours(settings.inner)
         self._checking = Batches(self._check_all)
@@ -141,7 +141,7 @@ class EntryGuard:
 
     async def review(self) -> None:
         """Look at the machine again, take out the clients that cover a host by now, and restore the rest."""
-        with self._reviews.looking():
+        with self._reviews.checking():
             await self._read_machine()
             await self.follow()
             if (device := self._open_device()) is None:
@@ -165,7 +165,7 @@ class EntryGuard:
             self._reviews.repeat()
 
     async def _check_neighbours(self) -> None:
-        with self._neighbour_checks.looking():
+        with self._neighbour_checks.checking():
             if self._settings.mode != FLOATING and self._open_device() is not None:
                 with self._trying("read its neighbour entries"):
                     self._silent = await self._do(self._silent_clients)
@@ -272,12 +272,12 @@ class EntryGuard:
         for version in sorted(plan.without_lan):
             why = f"{inner} has no {'ARP' if version == 4 else 'NDP'}"
             yield f"there is no IPv{version} route to the clients of other gateways, because {why}; {remedy}"
-        for network, name in islice(plan.unreachable.items(), CLIENTS_TOLD_MAX):
+        for network, name in islice(plan.unreachable.items(), CLIENTS_SHOWN_MAX):
             yield (
                 f"clients of other gateways cannot reach {network} behind {printable(name)}, because that client has "
                 f"no IPv{network.version} address to which they could route it; add it again with one"
             )
-        for name in list(dict.fromkeys(self._silent))[:CLIENTS_TOLD_MAX]:
+        for name in list(dict.fromkeys(self._silent))[:CLIENTS_SHOWN_MAX]:
             yield (
                 f"packets for the client {printable(name)} are lost, because no gateway answers ARP or NDP for it on "
                 f"{inner}; if `raftstore wireguard list` shows its gateway, there is no route to that, so {remedy}"

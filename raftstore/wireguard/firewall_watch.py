@@ -9,7 +9,7 @@ from raftstore.config import WireguardTable
 from raftstore.gateway.checks import Check
 from raftstore.store.gateway_api import Fitness
 from raftstore.wireguard.kernel import inspection
-from raftstore.wireguard.kernel.changes import PAUSE_S, ROUTING, KernelChanges, Schedule
+from raftstore.wireguard.kernel.changes import PAUSE_S, ROUTING, CheckSchedule, KernelChanges
 from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.firewall import firewall_findings, list_firewall
 from raftstore.wireguard.kernel.firewall.iptables import has_legacy_tables
@@ -18,7 +18,7 @@ from raftstore.wireguard.kernel.notifications import Subject
 
 CONFIRM_AFTER_S = 1.0  # A firewall that is being loaded may drop everything for a moment.
 # A probe may have passed just before a rule was made. After so many further looks, a later one has met the rule.
-REFUTING_LOOKS = 7
+REFUTING_READS = 7
 # fail2ban changes a large firewall all the time. So the pause after a look grows by a second for so many characters of
 # the listing, which are about 75 rules, until only the sweeps remain.
 LISTED_CHARS_PER_S = 25_000
@@ -32,7 +32,9 @@ class FirewallWatch:
     ) -> None:
         self._settings = settings
         self._passed = passed
-        self.schedule = Schedule(changes, (Subject.FIREWALL, *ROUTING))  # Routes decide by which devices packets leave.
+        self.schedule = CheckSchedule(
+            changes, (Subject.FIREWALL, *ROUTING)
+        )  # Routes decide by which devices packets leave.
         self._refuted: set[Finding] = set()
         self.findings: list[Finding] = []  # without those that packets have refuted
         self.check = Check(fall=2, rank=Fitness.UNABLE)
@@ -45,21 +47,21 @@ class FirewallWatch:
 
     async def inspect(self) -> None:
         """Return when `findings` and `check` have all that was wrong when this was called."""
-        with self.schedule.looking():
+        with self.schedule.checking():
             await self.check.run(self._inspect, CONFIRM_AFTER_S)
 
     async def _inspect(self) -> str | None:
-        findings, refuted = await self._look()
-        for _ in range(REFUTING_LOOKS):
+        findings, refuted = await self._read_rules()
+        for _ in range(REFUTING_READS):
             if refuted <= self._refuted:
                 break
             await asyncio.sleep(CONFIRM_AFTER_S)
-            findings, refuted = await self._look()
+            findings, refuted = await self._read_rules()
         self.findings = findings
         self._refuted = refuted
         return next((str(finding) for finding in findings if finding.severity is Severity.UNHEALTHY), None)
 
-    async def _look(self) -> tuple[list[Finding], set[Finding]]:
+    async def _read_rules(self) -> tuple[list[Finding], set[Finding]]:
         listing = await asyncio.to_thread(list_firewall)
         self.schedule.pause_s = max(PAUSE_S, listing.size / LISTED_CHARS_PER_S)
         exits = await asyncio.to_thread(inspection.exits, self._settings)

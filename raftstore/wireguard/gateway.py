@@ -35,15 +35,15 @@ from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError
 from raftstore.types import Session, Table
 from raftstore.wireguard.answers import AnswerWatch
-from raftstore.wireguard.calling import Calling
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.comparison import Comparison
 from raftstore.wireguard.counters import CounterWatch
 from raftstore.wireguard.dialler import Dialler
+from raftstore.wireguard.egress import EGRESS, EGRESS_EVERY_S, EgressCheck
 from raftstore.wireguard.entry_guard import FOLLOW_EVERY_S, EntryGuard
 from raftstore.wireguard.expirer import EXPIRE_EVERY_S, Expirer
-from raftstore.wireguard.fellows import FellowWatch, reported_addresses
 from raftstore.wireguard.firewall_watch import FirewallWatch
+from raftstore.wireguard.handshake_loop import HandshakeLoop
 from raftstore.wireguard.health_address import PING_EVERY_S, PINGS, HealthAddress
 from raftstore.wireguard.kernel.changes import ASK_EVERY_S, KernelChanges
 from raftstore.wireguard.kernel.device import AGAIN_AFTER_S, AT_ONCE, Batches, Peer, usable_endpoint
@@ -54,10 +54,10 @@ from raftstore.wireguard.kernel.peer_watch import WATCH_CLIENTS_PER_S
 from raftstore.wireguard.kernel.state import has_link
 from raftstore.wireguard.modes.floating_path import FloatingPath
 from raftstore.wireguard.modes.sides import side_of
+from raftstore.wireguard.other_gateways import MembershipWatch, reported_addresses
 from raftstore.wireguard.probe.mutual import MutualProbes, ProbeContext
 from raftstore.wireguard.restorer import Restorer
 from raftstore.wireguard.warm_clients import WarmClients
-from raftstore.wireguard.way_out import WAY_OUT, WAY_OUT_EVERY_S, WayOut
 
 WATCH_EVERY_S = 0.2  # how often the gateway looks whether a client has connected or roamed
 NOTE_CLIENTS_PER_S = 1_000  # With more clients, their times and bytes in the status are older than a second.
@@ -110,9 +110,9 @@ class WireguardGateway(Gateway, DataPath):
         self._counters = CounterWatch()
         self._answers = AnswerWatch(self._counters.initiations)
         self._sweeps = 0  # how many the peer watch had made when the counters were last compared
-        self._way_out = WayOut(settings, lambda: self.clients, self._engine.sessions.get)
+        self._egress = EgressCheck(settings, lambda: self.clients, self._engine.sessions.get)
         self._health_address = HealthAddress(settings.health_address)
-        self._fellows = FellowWatch(self._engine.store)
+        self._membership = MembershipWatch(self._engine.store)
         self._own_addresses = ""  # for the report
         self._status = GatewayStatus()  # replaced as a whole, because any thread may read it
         self._comparison = Comparison(self._engine.store, settings)
@@ -125,8 +125,8 @@ class WireguardGateway(Gateway, DataPath):
         )
         self._firewall = FirewallWatch(settings, self._probes.passed_packets, changes)
         self._is_hurried = False  # whether the next round comes early, because a client has a new endpoint
-        self._calling = Calling(self._loops, partial(self._do, self._path.go_on_calling))
-        self._path.calls.wake = self._calling.wake
+        self._handshake_loop = HandshakeLoop(self._loops, partial(self._do, self._path.continue_handshakes))
+        self._path.handshakes.wake = self._handshake_loop.wake
         self._adding = Batches(self._add_peers)
         self._removing = Batches(self._remove_peers)
         self._warm: WarmClients | None = None
@@ -161,7 +161,7 @@ class WireguardGateway(Gateway, DataPath):
         """Begin to serve clients, and to look whether the inner network can be reached."""
         await super().start()
         self._loops.repeat(INSPECTION, self._inspect_if_due, ASK_EVERY_S)
-        self._loops.repeat(WAY_OUT, self._way_out.look, WAY_OUT_EVERY_S)
+        self._loops.repeat(EGRESS, self._egress.poll, EGRESS_EVERY_S)
         self._loops.repeat("the endpoints of its clients", self._watch_endpoints, WATCH_EVERY_S)
         self._loops.repeat("the review of its clients", self._guard.watch, ASK_EVERY_S)
         self._loops.repeat("the clients of other gateways", self._guard.follow, FOLLOW_EVERY_S)
@@ -184,21 +184,21 @@ class WireguardGateway(Gateway, DataPath):
             if self._path.sockets:
                 await self._do(self._path.check, self.gate)
             await self.close()
-            await self._do(self._path.follow, self._fellows.look())
+            await self._do(self._path.follow, self._membership.poll())
             await self._do(self._path.open, self.gate)
         except CommandError as problem:
             self._broken = str(problem)
             raise
         self._broken = None
-        self._restorer.begin_anew()
+        self._restorer.reset()
         for made, read in self._path.virtual_ip.readers.items():
             asyncio.get_running_loop().add_reader(made, read)
-        self._calling.start()
+        self._handshake_loop.start()
         await self._inspect()
 
     async def close(self) -> None:
         """Let nobody in any more. The device and the addresses stay as they are."""
-        self._calling.stop()
+        self._handshake_loop.stop()
         for made in self._path.sockets:
             asyncio.get_running_loop().remove_reader(made)
         self._changes.notifications.close()
@@ -240,19 +240,19 @@ class WireguardGateway(Gateway, DataPath):
     async def endpoints(self) -> Mapping[str, str | None]:
         """Restore what the kernel has lost, and ask the device. A peer that fits no client is called "peer KEY"."""
         self._path.check_devices()
-        if (fellows := self._fellows.look()) != self._path.fellows:
-            await self._do(self._path.follow, fellows)
+        if (membership := self._membership.poll()) != self._path.membership:
+            await self._do(self._path.follow, membership)
         self._own_addresses = reported_addresses(self._path.own_addresses)
         if await self._restorer.restore(len(self._path.device.keys)):
             self._broken = None  # From now on the restorer's check says whether the set-up is whole.
-        self._comparison.look(self._path.device.public_key, self.clients, self._path.lans, is_idle=not self._peers)
-        look = self._path.watch.peers if self._is_hurried else self._path.look  # The latter counts seconds.
-        peers = await self._do(look, self._counters.needs_each_second)
+        self._comparison.poll(self._path.device.public_key, self.clients, self._path.lans, is_idle=not self._peers)
+        poll = self._path.watch.peers if self._is_hurried else self._path.poll  # The latter counts seconds.
+        peers = await self._do(poll, self._counters.needs_each_second)
         self._is_hurried = False
         if peers is not self._polled and not self._may_read_later(peers):
             self._read_poll(peers)
         found = self._found
-        self._engine.health.evidence.note_calls_delayed(self._path.calls.delayed_until_ns())
+        self._engine.health.evidence.note_calls_delayed(self._path.handshakes.delayed_until_ns())
         if len(found) <= NOTE_CLIENTS_PER_S or time.monotonic() >= self._note_at_s:
             self._note_at_s = time.monotonic() + len(found) / NOTE_CLIENTS_PER_S
             self._note(found)
@@ -263,15 +263,15 @@ class WireguardGateway(Gateway, DataPath):
     def _with_dialled(self, peers: Mapping[str, Peer]) -> Mapping[str, str | None]:
         """Return the endpoints, of which those are marked that the gateway has chosen and the client has not proven."""
         redirected = self._dialler.redirected(peers)
-        new = self._dialler.new_endpoints() if self._side.tells_whom_it_dials else {}
+        new = self._dialler.new_endpoints() if self._side.reports_dialled_endpoints else {}
         if not redirected and not new:
             return self._endpoints
         return {s: redirected.get(p.key) or self._endpoints[s] or new.get(p.key) for s, p in self._found.items()}
 
     def _may_read_later(self, peers: Mapping[str, Peer]) -> bool:
         """Return whether only endpoints are new while many calls wait. Recording them would slow the calls."""
-        is_calling = len(self._path.calls.waiting) > AT_ONCE
-        return is_calling and self._polled is not None and peers.keys() == self._polled.keys()
+        is_initiating = len(self._path.handshakes.waiting) > AT_ONCE
+        return is_initiating and self._polled is not None and peers.keys() == self._polled.keys()
 
     def _read_poll(self, peers: Mapping[str, Peer]) -> None:
         """Do all that takes time for each peer. What follows from it holds until the data path tells of other peers."""
@@ -283,7 +283,7 @@ class WireguardGateway(Gateway, DataPath):
         self._polled = peers
         self._note_direct_clients(peers, session_ids)
         now_ns = SystemClock.now_ns()
-        senders = self._counters.look(found, now_ns)
+        senders = self._counters.poll(found, now_ns)
         if senders.is_heard:
             self._engine.health.note_heard()
         self._engine.health.evidence.note_stuck(senders.stuck)
@@ -379,8 +379,8 @@ class WireguardGateway(Gateway, DataPath):
     def _initiate_handshakes(self, keys: Collection[str]) -> None:
         """Call those of the peers that are still in the device, unless their first call is yet to come."""
         there = self._path.peers()
-        found = [there[key] for key in keys if key in there and key not in self._path.calls.waiting]
-        self._path.call([replace(peer, endpoint=usable_endpoint(peer.endpoint or "")) for peer in found])
+        found = [there[key] for key in keys if key in there and key not in self._path.handshakes.waiting]
+        self._path.initiate([replace(peer, endpoint=usable_endpoint(peer.endpoint or "")) for peer in found])
 
     async def _inspect_if_due(self) -> None:
         if self._firewall.is_due():
@@ -405,7 +405,7 @@ class WireguardGateway(Gateway, DataPath):
             yield Fault(of_setup.why, Fitness.UNABLE)
         if DATA_PATH in self._loops.last_errors:
             of_setup = None  # The engine reports the same failure.
-        checked = self._firewall.check.fault, self._comparison.fault, self._way_out.check.fault
+        checked = self._firewall.check.fault, self._comparison.fault, self._egress.check.fault
         yield from filter(None, (*checked, self._health_address.check.fault, of_setup))
 
     def is_disputed(self) -> bool:
@@ -419,12 +419,12 @@ class WireguardGateway(Gateway, DataPath):
     async def run_checks(self, poll: Work) -> None:
         """Run all checks side by side, and read the newest results of the probes."""
         self._firewall.schedule.hurry()
-        checks = [self._loops.once_more(INSPECTION), self._loops.once_more(WAY_OUT), self._compare_until_sure(poll)]
+        checks = [self._loops.once_more(INSPECTION), self._loops.once_more(EGRESS), self._compare_until_sure(poll)]
         if self._settings.health_address and self._health_address.check.fault is None:
             checks.append(self._loops.once_more(PINGS))
         await asyncio.gather(*checks)
         if self._settings.probe:
-            self._probes.judge_anew()
+            self._probes.judge_again()
 
     async def _compare_until_sure(self, poll: Work) -> None:
         self._restorer.hurry()

@@ -4,7 +4,7 @@
 |---|---|---|
 | the gate's filters | `tc` filters or devices; tcx sends none, and is polled | `GATE_EVERY_S` |
 | the machine's set-up | devices, addresses, routes, rules, `tc` filters or nftables | `SWEEP_S` |
-| its cheap parts, of which the kernel notifies little | | `GLANCE_EVERY_S` |
+| its cheap parts, of which the kernel notifies little | | `QUICK_CHECK_EVERY_S` |
 | the device with its clients | the tunnel, `inner`, or a lost route to a client | `CLIENTS_EVERY_S`, or more |
 
 The regular ones also show a program that fails, before a takeover needs it.
@@ -22,14 +22,16 @@ from raftstore.config import WireguardTable
 from raftstore.gate import Gate
 from raftstore.gateway.checks import Check
 from raftstore.system.programs import CommandError
-from raftstore.wireguard.kernel.changes import ROUTING, KernelChanges, Schedule
+from raftstore.wireguard.kernel.changes import ROUTING, CheckSchedule, KernelChanges
 from raftstore.wireguard.kernel.data_path import KernelPath, Step
 from raftstore.wireguard.kernel.notifications import Subject
 from raftstore.wireguard.kernel.routes import count_kept
 from raftstore.wireguard.kernel.state import has_link
 
 GATE_EVERY_S = 5.0  # The gate's filters are looked at so often, even if the kernel notifies nothing.
-GLANCE_EVERY_S = 8.0  # A sysctl or a multicast address that has changed without a notification is restored so late.
+QUICK_CHECK_EVERY_S = (
+    8.0  # A sysctl or a multicast address that has changed without a notification is restored so late.
+)
 CLIENTS_EVERY_S = 10.0  # So is a proxy entry, and WireGuard's key, port and peers.
 COMPARED_CLIENTS_PER_S = 100  # With more clients that takes longer, so that it costs the same.
 PASSED_ROUTES_PER_S = 10_000  # Likewise with more routes of the machine, among which the kernel seeks those to clients.
@@ -59,10 +61,10 @@ class Restorer:
         self._restore_clients = restore_clients
         self._notifications = changes.notifications
         of_nat = [Subject.FIREWALL] if settings.masquerade else []
-        self._gate = Schedule(changes, (Subject.FILTERS, Subject.SETUP), pause_s=0.0, sweep_s=GATE_EVERY_S)
-        self._machine = Schedule(changes, (*ROUTING, Subject.FILTERS, *of_nat))
-        self._glance = Schedule(changes, (), sweep_s=GLANCE_EVERY_S)
-        self._clients = Schedule(changes, [Subject.TUNNEL], sweep_s=CLIENTS_EVERY_S)
+        self._gate = CheckSchedule(changes, (Subject.FILTERS, Subject.SETUP), pause_s=0.0, sweep_s=GATE_EVERY_S)
+        self._machine = CheckSchedule(changes, (*ROUTING, Subject.FILTERS, *of_nat))
+        self._quick_check = CheckSchedule(changes, (), sweep_s=QUICK_CHECK_EVERY_S)
+        self._clients = CheckSchedule(changes, [Subject.TUNNEL], sweep_s=CLIENTS_EVERY_S)
         self._unheard: dict[Subject, str] = {}  # as the log has it
         self._changed: list[str] = []  # by the comparison that is under way
         self._errors: list[str] = []  # of that, or else of the last one
@@ -73,7 +75,7 @@ class Restorer:
         for schedule in (self._gate, self._machine, self._clients):
             schedule.hurry()
 
-    def begin_anew(self) -> None:
+    def reset(self) -> None:
         """Forget the failures, because the data path was set up again."""
         self.check.note(None)
         self.hurry()
@@ -82,7 +84,7 @@ class Restorer:
         """Return whether the devices have the gate's filters. They are asked only if that may have changed."""
         if not self._gate.is_due() and not await asyncio.to_thread(gate.has_tcx_changed):
             return True
-        with self._gate.looking():
+        with self._gate.checking():
             is_attached = await asyncio.to_thread(gate.is_attached)
         if not is_attached:
             self._gate.hurry()
@@ -97,7 +99,7 @@ class Restorer:
             self.hurry()
         if self._path.owes_comparison_of_clients():
             self._clients.repeat()
-        if not any(schedule.is_due() for schedule in (self._machine, self._glance, self._clients)):
+        if not any(schedule.is_due() for schedule in (self._machine, self._quick_check, self._clients)):
             return False
         self._changed, self._errors = [], []
         await self._compare()
@@ -112,14 +114,14 @@ class Restorer:
 
     async def _compare(self) -> None:
         if self._machine.is_due():
-            with self._machine.looking(), self._glance.looking():
+            with self._machine.checking(), self._quick_check.checking():
                 await self._take(self._path.machine_steps())
-        elif self._glance.is_due():
-            with self._glance.looking():
-                await self._take(self._path.glance_steps())
+        elif self._quick_check.is_due():
+            with self._quick_check.checking():
+                await self._take(self._path.quick_steps())
         has_cost_sessions = bool(self._changed) and self._path.owes_comparison_of_clients()
         if has_cost_sessions or self._clients.is_due():
-            with self._clients.looking():
+            with self._clients.checking():
                 await self._take(self._path.device_steps())
                 with self._noting_errors():
                     self._changed += await self._restore_clients()

@@ -56,7 +56,7 @@ class WarmClients:
         self._clients: dict[str, _Warm] = {}  # by session
         self._session_ids: dict[str, str] = {}  # by key
         self._hosts = guard.surroundings.hosts  # that no warm client covers
-        self._to_call: dict[str, Peer] = {}  # by session, from the switch until the gate opens
+        self._to_initiate: dict[str, Peer] = {}  # by session, from the switch until the gate opens
         self._tasks: set[asyncio.Task[bool]] = set()
 
     async def warm(self, clients: Mapping[str, WarmClient]) -> Collection[str]:
@@ -104,7 +104,7 @@ class WarmClients:
 
     def switch(self, staying: Mapping[str, str]) -> None:
         """Hand all warm clients to the gateway. The data path follows before it answers any later question."""
-        self._to_call = {}
+        self._to_initiate = {}
         for session_id, client in self._clients.items():
             peer, _, dialled = client.at(staying.get(session_id, client.remote))
             self._served.setdefault(session_id, {})[peer.key] = peer
@@ -112,17 +112,17 @@ class WarmClients:
                 continue
             if dialled is not None:
                 peer = replace(peer, endpoint=self._dialler.add(peer.key, dialled, peer.endpoint))
-            self._to_call[session_id] = peer
+            self._to_initiate[session_id] = peer
         self._clients, self._session_ids = {}, {}
-        self._follow(self._do(self._path.switch, list(self._to_call.values())))
+        self._follow(self._do(self._path.switch, list(self._to_initiate.values())))
 
     def call(self) -> None:
         """Call the clients that are still here, and then give their routes their usual place."""
-        to_call, self._to_call = self._to_call, {}
-        peers = [peer for session_id, peer in to_call.items() if peer.key in self._served.get(session_id, ())]
-        if to_call:
-            self._follow(self._do(self._path.call_warmed, peers))
-            self._follow(self._settle(list(to_call.values())))
+        to_initiate, self._to_initiate = self._to_initiate, {}
+        peers = [peer for session_id, peer in to_initiate.items() if peer.key in self._served.get(session_id, ())]
+        if to_initiate:
+            self._follow(self._do(self._path.initiate_warmed, peers))
+            self._follow(self._settle(list(to_initiate.values())))
 
     async def _settle(self, peers: list[Peer]) -> None:
         while peers:

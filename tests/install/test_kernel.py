@@ -17,7 +17,7 @@ from raftstore.system.clock import SystemClock
 from raftstore.system.programs import which
 from raftstore.testing.network import CLIENTS, PORT, SHARED
 from raftstore.wireguard.clients.keys import new_key, public_key
-from raftstore.wireguard.kernel.removal import present_sysctls
+from raftstore.wireguard.kernel.removal import current_sysctls
 from tests.support.foreign_programs import need_tcx
 from tests.wireguard.conftest import made_site
 
@@ -80,7 +80,7 @@ def test_the_kernel_is_as_before_and_no_peer_outlives_the_gate(gateway, mode, ad
     """)
     open_gate(gateway, name="vpn-1-b", port=PORT + 1)
     before = everything(gateway)
-    sysctls = gateway.host.inside(lambda: present_sysctls(gateway.settings))
+    sysctls = gateway.host.inside(lambda: current_sysctls(gateway.settings))
     gateway.start(mode=mode, address=address, masquerade=HAS_NFT, tunnel_addresses=("10.20.128.1",))
     gate = open_gate(gateway, tunnel="wg0", ranges=CLIENTS)
     gateway.run(gateway.carry(public_key(new_key()), ("10.20.128.2", "fd02::8:2")))

@@ -7,8 +7,8 @@ import pytest
 
 from raftstore.manage.remarks import remarks
 from raftstore.wireguard.probe.blame import Probe
-from raftstore.wireguard.probe.notice import Check
-from raftstore.wireguard.probe.sentences import Sentences
+from raftstore.wireguard.probe.messages import ProbeMessages
+from raftstore.wireguard.probe.notice import ProbeCheck
 
 MINUTE_MS = 60_000
 NOW_MS = 5_000 * MINUTE_MS  # The node's clock is far from this machine's.
@@ -53,8 +53,8 @@ def test_past_events_come_after_current_trouble():
 
 
 def dispute(prober, target, explanation=""):
-    sentences = Sentences(SimpleNamespace(), ip_address("192.0.2.1"), [], [], False, explanation)
-    return sentences.dispute(Probe(prober, target, next(check for check in Check if check.step == "forwarding")))
+    sentences = ProbeMessages(SimpleNamespace(), ip_address("192.0.2.1"), [], [], False, explanation)
+    return sentences.dispute(Probe(prober, target, next(check for check in ProbeCheck if check.step == "forwarding")))
 
 
 def test_a_disputed_probe_is_printed_once_in_the_words_of_its_target():

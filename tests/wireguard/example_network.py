@@ -103,7 +103,7 @@ class ExampleNetwork:
         if gateway.settings.mode == "floating":
             self.holder = gateway
             engine_of(gateway.path).mode.held_epoch = lambda: 1 if self.holder is gateway else None
-            gateway.host.inside(gateway.path._path.virtual_ip.tell_all)
+            gateway.host.inside(gateway.path._path.virtual_ip.broadcast)
         elif gateway.settings.mode == "balanced":
             sh(self.router, f"ip route replace {VIRTUAL_IP} via 10.0.0.{self.number(gateway)}")
 

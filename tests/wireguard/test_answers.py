@@ -25,7 +25,7 @@ def watch(growths, *, handshakes=(), every_s=1):
             peer = replace(peer, last_handshake=1 + second)
         if second % every_s == 0:
             now_ns = (1_000 + second) * SECOND_NS
-            counters.look({"alice": peer}, now_ns)
+            counters.poll({"alice": peer}, now_ns)
             answers.read({"alice": peer}, now_ns)
             answered += [second] * (answers.traffic.answered_ns == now_ns)
             asking += [second] * len(answers.traffic.asking)

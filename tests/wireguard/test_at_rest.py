@@ -50,7 +50,7 @@ class Bench:
 
     def start(self, *, sweeps=(), **keys):
         """Of the looks that need no notification, only those that are named take place."""
-        for name in {"GATE_EVERY_S", "GLANCE_EVERY_S", "CLIENTS_EVERY_S"}.difference(sweeps):
+        for name in {"GATE_EVERY_S", "QUICK_CHECK_EVERY_S", "CLIENTS_EVERY_S"}.difference(sweeps):
             self._monkeypatch.setattr(restorer, name, 10**6)
         self._monkeypatch.setattr(changes, "SWEEP_S", 10**6)
         self.gateway.has_gate = True
@@ -156,10 +156,10 @@ def test_a_large_firewall_is_parsed_in_a_child_process_and_read_less_often(bench
 
 def test_what_sends_no_notification_is_restored_by_the_clock(bench):
     gateway = bench.gateway
-    bench.start(sweeps=("GLANCE_EVERY_S", "CLIENTS_EVERY_S"))
+    bench.start(sweeps=("QUICK_CHECK_EVERY_S", "CLIENTS_EVERY_S"))
     bench.round()
     whole = gateway.sh(STATE)
-    for scripts, seconds in ((GLANCED, restorer.GLANCE_EVERY_S), (SWEPT, restorer.CLIENTS_EVERY_S)):
+    for scripts, seconds in ((GLANCED, restorer.QUICK_CHECK_EVERY_S), (SWEPT, restorer.CLIENTS_EVERY_S)):
         for script in scripts:
             gateway.sh(script)
             bench.round(seconds)
@@ -169,13 +169,13 @@ def test_what_sends_no_notification_is_restored_by_the_clock(bench):
 @pytest.mark.parametrize("program", ["ip", "nft"])
 def test_a_program_that_fails_is_noticed_although_nothing_has_changed(bench, program, tmp_path, monkeypatch):
     gateway = bench.gateway
-    bench.start(sweeps=("GLANCE_EVERY_S",), masquerade=True)
+    bench.start(sweeps=("QUICK_CHECK_EVERY_S",), masquerade=True)
     bench.round()
     (tmp_path / program).write_text("#!/bin/sh\necho out of order >&2; exit 1\n")
     (tmp_path / program).chmod(0o755)
     with monkeypatch.context() as patch:
         patch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-        bench.now_s += restorer.GLANCE_EVERY_S
+        bench.now_s += restorer.QUICK_CHECK_EVERY_S
         for _ in range(2):
             gateway.run(gateway.path.endpoints())
         assert "out of order" in gateway.problem()

@@ -7,25 +7,31 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from raftstore.wireguard.kernel import call_queue
-from raftstore.wireguard.kernel.call_queue import PATIENCE_S, REKEY_TIMEOUT_S, WINDOW_MIN, Call, CallQueue
+from raftstore.wireguard.kernel import handshake_queue
 from raftstore.wireguard.kernel.device import AGAIN_AFTER_S, Peer
+from raftstore.wireguard.kernel.handshake_queue import (
+    REKEY_TIMEOUT_S,
+    RESPONSE_TIMEOUT_S,
+    WINDOW_MIN,
+    Handshake,
+    HandshakeQueue,
+)
 
 COOKIES_FROM = 128  # messages in the queue of wireguard-go
 TICK_S = 0.001
 
 
 def call(number, **more):
-    return Call(Peer(str(number), frozenset(), f"198.51.100.7:{number}"), **more)
+    return Handshake(Peer(str(number), frozenset(), f"198.51.100.7:{number}"), **more)
 
 
 def queue_of(count):
-    queue = CallQueue()
+    queue = HandshakeQueue()
     queue.add(map(call, range(count)))
     return queue
 
 
-def send(queue, now_s, take=CallQueue.take_first):
+def send(queue, now_s, take=HandshakeQueue.take_first):
     """Return the numbers of the clients that are called at this time."""
     queue.follow_timers(now_s)
     calls = take(queue, now_s)
@@ -72,13 +78,13 @@ def test_the_window_follows_the_round_trip_and_keeps_the_queue_short(round_trip_
 def test_far_clients_do_not_hold_each_other_up():
     """With a fixed window they would take 8 s and 26 s."""
     chance = random.Random(1)
-    for round_trips_s in ([chance.uniform(0.01, 0.15) for _ in range(10_000)], [PATIENCE_S + 0.05] * 10_000):
+    for round_trips_s in ([chance.uniform(0.01, 0.15) for _ in range(10_000)], [RESPONSE_TIMEOUT_S + 0.05] * 10_000):
         outcome = call_all(round_trips_s, sent_per_tick=5)
         assert max(outcome.finished_s.values()) < 5.5 and outcome.longest_queue < COOKIES_FROM
 
 
 def test_without_a_window_the_model_is_overloaded(monkeypatch):
-    monkeypatch.setattr(call_queue, "WINDOW_MIN", 2_000)
+    monkeypatch.setattr(handshake_queue, "WINDOW_MIN", 2_000)
     assert call_all([0.0] * 2_000).longest_queue > COOKIES_FROM
 
 
@@ -100,13 +106,13 @@ def test_senders_go_first_even_if_silent_clients_fill_the_window():
 def test_forged_senders_widen_the_window_by_the_reserve_only():
     queue = queue_of(1_000)
     queue.note_senders([f"198.51.100.7:{number}" for number in range(1_000)])
-    assert sum(len(send(queue, 0.0)) for _ in range(5)) == WINDOW_MIN + call_queue.SENDERS_RESERVE
+    assert sum(len(send(queue, 0.0)) for _ in range(5)) == WINDOW_MIN + handshake_queue.SENDERS_RESERVE
 
 
 def test_the_window_does_not_grow_while_wireguard_sends_cookie_replies():
     queue = queue_of(1_000)
     queue.note_overload(0.0)
-    counts = [sum(len(send(queue, turn * PATIENCE_S)) for _ in range(5)) for turn in range(5)]
+    counts = [sum(len(send(queue, turn * RESPONSE_TIMEOUT_S)) for _ in range(5)) for turn in range(5)]
     assert counts == [WINDOW_MIN] * 4 + [2 * WINDOW_MIN]
 
 
@@ -115,7 +121,7 @@ def test_an_unanswered_call_is_repeated_at_growing_pauses_and_then_ends():
     queue.add([call(2, is_repeated=False)])
     send(queue, 0.0)
     queue.note_session("1", 0.1)
-    repeated = {tick / 4: send(queue, tick / 4, CallQueue.take_repetitions) for tick in range(1, 20)}
+    repeated = {tick / 4: send(queue, tick / 4, HandshakeQueue.take_repetitions) for tick in range(1, 20)}
     assert {at_s: numbers for at_s, numbers in repeated.items() if numbers} == {at_s: [0] for at_s in AGAIN_AFTER_S}
     assert not queue.keys
 
@@ -124,7 +130,7 @@ def test_only_senders_get_a_repetition_while_first_calls_wait_and_the_others_exp
     queue = queue_of(1_000)
     send(queue, 0.0)
     queue.note_senders(["198.51.100.7:5"])
-    assert send(queue, 1.0, CallQueue.take_repetitions) == [5]
+    assert send(queue, 1.0, HandshakeQueue.take_repetitions) == [5]
     queue.follow_timers(1.0 + REKEY_TIMEOUT_S)
     assert queue.keys - queue.waiting == {"5"}
 
@@ -133,5 +139,5 @@ def test_a_client_that_leaves_or_connects_while_it_waits_gets_no_initiation():
     queue = queue_of(3)
     queue.remove("0")
     queue.note_session("1", 0.0)
-    assert [each.peer.key for each in queue.take_quicker()] == ["1"]
+    assert [each.peer.key for each in queue.take_connected()] == ["1"]
     assert send(queue, 0.0) == [2]

@@ -14,7 +14,7 @@ from raftstore.testing.devices import uses_kernel
 from raftstore.testing.network import PORT, SHARED
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.entry import ClientEntry
-from raftstore.wireguard.kernel import call_queue
+from raftstore.wireguard.kernel import handshake_queue
 from tests.wireguard.messages import INITIATION, forged_data, next_message
 from tests.wireguard.remote import LISTENS, Remote, some_key
 
@@ -23,8 +23,8 @@ pytestmark = pytest.mark.slow
 
 def fix_window(monkeypatch, size):
     """Let no call time out, so that a busy machine changes nothing."""
-    for name, value in {"WINDOW_MIN": size, "WINDOW_MAX": size, "PATIENCE_S": 600, "AGAIN_AFTER_S": ()}.items():
-        monkeypatch.setattr(call_queue, name, value)
+    for name, value in {"WINDOW_MIN": size, "WINDOW_MAX": size, "RESPONSE_TIMEOUT_S": 600, "AGAIN_AFTER_S": ()}.items():
+        monkeypatch.setattr(handshake_queue, name, value)
 
 
 def serve_all(gateway, endpoints, **fields):
@@ -52,7 +52,7 @@ def test_the_window_prevents_the_cookie_replies_that_a_burst_of_responses_sets_o
     with contextlib.closing(AnsweringCrowd(lone.net.near, count)) as crowd:
         endpoints = {key: client_endpoint(number) for number, key in enumerate(crowd.keys)}
         crowd.delay(quiet_s=0.05)
-        fix_window(monkeypatch, call_queue.WINDOW_MIN)
+        fix_window(monkeypatch, handshake_queue.WINDOW_MIN)
         serve_all(gateway, endpoints)
         wait_until(lambda: crowd.tally().shaken == count, poll_s=0.05)
         assert (crowd.tally().initiations, crowd.tally().cookie_replies) == (count, 0)
@@ -68,7 +68,7 @@ def test_the_window_prevents_the_cookie_replies_that_a_burst_of_responses_sets_o
 
 
 def window(gateway):
-    return gateway.path._path.calls._queue._window
+    return gateway.path._path.handshakes._queue._window
 
 
 def test_a_sender_is_called_while_silent_clients_fill_the_window_and_the_others_wait(lone, monkeypatch, caplog):
@@ -87,9 +87,11 @@ def test_a_sender_is_called_while_silent_clients_fill_the_window_and_the_others_
         assert "has set again" not in caplog.text and not received(idle)
 
         gateway.run(gateway.path.release(keys[2]))
-        monkeypatch.setattr(call_queue, "PATIENCE_S", 0.01)
+        monkeypatch.setattr(handshake_queue, "RESPONSE_TIMEOUT_S", 0.01)
         assert next_message(idle, INITIATION) and not received(leaving)
-    wait_until(lambda: gateway.path._path.calls.delayed_until_ns() == gateway.path._path.calls.delayed_until_ns())
+    wait_until(
+        lambda: gateway.path._path.handshakes.delayed_until_ns() == gateway.path._path.handshakes.delayed_until_ns()
+    )
     assert {key: peer.keepalive for key, peer in gateway.peers().items()} == dict.fromkeys(keys[:2] + keys[3:], 25)
 
 
@@ -97,7 +99,7 @@ def test_a_client_that_connects_while_its_call_waits_gets_its_keepalive(lone, mo
     gateway, client = lone.first, Remote(lone.net.near, keepalive=25)
     gateway.start()
     fix_window(monkeypatch, 0)
-    monkeypatch.setattr(call_queue, "SENDERS_RESERVE", 0)
+    monkeypatch.setattr(handshake_queue, "SENDERS_RESERVE", 0)
     client.come_to(gateway, f"{HOST}:9")
     client.talk_to(lone.net.inside)
     wait_until(lambda: gateway.peers()[client.key].keepalive == 25)
@@ -134,10 +136,10 @@ def test_a_new_process_makes_the_calls_that_were_waiting(lone, monkeypatch):
 
 def test_a_client_that_answers_late_is_announced_again(lone, monkeypatch):
     """A gate that was shut for a moment has dropped its call and its gratuitous ARP alike."""
-    monkeypatch.setattr(call_queue, "AGAIN_AFTER_S", ())
+    monkeypatch.setattr(handshake_queue, "AGAIN_AFTER_S", ())
     gateway, client, announced = lone.first, Remote(lone.net.near), []
     gateway.start()
-    calls = gateway.path._path.calls
+    calls = gateway.path._path.handshakes
     monkeypatch.setattr(calls, "_announce", announced.extend)
     client.come_to(gateway, f"{HOST}:9")
     wait_until(lambda: calls._unanswered)
@@ -151,7 +153,7 @@ def test_in_balanced_the_calls_for_hints_share_the_window(lone, monkeypatch):
     gateway.start(mode="balanced")
     gateway.run(gateway.path._installed.poll({}))
     fix_window(monkeypatch, 1)
-    monkeypatch.setattr(call_queue, "SENDERS_RESERVE", 0)
+    monkeypatch.setattr(handshake_queue, "SENDERS_RESERVE", 0)
     first, second = (ClientEntry(some_key(), (client_address(number),), SERVER) for number in range(2))
     gateway.path.clients = {entry.key: entry.pack() for entry in (first, second)}
     side = gateway.path._side
@@ -160,7 +162,7 @@ def test_in_balanced_the_calls_for_hints_share_the_window(lone, monkeypatch):
         gateway.run(side.call(first.key, place(called)))
         wait_until(lambda: gateway.run(side.listen()) and received(called))
         gateway.run(side.call(second.key, place(waiting)))
-        wait_until(lambda: gateway.run(side.listen()) and second.key in gateway.path._path.calls.waiting)
+        wait_until(lambda: gateway.run(side.listen()) and second.key in gateway.path._path.handshakes.waiting)
         assert not received(waiting)
-        monkeypatch.setattr(call_queue, "PATIENCE_S", 0.01)
+        monkeypatch.setattr(handshake_queue, "RESPONSE_TIMEOUT_S", 0.01)
         assert next_message(waiting, INITIATION)

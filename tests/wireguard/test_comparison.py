@@ -13,7 +13,7 @@ from raftstore.store.ownership.gateway_reports import GATEWAYS, Fitness, Gateway
 from raftstore.types import Table
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
 from raftstore.wireguard.comparison import Comparison
-from raftstore.wireguard.terms import LOCAL_KEYS
+from raftstore.wireguard.shared_settings import LOCAL_KEYS
 from tests.wireguard.remote import some_key
 
 KEY, OTHER_KEY = some_key(), some_key()
@@ -40,7 +40,7 @@ def compared(*others, public_key=KEY, entries=None, lans=(), is_idle=True, **key
     reports = {f"vpn-{number}": report for number, report in enumerate(others, 2)}
     store = SimpleNamespace(reports_of_others=lambda: reports)
     comparison = Comparison(store, replace(SETTINGS, **keys))
-    comparison.look(public_key, entries or {}, lans, is_idle=is_idle)
+    comparison.poll(public_key, entries or {}, lans, is_idle=is_idle)
     entry = GatewayReport("run", terms=comparison.terms).encode()
     return comparison, GatewayReport.read(Table(1, {GATEWAYS + "vpn-1": entry}), "vpn-1")
 

@@ -15,7 +15,7 @@ def watch(*, handshakes=(), **growths):
     """Return what each look finds. All clients complete a handshake in the seconds of `handshakes`."""
     counters = CounterWatch()
     peers = {name: Peer(name, frozenset(), last_handshake=1, received_bytes=1_000) for name in growths}
-    assert counters.look(peers, 0) == (False, [])  # They have sent that long ago.
+    assert counters.poll(peers, 0) == (False, [])  # They have sent that long ago.
     found = []
     for second, counts in enumerate(zip(*growths.values(), strict=True), 1):
         peers = {
@@ -26,7 +26,7 @@ def watch(*, handshakes=(), **growths):
             )
             for (name, peer), count in zip(peers.items(), counts, strict=True)
         }
-        found.append(counters.look(peers, second * 10**9))
+        found.append(counters.poll(peers, second * 10**9))
     return found
 
 
@@ -53,12 +53,12 @@ def test_a_look_each_second_is_needed_only_while_all_senders_may_be_stuck():
     """Between two slow looks a client sends up to three initiations."""
     counters = CounterWatch()
     peers = {name: Peer(name, frozenset(), last_handshake=1) for name in ("alice", "bob", "carol")}
-    counters.look(peers, 0)
+    counters.poll(peers, 0)
 
     def is_needed_after(second, **changes):
         nonlocal peers
         peers = {name: replace(peer, **changes.get(name, changes["others"])) for name, peer in peers.items()}
-        counters.look(peers, second * 10**9)
+        counters.poll(peers, second * 10**9)
         return counters.needs_each_second
 
     assert not is_needed_after(13, others={"received_bytes": PING})

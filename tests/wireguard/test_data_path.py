@@ -65,7 +65,7 @@ def test_a_silent_client_is_called_five_times(site: Site, monkeypatch: pytest.Mo
 
     The calls come from the address that all gateways share, because a router with NAT lets no other one in.
     """
-    monkeypatch.setattr("raftstore.wireguard.kernel.call_queue.AGAIN_AFTER_S", (0.1, 0.2, 0.3, 0.4))
+    monkeypatch.setattr("raftstore.wireguard.kernel.handshake_queue.AGAIN_AFTER_S", (0.1, 0.2, 0.3, 0.4))
     gateway, key = site.first, public_key(new_key())
     for place, shared in (("203.0.113.201", SHARED[0]), ("fd01::201", SHARED[1])):
         with udp(site.net.near, place) as silent:
@@ -86,12 +86,12 @@ def test_a_silent_client_is_called_five_times(site: Site, monkeypatch: pytest.Mo
 
 def test_a_client_that_was_removed_or_set_anew_is_not_called_again(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise two gateways would have it, or it would get its old addresses back."""
-    monkeypatch.setattr("raftstore.wireguard.kernel.call_queue.AGAIN_AFTER_S", (0.1, 0.2))
+    monkeypatch.setattr("raftstore.wireguard.kernel.handshake_queue.AGAIN_AFTER_S", (0.1, 0.2))
     gateway = site.first
     key, first, second = public_key(new_key()), "203.0.113.201:9", "203.0.113.201:10"
 
     def peers_after_all_calls() -> dict[str, Peer]:
-        wait_until(lambda: not gateway.path._path.calls._queue.keys)
+        wait_until(lambda: not gateway.path._path.handshakes._queue.keys)
         return gateway.peers()
 
     for address, endpoint in (("10.20.128.1", second), ("10.20.128.2", first)):

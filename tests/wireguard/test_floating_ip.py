@@ -58,11 +58,11 @@ def test_hosts_of_the_lan_send_to_the_holder_and_to_nobody_else(tmp_path, addres
         assert not is_answered()
         holders.append(site.first)
         wait_until(is_answered)
-        site.second.host.inside(second.tell_all)
+        site.second.host.inside(second.broadcast)
         assert is_answered()
         assert known_mac() == mac_of(site.first)
         holders[:] = [site.second]
-        wait_until(lambda: site.second.host.inside(second.tell_all) or known_mac() == mac_of(site.second))
+        wait_until(lambda: site.second.host.inside(second.broadcast) or known_mac() == mac_of(site.second))
         site.first.run(close(first))
         site.second.run(close(second))
 

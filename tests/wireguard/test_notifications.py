@@ -6,7 +6,7 @@ import pytest
 
 from raftstore.system.programs import which
 from raftstore.wireguard.kernel import changes, notifications, routes
-from raftstore.wireguard.kernel.changes import PAUSE_S, ROUTING, SWEEP_S, KernelChanges, Schedule
+from raftstore.wireguard.kernel.changes import PAUSE_S, ROUTING, SWEEP_S, CheckSchedule, KernelChanges
 from raftstore.wireguard.kernel.notifications import Notifications, Subject
 from tests.wireguard.rig import sh
 
@@ -72,7 +72,7 @@ def look(host, schedule):
 
     def work():
         if is_due := schedule.is_due():
-            with schedule.looking():
+            with schedule.checking():
                 pass
         return is_due
 
@@ -113,7 +113,7 @@ def test_a_tunnel_that_was_made_anew_is_listened_to(host):
 
 
 def test_a_look_is_due_after_a_change_and_for_the_sweep_and_keeps_its_pause_in_a_storm(host, clock):
-    schedule = Schedule(KernelChanges(Subject, "tunnel", "inner"), ROUTING)
+    schedule = CheckSchedule(KernelChanges(Subject, "tunnel", "inner"), ROUTING)
 
     def looks_within(seconds, script=":"):
         count = 0
@@ -132,10 +132,10 @@ def test_a_look_is_due_after_a_change_and_for_the_sweep_and_keeps_its_pause_in_a
 
 
 def test_a_change_during_a_look_and_a_look_that_fails_make_another_one_due(host, clock):
-    schedule = Schedule(KernelChanges(Subject, "tunnel", "inner"), ROUTING, pause_s=0)
+    schedule = CheckSchedule(KernelChanges(Subject, "tunnel", "inner"), ROUTING, pause_s=0)
 
     def look_during(work):
-        with schedule.looking():
+        with schedule.checking():
             work()
 
     host.inside(lambda: look_during(lambda: sh(host, "ip rule add priority 7 lookup 7")))
@@ -148,7 +148,7 @@ def test_a_change_during_a_look_and_a_look_that_fails_make_another_one_due(host,
 def test_a_subject_without_notifications_is_polled(host, clock, monkeypatch):
     monkeypatch.setattr(notifications, "_NETLINK_NETFILTER", 31)  # The kernel has no such protocol.
     watch = KernelChanges(Subject, "tunnel", "inner")
-    firewall, routing = Schedule(watch, [FIREWALL]), Schedule(watch, ROUTING)
+    firewall, routing = CheckSchedule(watch, [FIREWALL]), CheckSchedule(watch, ROUTING)
     for count in range(3):
         assert [look(host, firewall), look(host, firewall), look(host, routing)] == [True, False, count == 0]
         clock.now_s += PAUSE_S
@@ -184,7 +184,7 @@ def test_the_routes_of_many_clients_are_not_read_again_and_delay_no_change(host,
 def test_a_change_of_a_large_table_makes_a_look_due_when_that_can_see_it(host, clock, dumps, monkeypatch):
     monkeypatch.setattr(routes, "LEARNED_ROUTES_PER_S", 100)
     learn(host, routes.MANY_ROUTES)
-    schedule = Schedule(KernelChanges(ROUTING, "tunnel", "inner"), ROUTING, pause_s=0, sweep_s=10**6)
+    schedule = CheckSchedule(KernelChanges(ROUTING, "tunnel", "inner"), ROUTING, pause_s=0, sweep_s=10**6)
     before = count_routes(host)
     look(host, schedule)
     clock.now_s += 3_600

@@ -140,7 +140,7 @@ def test_without_ebpf_dumps_find_new_endpoints_and_end_calls(lone, monkeypatch):
     scene = Scene(lone, monkeypatch)
     scene.client.mute()
     scene.client.come_to(scene.gateway, f"{NEAR[4]}:{LISTENS}")
-    wait_until(lambda: scene.is_known_at(LISTENS) and not scene.gateway.path._path.calls._queue.keys)
+    wait_until(lambda: scene.is_known_at(LISTENS) and not scene.gateway.path._path.handshakes._queue.keys)
     scene.roam(4_001)
     wait_until(lambda: scene.send() or scene.in_thread(scene.watch.take_news))
     assert scene.is_known_at(4_001)

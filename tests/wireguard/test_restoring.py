@@ -10,7 +10,7 @@ from raftstore.system.programs import which
 from raftstore.testing.network import INSIDE, PORT, SHARED
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import new_key, public_key
-from raftstore.wireguard.kernel.return_path import UNANSWERED_LOOKS
+from raftstore.wireguard.kernel.return_path import UNANSWERED_POLLS
 from tests.wireguard.rig import sh
 
 pytestmark = pytest.mark.slow
@@ -71,7 +71,7 @@ def test_clients_get_a_handshake_when_the_device_was_down_for_a_moment(lone):
 
 def test_a_client_that_was_called_while_the_rule_was_missing_is_called_again(lone, monkeypatch):
     """Behind NAT it has heard nothing."""
-    monkeypatch.setattr("raftstore.wireguard.kernel.call_queue.AGAIN_AFTER_S", (0.25,))
+    monkeypatch.setattr("raftstore.wireguard.kernel.handshake_queue.AGAIN_AFTER_S", (0.25,))
     gateway = lone.first
     gateway.start()
     user = lone.user(behind_nat(lone.net))
@@ -195,7 +195,7 @@ def test_a_range_that_inside_hosts_cannot_reach_is_told_with_its_route(lone):
     user = lone.user(lone.net.near)
     sh(inside, "ip route del 10.20.128.0/17")
     gateway.start()
-    for _ in range(2 * UNANSWERED_LOOKS):
+    for _ in range(2 * UNANSWERED_POLLS):
         gateway.run(gateway.path.endpoints())
     assert not gateway.path.warnings()  # The client is idle.
 

@@ -11,8 +11,8 @@ import pytest
 from raftstore.testing.network import SHARED
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.kernel import inspection
+from raftstore.wireguard.kernel.address_conflicts import CONFLICTS_MAX, check_address_conflicts
 from raftstore.wireguard.kernel.neighbours import AddressSocket
-from raftstore.wireguard.kernel.rivals import RIVALS_MAX, check_rivals
 from raftstore.wireguard.kernel.virtual_ip import FloatingIp, SharedIp
 from tests.wireguard.conftest import made_site
 from tests.wireguard.remote import ADDRESSES, some_key
@@ -58,7 +58,7 @@ class Lan:
         return [str(finding) for finding in self.ips[self.holder].findings()]
 
     def doctor(self, gateway):
-        return gateway.host.inside(lambda: check_rivals(replace(gateway.settings, address=self.address)))
+        return gateway.host.inside(lambda: check_address_conflicts(replace(gateway.settings, address=self.address)))
 
 
 @pytest.fixture
@@ -93,7 +93,7 @@ def test_a_silent_rival_is_named_until_it_has_gone(make_lan, monkeypatch, addres
 
     remember(router, "outer", address, mac_of(rival))
     sh(rival, f"ip address del {address} dev outer")
-    monkeypatch.setattr("raftstore.wireguard.kernel.rivals.FORGET_AFTER_S", 0)
+    monkeypatch.setattr("raftstore.wireguard.kernel.address_conflicts.FORGET_AFTER_S", 0)
     wait_until(lambda: not lan.warnings() and known_mac(router, address) != mac_of(rival))
     assert lan.doctor(lan.site.second) == []
 
@@ -117,14 +117,14 @@ def test_announcements_count_as_claims_but_not_those_of_other_gateways(make_lan,
         lan.holder = lan.site.second
         lan.warnings()
         other.announce(bytes.fromhex(mac_of(lan.site.first.host).replace(":", "")))  # late, from the former holder
-        lan.site.second.host.inside(lan.ips[lan.holder].tell_all)
+        lan.site.second.host.inside(lan.ips[lan.holder].broadcast)
         wait_until(has_answered)
         assert [made.findings() for made in lan.ips.values()] == [[], []]
 
         monkeypatch.setattr("raftstore.wireguard.kernel.virtual_ip.SETTLE_S", 0)
-        for number in range(2 * RIVALS_MAX):
+        for number in range(2 * CONFLICTS_MAX):
             other.announce(bytes([2, 0, 0, 0, 0, number]))
-        wait_until(lambda: len(lan.warnings()) == RIVALS_MAX)
+        wait_until(lambda: len(lan.warnings()) == CONFLICTS_MAX)
         assert lan.ips[lan.site.first].findings() == []
 
 

@@ -147,7 +147,7 @@ def test_the_old_server_keeps_its_address_until_the_bootstrap(lone, caplog, mode
     with udp(server, address) as old, udp(gateway.host, OWN[":" in address]) as new:
         wait_until(lambda: is_answered(old, new))
     assert "03:bf" not in sh(server, "ip neigh") + gateway.sh("ip maddress")
-    assert gateway.host.inside(gateway.path._path.virtual_ip._mac_to_tell) is None
+    assert gateway.host.inside(gateway.path._path.virtual_ip._mac_to_announce) is None
 
     gateway.members = ["127.0.0.1:7400"]
     gateway.run(gateway.path.endpoints())

@@ -17,7 +17,7 @@ from raftstore.wireguard.clients.entry import ClientEntry
 from raftstore.wireguard.clients.keys import ProbeKeys, new_key, public_key
 from raftstore.wireguard.kernel import peer_watch, probe_passage
 from raftstore.wireguard.kernel.probe_passage import PROBE_PORTS
-from raftstore.wireguard.kernel.probe_peer import Admission
+from raftstore.wireguard.kernel.probe_peer import ProbeAdmission
 from raftstore.wireguard.modes import floating_path
 from raftstore.wireguard.probe import packets
 from raftstore.wireguard.probe.protocol import Initiator
@@ -63,7 +63,7 @@ class Standby:
 
     def admit_probes(self):
         own, pinged, probers = ([*map(ip_address, each.values())] for each in (PROBE_ADDRESS, INNER, PROBER))
-        admission = Admission(tuple(own), frozenset(pinged), frozenset(probers))
+        admission = ProbeAdmission(tuple(own), frozenset(pinged), frozenset(probers))
         self.gateway.host.inside(lambda: self.gateway.path._path.admit_probes(admission))
 
     def routes_into_tunnel(self, addresses):
@@ -220,9 +220,9 @@ def test_many_warm_clients_are_not_read_each_second_even_if_they_roam(lone, monk
     gateway, standby = lone.first, Standby(lone.first)
     client = ClientEntry(public_key(new_key()), tuple(ADDRESS.values()), SERVER)
     standby.warm(client, "198.51.100.1:1")
-    before = gateway.host.inside(gateway.path._path.look)
+    before = gateway.host.inside(gateway.path._path.poll)
     standby.warm(client, "198.51.100.2:2")
-    assert gateway.host.inside(gateway.path._path.look) is before  # A dump gives another object.
+    assert gateway.host.inside(gateway.path._path.poll) is before  # A dump gives another object.
 
 
 def test_warm_clients_leave_when_the_gate_is_gone(lone):

@@ -10,10 +10,10 @@ from raftstore.gateway import ASLEEP, NOWHERE
 from raftstore.system.programs import CommandError
 from raftstore.testing.network import PORT
 from raftstore.testing.waiting import wait_until
-from raftstore.wireguard import way_out
+from raftstore.wireguard import egress
 from raftstore.wireguard.counters import CounterWatch
+from raftstore.wireguard.egress import EgressCheck
 from raftstore.wireguard.kernel import next_hops
-from raftstore.wireguard.way_out import WayOut
 from tests.wireguard.remote import Remote
 from tests.wireguard.rig import sh
 
@@ -23,7 +23,7 @@ FAR = {4: "198.51.100.7:1", 6: "[2001:db8::7]:1"}
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr(way_out, "CONFIRM_AFTER_S", 0)
+    monkeypatch.setattr(egress, "CONFIRM_AFTER_S", 0)
     monkeypatch.setattr(next_hops, "ANSWER_S", 0.3)
 
 
@@ -33,8 +33,8 @@ def checker(gateway, bindings):
     async def get(session_id):
         return SimpleNamespace(binding=bindings[session_id])
 
-    made = WayOut(gateway.settings, lambda: bindings, get)
-    return lambda: gateway.run(made.look()) or (made.check.fault and made.check.fault.why)
+    made = EgressCheck(gateway.settings, lambda: bindings, get)
+    return lambda: gateway.run(made.poll()) or (made.check.fault and made.check.fault.why)
 
 
 @pytest.mark.parametrize("version", ROUTERS)
@@ -58,8 +58,8 @@ def test_a_node_that_has_not_caught_up_has_nothing_to_check(lone):
     async def get(session_id):
         raise Unavailable(Reason.NO_QUORUM, "it has not caught up since its start")
 
-    made = WayOut(lone.first.settings, lambda: ["alice"], get)
-    lone.first.run(made.look())
+    made = EgressCheck(lone.first.settings, lambda: ["alice"], get)
+    lone.first.run(made.poll())
     assert made.check.fault is None
 
 
@@ -89,7 +89,7 @@ def test_the_counters_show_a_client_whose_responses_an_output_filter_drops(lone)
     sh(remote.host, "wg set wg0 peer $(wg show wg0 peers) persistent-keepalive 1")
 
     def look():
-        return counters.look(gateway.peers(), time.monotonic_ns())
+        return counters.poll(gateway.peers(), time.monotonic_ns())
 
     def is_stuck():
         traffic = look()

@@ -210,7 +210,7 @@ def enabling(
     except InvalidArgument as refusal:
         problem = refusal.problem.rstrip(".")
         raise RefusedError(f"{name} stays disabled: {problem}. `raftstore wireguard set` changes it.") from None
-    return {DISABLED + name: None, CLIENTS + name: clients.written_anew(value)} | _keeping_date(entries, name)
+    return {DISABLED + name: None, CLIENTS + name: clients.with_new_nonce(value)} | _keeping_date(entries, name)
 
 
 async def remove_wireguard_client(cluster: Cluster, name: str, *, progress: Progress = silent) -> None:

@@ -19,7 +19,7 @@ from pathlib import Path
 from raftstore.manage.errors import RefusedError
 from raftstore.system.atomic_files import write_atomically
 from raftstore.wireguard.clients.keys import public_key, read_key
-from raftstore.wireguard.terms import digest
+from raftstore.wireguard.shared_settings import digest
 
 
 class KeyFiles:

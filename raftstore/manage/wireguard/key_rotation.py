@@ -48,10 +48,10 @@ from raftstore.wireguard.clients.entry import (
     clients_in,
     printable,
     unreadable,
-    written_anew,
+    with_new_nonce,
 )
 from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, public_key, read_key
-from raftstore.wireguard.terms import digest
+from raftstore.wireguard.shared_settings import digest
 
 
 class RotatedWireguardKey(NamedTuple):
@@ -207,4 +207,4 @@ class _Rotation:
 
 def _with_fields(value: bytes, fields: Mapping[str, str]) -> bytes:
     """The fields of a newer release stay."""
-    return written_anew(orjson.dumps(orjson.loads(value) | fields))
+    return with_new_nonce(orjson.dumps(orjson.loads(value) | fields))

@@ -12,7 +12,7 @@ from raftstore.config.tables import BALANCED, FLOATING
 from raftstore.errors import ConfigError
 from raftstore.manage.progress import Progress
 from raftstore.wireguard.server_files.model import Network, Server
-from raftstore.wireguard.server_files.rules import changes_for_packets, newly_translated_cards
+from raftstore.wireguard.server_files.rules import changes_for_packets, newly_translated_interfaces
 
 Host = IPv4Address | IPv6Address
 
@@ -59,7 +59,7 @@ def table_for(server: Server, given: Mapping[str, Any], used: Collection[Host], 
             progress(f"{server.source}: {remark}")
     table |= given
     cards = (table["outer"], table["inner"]) if table["masquerade"] else ()
-    for note in (*changes_for_packets(server), *newly_translated_cards(server, cards)):
+    for note in (*changes_for_packets(server), *newly_translated_interfaces(server, cards)):
         progress(f"{server.source}: {note}")
     for peer in server.peers:
         for note in peer.lost_parts:

@@ -42,7 +42,7 @@ from raftstore.wireguard.server_files.dates import written_date
 from raftstore.wireguard.server_files.exportable import ExportableTable, names_to_resolve
 from raftstore.wireguard.server_files.model import Note, Server, ServerPeer
 from raftstore.wireguard.server_files.reading import read_server_file
-from raftstore.wireguard.server_files.rules import changes_for_packets, newly_translated_cards
+from raftstore.wireguard.server_files.rules import changes_for_packets, newly_translated_interfaces
 from raftstore.wireguard.server_files.writing import wg_quick_file
 
 REPORT_EVERY_CLIENTS = 250
@@ -477,7 +477,7 @@ def _differences(server: Server, gateways: WireguardTable, plan: _ImportPlan) ->
     if server.has_nat and not gateways.masquerade:
         yield "the server uses NAT, but wireguard.masquerade is false. So the inner network needs a way to the clients."
     if gateways.masquerade:
-        yield from map(str, newly_translated_cards(server, (gateways.outer, gateways.inner)))
+        yield from map(str, newly_translated_interfaces(server, (gateways.outer, gateways.inner)))
     if outside := [new.name for new in plan.new.values() if not new.entry.addresses]:
         yield f"{', '.join(outside)}: no address lies in wireguard.clients, so the inner network needs a route for it."
 

@@ -11,7 +11,7 @@ from raftstore.status import Status
 from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.types import Table
 from raftstore.wireguard.clients.entry import CLIENTS
-from raftstore.wireguard.terms import PUBLIC_KEY, ExpectedKeys, digest, unpack
+from raftstore.wireguard.shared_settings import PUBLIC_KEY, ExpectedKeys, digest, unpack
 
 
 def check_server_key(gateways: WireguardTable, public_key: str, statuses: Mapping[str, Status], table: Table) -> None:

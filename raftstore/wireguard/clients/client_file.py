@@ -26,7 +26,7 @@ QR_CODE_BYTES_MAX = 2_953  # A QR code holds no more. In a client's file, only a
 def client_file(
     gateways: WireguardTable,
     entry: ClientEntry,
-    everybody: Iterable[ClientEntry],
+    all_clients: Iterable[ClientEntry],
     endpoints: Iterable[Host],
     *,
     private_key: str | None,
@@ -34,7 +34,7 @@ def client_file(
 ) -> str:
     """Return the configuration of the client with this entry.
 
-    `gateways` is what `for_files` returns. `everybody` are the clients of the table, and `endpoints` the addresses of
+    `gateways` is what `for_files` returns. `all_clients` are the clients of the table, and `endpoints` the addresses of
     the host that it dials.
     """
     return configuration(
@@ -42,7 +42,7 @@ def client_file(
         entry.addresses,
         server_key=entry.server_key,
         endpoint=gateways.public_endpoint,
-        networks=map(str, allowed_ips(gateways, entry, everybody, endpoints)),
+        networks=map(str, allowed_ips(gateways, entry, all_clients, endpoints)),
         preshared_key=preshared_key,
         dns=gateways.dns,
         mtu=gateways.mtu,
@@ -51,7 +51,7 @@ def client_file(
 
 
 def allowed_ips(
-    gateways: WireguardTable, entry: ClientEntry, everybody: Iterable[ClientEntry], endpoints: Iterable[Host]
+    gateways: WireguardTable, entry: ClientEntry, all_clients: Iterable[ClientEntry], endpoints: Iterable[Host]
 ) -> list[Network]:
     """Return what the client sends into the tunnel.
 
@@ -64,7 +64,7 @@ def allowed_ips(
     named = (ip_network(text) for text in (*gateways.clients, *gateways.networks))
     allowed = dict.fromkeys(part for network in named for part in without(network, holes))
 
-    sites = (ip_network(text) for other in everybody if other.key != entry.key for text in other.networks)
+    sites = (ip_network(text) for other in all_clients if other.key != entry.key for text in other.networks)
     servers = (server for server in _dns_servers(gateways) if not any(map(server.overlaps, own)))
     for network in chain(sites, map(ip_network, gateways.tunnel_addresses), servers):
         for part in without(network, holes):

@@ -65,7 +65,7 @@ class ClientEntry(NamedTuple):
         in between. If the value were the former one, that gateway would notice nothing and serve the client at once.
         """
         fields = {name: value for name, value in self._asdict().items() if value or name not in self._field_defaults}
-        return written_anew(orjson.dumps(fields))
+        return with_new_nonce(orjson.dumps(fields))
 
     @classmethod
     def read(cls, value: bytes) -> ClientEntry:
@@ -83,7 +83,7 @@ class ClientEntry(NamedTuple):
         )
 
 
-def written_anew(value: bytes) -> bytes:
+def with_new_nonce(value: bytes) -> bytes:
     """Return a value that says the same and is another one, as `ClientEntry.pack` explains. Unknown fields stay."""
     return orjson.dumps(orjson.loads(value) | {"written": secrets.token_hex(8)})
 

@@ -65,7 +65,7 @@ def plan_absences(settings: WireguardTable, clients: Mapping[str, Prefixes], sur
     without_lan = {to.version for to in ways if not machine.has_neighbours(settings.inner, to.version)}
     versions = kernel.ip_versions()
     ways = {to: None if to.version in without_lan else hop for to, hop in ways.items() if to.version in versions}
-    when_idle = {to: hop for to, hop in ways.items() if not _is_way_back(settings, machine.route_to(to))}
+    when_idle = {to: hop for to, hop in ways.items() if not _is_return_path(settings, machine.route_to(to))}
     return AbsencePlan(ways, when_idle, frozenset(map(str, nested)), unreachable, without_lan)
 
 
@@ -74,7 +74,7 @@ def _is_on_link(route: KernelRoute | None) -> bool:
     return route is not None and route.destination.prefixlen > 1 and all(not hop.router for hop in route.next_hops)
 
 
-def _is_way_back(settings: WireguardTable, route: KernelRoute | None) -> bool:
+def _is_return_path(settings: WireguardTable, route: KernelRoute | None) -> bool:
     if settings.masquerade or route is None:
         return False
     return route.destination.prefixlen > 1 or all(hop.device == settings.inner for hop in route.next_hops)

@@ -48,7 +48,7 @@ class KernelChanges:
         return sum(self._counts[subject] for subject in subjects)
 
 
-class Schedule:
+class CheckSchedule:
     """When one kind of look is due. The first one is due at once."""
 
     def __init__(
@@ -83,7 +83,7 @@ class Schedule:
         return rested_s >= self.pause_s and self._seen != self._changes.count(self._subjects)
 
     @contextlib.contextmanager
-    def looking(self) -> Iterator[None]:
+    def checking(self) -> Iterator[None]:
         """Enclose a look. What changes meanwhile makes another one due, and so does an exception."""
         self._is_hurried = False
         self._seen = self._changes.count(self._subjects)

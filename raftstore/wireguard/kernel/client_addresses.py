@@ -57,7 +57,7 @@ class ClientAddresses:
         self._tunnel = tunnel
         self._ours: set[str] = set()  # Only these are ever released.
         self.warm = WarmRoutes(tunnel)
-        self._card = MacWatch(inner)
+        self._mac_watch = MacWatch(inner)
         self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)  # The caller must close it, which takes long.
 
     def adopt(self, of_peers: Collection[str], unmarked_in: Collection[Network]) -> set[str]:
@@ -149,7 +149,7 @@ class ClientAddresses:
 
     def watch(self) -> None:
         """Announce all clients when `inner` has got another MAC address. Call this about once a second."""
-        if self._card.has_just_changed():
+        if self._mac_watch.has_just_changed():
             self.announce(self._ours)
 
     def announce(self, addresses: Iterable[str]) -> None:

@@ -21,26 +21,26 @@ from raftstore.config import WireguardTable
 from raftstore.gate import Gate
 from raftstore.system.programs import CommandError, NotReadyYet, require
 from raftstore.wireguard.clients.keys import read_key
-from raftstore.wireguard.fellows import Fellows
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.absent_clients import AbsentClients
-from raftstore.wireguard.kernel.caller import Caller
 from raftstore.wireguard.kernel.client_addresses import ClientAddresses
 from raftstore.wireguard.kernel.client_networks import ClientNetworks
 from raftstore.wireguard.kernel.client_setup import EntryReader
 from raftstore.wireguard.kernel.device import Device, Peer, host_network, tunnel_mtu
 from raftstore.wireguard.kernel.findings import Finding
-from raftstore.wireguard.kernel.forwarding import FurtherLan, further_lans, remove_former_forwarding, restore_forwarding
+from raftstore.wireguard.kernel.forwarding import FurtherLan, further_lans, remove_old_forwarding, restore_forwarding
 from raftstore.wireguard.kernel.gating import Gating
-from raftstore.wireguard.kernel.leftovers import remove_former_devices, remove_leftovers
+from raftstore.wireguard.kernel.handshaker import Handshaker
+from raftstore.wireguard.kernel.leftovers import remove_leftovers, remove_old_devices
 from raftstore.wireguard.kernel.masquerade import addresses_to_spare, check_masquerade, restore_masquerade
 from raftstore.wireguard.kernel.peer_watch import PeerWatch
-from raftstore.wireguard.kernel.probe_peer import Admission, Places, ProbePeer
-from raftstore.wireguard.kernel.return_path import AnswerWatch
+from raftstore.wireguard.kernel.probe_peer import Places, ProbeAdmission, ProbePeer
+from raftstore.wireguard.kernel.return_path import ReturnPathWatch
 from raftstore.wireguard.kernel.source_routes import source_routes_of
 from raftstore.wireguard.kernel.state import Address
 from raftstore.wireguard.kernel.tunnel_addresses import restore_tunnel_addresses
+from raftstore.wireguard.other_gateways import Membership
 
 Step = Callable[[], list[str]]  # It mends one part, and returns what it had to change.
 
@@ -70,7 +70,7 @@ class KernelPath:
         )
         self.device: Device
         self.watch = PeerWatch(settings, self.peers)
-        self.calls = Caller(settings, self.watch, self._set_peers, self.announce)
+        self.handshakes = Handshaker(settings, self.watch, self._set_peers, self.announce)
         self.probe_peer = ProbePeer(settings, node_id)
         self.places = Places()  # Any thread may read this.
         self.entries: EntryReader
@@ -81,19 +81,19 @@ class KernelPath:
         self.sockets: list[socket.socket] = []
         self._source_routes = source_routes_of(settings)
         self._gating = Gating(settings, node_id, None)
-        self.fellows = Fellows()  # Any thread may read this.
+        self.membership = Membership()  # Any thread may read this.
         self.own_addresses: list[Address] = []  # that the other gateways must know. Any thread may read this.
         self.lans: list[FurtherLan] = []  # Any thread may read this, too.
         self._has_leftovers = True  # whether a former configuration may have left something
-        self._answers: AnswerWatch | None = None
+        self._answers: ReturnPathWatch | None = None
         self._ranges = {ip_network(text) for text in settings.clients}  # and the clients that are outside of them
         self._numbers: dict[str, int] = {}  # of the devices. Without them nobody may be let in.
         self._route_findings: list[Finding] = []
         self._address_findings: list[Finding] = []
         self._have_sessions_ended = False  # whether all peers need a new handshake
-        self._called_before: set[str] = set()  # the peers that were called between the last two glances
+        self._initiated_before: set[str] = set()  # the peers that were called between the last two glances
         self._has_unserved_peers = False  # whether the last comparison of the clients had to leave some out
-        self._miscalled: set[str] = set()  # the peers whose call may have had a wrong source, or has never left
+        self._need_initiation: set[str] = set()  # the peers whose call may have had a wrong source, or has never left
 
     # --- life ---------------------------------------------------------------------------------------------------------
     def check(self, gate: Gate | None) -> str:
@@ -118,15 +118,15 @@ class KernelPath:
         """Set everything up, unless `check` refuses the machine."""
         settings = self._settings
         key = self.check(gate)
-        remove_former_devices(settings, self._node_id)
+        remove_old_devices(settings, self._node_id)
         self.device = self._make_device(key)
         self.watch.open(self.device)
-        self.calls.open(self.device)
+        self.handshakes.open(self.device)
         self.entries = EntryReader(settings, key)
         self._gating = Gating(settings, self._node_id, gate)
         self._gating.attach(self.probe_peer.passage)  # before the device gets its first peer
         self.probe_peer.use_key(key)
-        has_peers = self._clear_up()
+        has_peers = self._clean_up()
         self.probe_peer.begin(self.device, self.addresses, has_gate=gate is not None)
         self.virtual_ip = self._make_virtual_ip()
         self.sockets += self.virtual_ip.readers
@@ -138,26 +138,26 @@ class KernelPath:
                 if not self.is_lenient or step == self._restore_device:
                     raise
         self._have_sessions_ended &= has_peers
-        self._answers = AnswerWatch(settings)
+        self._answers = ReturnPathWatch(settings)
         self._numbers = numbers
 
     def _make_device(self, key: str) -> Device:
         return Device(self._settings.device, key=key, port=self._settings.port)
 
-    def _clear_up(self) -> bool:
+    def _clean_up(self) -> bool:
         """Remove the clients that an earlier process has left half done, and return whether others stay.
 
         Peers without allowed IPs go too. The mode `balanced` has left them, and only its own device hides them.
         So do warm peers, and the peer for probes, which is set anew when the cluster is known.
         """
         is_unmarked = not kernel.links()[self.device.name].alias and self.device.has_key()
-        is_of_former_release = is_unmarked or self._source_routes.is_of_former_release()
+        is_of_old_release = is_unmarked or self._source_routes.is_of_old_release()
         routed = self._networks.adopt()
         peers = self.peers()
         of_peers = {address for peer in peers.values() for address in peer.addresses}
         addresses = ClientAddresses(self._settings.inner, self.device.name)
         self.sockets.append(addresses.socket)
-        claimed = addresses.adopt(of_peers, self._ranges if is_of_former_release else ())
+        claimed = addresses.adopt(of_peers, self._ranges if is_of_old_release else ())
         of_warm = addresses.warm.adopt()
         self.addresses = addresses  # Until now, only the former object knew what it may release.
         served = (peer for peer in peers.values() if peer.allowed_ips and peer.key != self.probe_peer.key)
@@ -169,29 +169,29 @@ class KernelPath:
         self._networks.release(routed - networks_of(whole))
         self._gating.cover(addresses_of(whole))
         self._widen_ranges(addresses_of(whole))
-        self._miscalled |= {peer.key for peer in whole if peer.endpoint and not peer.sent_bytes}
+        self._need_initiation |= {peer.key for peer in whole if peer.endpoint and not peer.sent_bytes}
         return bool(whole)
 
     def close(self) -> None:
         """Let nobody in any more. The kernel stays as it is."""
         self._numbers = {}
-        self.calls.clear()
+        self.handshakes.clear()
         self.watch.close()
         while self.sockets:
             self.sockets.pop().close()
         if self._answers is not None:
             self._answers.close()
 
-    def follow(self, fellows: Fellows) -> None:
+    def follow(self, membership: Membership) -> None:
         """Take the virtual IP when the node has joined a cluster, and keep it out of packets for other gateways."""
-        if fellows != self.fellows:
-            self.fellows = fellows
+        if membership != self.membership:
+            self.membership = membership
             for step in (self._restore_masquerade, self._restore_virtual_ip, self._restore_source_routes):
                 with contextlib.suppress(CommandError):  # `open` or the next comparison tries again, and tells.
                     self.check_devices()
                     step()
 
-    def admit_probes(self, admission: Admission | None) -> None:
+    def admit_probes(self, admission: ProbeAdmission | None) -> None:
         """Let the other gateways probe this one in this way, or not at all."""
         self.check_devices()
         self.probe_peer.admit(admission)
@@ -222,14 +222,14 @@ class KernelPath:
         self.check_devices()
         self._make_room(peers)
         self.absent.before_arrival()
-        self.call(peers)
+        self.initiate(peers)
         self.addresses.claim(addresses_of(peers))
         self._claim_networks(networks_of(peers))
 
     def _make_room(self, peers: list[Peer]) -> None:
         """Let the probe, the gate and the forwarding allow for the addresses of these peers."""
         of_probes = self.probe_peer.addresses
-        self.probe_peer.make_way(peers)
+        self.probe_peer.yield_to(peers)
         if self._settings.masquerade and self.probe_peer.addresses != of_probes:
             with contextlib.suppress(CommandError):  # The next comparison tries again, and tells.
                 self._restore_masquerade()
@@ -249,23 +249,23 @@ class KernelPath:
         self._ranges |= outside
         return bool(outside)
 
-    def call(self, peers: list[Peer], *, is_repeated: bool = True) -> None:
+    def initiate(self, peers: list[Peer], *, is_repeated: bool = True) -> None:
         """Set the peers. Those with an endpoint get a handshake initiation when their turn has come."""
-        self.calls.forget(peer.key for peer in peers)
-        self.calls.ask(self._set_peers(peers), is_repeated=is_repeated)
+        self.handshakes.forget(peer.key for peer in peers)
+        self.handshakes.ask(self._set_peers(peers), is_repeated=is_repeated)
 
     def _set_peers(self, peers: list[Peer]) -> list[Peer]:
         self.check_devices()
         self.absent.before_departure([peer for peer in peers if peer.endpoint])  # They leave for a moment.
         return self.device.set(peers)
 
-    def go_on_calling(self) -> float | None:
-        """Take the next step of the calls, as `Caller.step` does."""
+    def continue_handshakes(self) -> float | None:
+        """Take the next step of the calls, as `Handshaker.step` does."""
         try:
             self.check_devices()
         except NotReadyYet:  # The gateway finds that at its next look, and opens the data path anew.
             return None
-        return self.calls.step()
+        return self.handshakes.step()
 
     def announce(self, peers: list[Peer]) -> None:
         """Send the gratuitous ARP for those of these peers that are still here."""
@@ -280,13 +280,13 @@ class KernelPath:
         self.check_devices()
         there = self.peers()
         silent = [peer for peer in peers if peer.key in there and _is_still_silent(peer, there[peer.key])]
-        silent = [peer for peer in silent if peer.key not in self.calls.waiting]
-        self.call([peer for peer in silent if not peer.last_handshake], is_repeated=False)
-        self.calls.ask([peer for peer in silent if peer.last_handshake], is_repeated=False)
+        silent = [peer for peer in silent if peer.key not in self.handshakes.waiting]
+        self.initiate([peer for peer in silent if not peer.last_handshake], is_repeated=False)
+        self.handshakes.ask([peer for peer in silent if peer.last_handshake], is_repeated=False)
 
     def remove_peers(self, peers: Collection[Peer]) -> None:
         """Remove these peers with their addresses and networks. A device that has gone has taken its peers along."""
-        self.calls.forget(peer.key for peer in peers)
+        self.handshakes.forget(peer.key for peer in peers)
         has_tunnel = self.device.exists()
         if has_tunnel:
             self.absent.before_departure(peers)
@@ -298,14 +298,14 @@ class KernelPath:
                 self.check_devices()
                 self._restore_forwarding()
 
-    def look(self, must_sweep: bool = False) -> Mapping[str, Peer]:
+    def poll(self, must_sweep: bool = False) -> Mapping[str, Peer]:
         """Return what `PeerWatch.peers` does, note whether inside hosts answer them, and look after the addresses."""
         self.check_devices()
         self.virtual_ip.watch()
         self._address_findings = self.virtual_ip.findings()
         self.addresses.watch()
         if self._answers is not None:
-            self._answers.look(self._networks.ours.values(), self.probe_peer.addresses)
+            self._answers.poll(self._networks.ours.values(), self.probe_peer.addresses)
         return self.watch.peers(must_sweep)
 
     def findings(self) -> list[Finding]:
@@ -318,7 +318,7 @@ class KernelPath:
         """Return the steps that restore all but the clients. Each one returns what it had to change."""
         return self._checked(self._steps())
 
-    def glance_steps(self) -> list[Step]:
+    def quick_steps(self) -> list[Step]:
         """Return the steps for the sysctls and the multicast address, of which the kernel notifies no change.
 
         The NAT table is among them, so that a failure of `nft` shows.
@@ -326,7 +326,7 @@ class KernelPath:
         of_nat = [self._restore_masquerade] if self._settings.masquerade else []
         of_tunnel = partial(restore_tunnel_addresses, self._settings)
         return self._checked(
-            [*of_nat, of_tunnel, self._restore_proxy_settings, self._restore_virtual_ip, self._age_calls]
+            [*of_nat, of_tunnel, self._restore_proxy_settings, self._restore_virtual_ip, self._age_initiations]
         )
 
     def device_steps(self) -> list[Step]:
@@ -345,7 +345,7 @@ class KernelPath:
             self._restore_masquerade,
             self._restore_device,
             self._remove_leftovers,
-            self._gating.restore_proxy_cards,
+            self._gating.restore_proxy_interfaces,
             partial(restore_tunnel_addresses, self._settings),
             self._restore_forwarding,
             self._restore_virtual_ip,
@@ -356,18 +356,18 @@ class KernelPath:
         """Do it once in each process. The gate goes last, because it guards the others."""
         if self._has_leftovers:
             remove_leftovers(self._settings, self._node_id)
-            remove_former_forwarding(self._settings, self._ranges)
-            self._gating.remove_former()
+            remove_old_forwarding(self._settings, self._ranges)
+            self._gating.remove_stale()
             self._has_leftovers = False
         return []
 
     def _restore_masquerade(self) -> list[str]:
         probes = () if self.has_announce_program else self.probe_peer.addresses
-        return restore_masquerade(self._settings, self.fellows.addresses, probes)
+        return restore_masquerade(self._settings, self.membership.addresses, probes)
 
     def _restore_virtual_ip(self) -> list[str]:
         """A node that has just started may not know its cluster yet. So an address that is there stays."""
-        return self.virtual_ip.restore() if self.fellows.is_member else []
+        return self.virtual_ip.restore() if self.membership.is_member else []
 
     def _restore_device(self, *, asks_wireguard: bool = False) -> list[str]:
         """WireGuard tells its key and its port only with all peers. So a device that is in service is seldom asked."""
@@ -394,22 +394,22 @@ class KernelPath:
         return self.addresses.restore_settings({clients.version for clients in self._ranges})
 
     def _restore_source_routes(self) -> list[str]:
-        changed = self._source_routes.restore() if self.fellows.is_member else []
+        changed = self._source_routes.restore() if self.membership.is_member else []
         if changed:  # A client that was called from another address has not heard it, or sends there now.
-            self._miscalled |= self._called_before | self.calls.called
-        self._called_before, self.calls.called = set(), set()
+            self._need_initiation |= self._initiated_before | self.handshakes.initiated
+        self._initiated_before, self.handshakes.initiated = set(), set()
         self._route_findings = self._source_routes.findings() + inspection.check_links(self._settings)
         return changed
 
-    def _age_calls(self) -> list[str]:
+    def _age_initiations(self) -> list[str]:
         """Forget the calls from before the last glance. Had their source been wrong, a notification had told by now."""
-        self._called_before, self.calls.called = self.calls.called, set()
+        self._initiated_before, self.handshakes.initiated = self.handshakes.initiated, set()
         return []
 
     def owes_comparison_of_clients(self) -> bool:
         """Return whether `restore_clients` has work of which no notification tells. Any thread may ask."""
-        has_calls = self._have_sessions_ended or bool(self._miscalled)
-        return has_calls or self._has_unserved_peers or self.probe_peer.is_retry_due()
+        has_handshakes = self._have_sessions_ended or bool(self._need_initiation)
+        return has_handshakes or self._has_unserved_peers or self.probe_peer.is_retry_due()
 
     def restore_clients(self, served: Mapping[str, Peer]) -> tuple[list[str], list[str]]:
         """Restore those peers in `served` that are in the device, so that no removed one comes back.
@@ -422,7 +422,7 @@ class KernelPath:
         there = self.device.peers()
         wanted = [peer for peer in served.values() if peer.key in there]
         self._has_unserved_peers = len(wanted) < len(there)
-        expected = (replace(peer, keepalive=0) if peer.key in self.calls.waiting else peer for peer in wanted)
+        expected = (replace(peer, keepalive=0) if peer.key in self.handshakes.waiting else peer for peer in wanted)
         altered = [replace(peer, endpoint=None) for peer in expected if not peer.is_set_like(there[peer.key])]
         self.device.update(altered)
         routed = self.addresses.routed()
@@ -435,15 +435,17 @@ class KernelPath:
             lost_networks -= self._networks.routed()
             self._claim_networks(lost_networks)
         unrouted = {peer.key for peer in wanted if peer.addresses - routed or peer.networks & lost_networks}
-        to_call = [p.key for p in wanted if self._have_sessions_ended or p.key in self._miscalled or p.key in unrouted]
+        to_initiate = [
+            p.key for p in wanted if self._have_sessions_ended or p.key in self._need_initiation or p.key in unrouted
+        ]
         if wanted or not there:  # At its first look, a new process does not know yet whom it serves.
             self._have_sessions_ended = False
-            self._miscalled = set()
+            self._need_initiation = set()
         counts = {"peers": len(altered), "addresses": len(lost), "networks": len(lost_networks)}
         changed = [f"{count} of the clients' {what}" for what, count in counts.items() if count]
         with contextlib.suppress(CommandError):  # The probes fail then, and say so.
             changed += self.probe_peer.restore(self.device.probe_peer, routed, claimed)
-        return changed, to_call
+        return changed, to_initiate
 
 
 def _is_still_silent(before: Peer, now: Peer) -> bool:

@@ -176,7 +176,7 @@ class Device:
         return peers
 
     def set(self, peers: Collection[Peer]) -> list[Peer]:
-        """Let these clients in, and return those that need a `call`. Other peers stay as they are.
+        """Let these clients in, and return those that need a `initiate`. Other peers stay as they are.
 
         Without an endpoint a client's session goes on. With one it ends, because WireGuard begins no second handshake
         within five seconds unless the peer is new. Such a peer gets its keepalive only with the call, or it would
@@ -196,7 +196,7 @@ class Device:
             self._keepalives.update((peer.key, peer.keepalive) for peer in peers)
             run("wg", "addconf", self.name, "/dev/stdin", text="".join(map(_section, peers)))
 
-    def call(self, peers: Iterable[Peer]) -> None:
+    def initiate(self, peers: Iterable[Peer]) -> None:
         """Give these peers their endpoints and keepalives, and send each a packet. Unknown ones are left out.
 
         A keepalive that is switched on makes WireGuard send, and begin a handshake if there is no session. It gets the
@@ -214,7 +214,7 @@ class Device:
 
     def send_keepalives(self, keys: Iterable[str]) -> None:
         """Send each of these peers a packet, and change nothing."""
-        self.call([Peer(key, frozenset(), keepalive=self._keepalives[key]) for key in keys if key in self.keys])
+        self.initiate([Peer(key, frozenset(), keepalive=self._keepalives[key]) for key in keys if key in self.keys])
 
     def remove(self, keys: Iterable[str]) -> None:
         """Serve these clients no more. When this returns, the device drops their packets. Unknown keys do no harm."""

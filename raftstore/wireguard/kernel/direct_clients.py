@@ -15,7 +15,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from raftstore.wireguard.kernel.state import Address, Link
 
-CLIENTS_TOLD_MAX = 3  # So many clients, and addresses, the warning names. It counts the other clients.
+CLIENTS_SHOWN_MAX = 3  # So many clients, and addresses, the warning names. It counts the other clients.
 
 # Each stands for an address of which only the IP version is known.
 _SOME_ADDRESS: dict[int, Address] = {4: IPv4Address(0), 6: IPv6Address(0)}
@@ -67,12 +67,12 @@ def warnings_of(dialled: Mapping[str, Address], virtual_ip: str) -> list[str]:
     if not dialled:
         return []
     names = sorted(dialled)
-    who = ", ".join(names[:CLIENTS_TOLD_MAX])
-    if len(names) > CLIENTS_TOLD_MAX:
-        who += f" and {len(names) - CLIENTS_TOLD_MAX} more"
+    who = ", ".join(names[:CLIENTS_SHOWN_MAX])
+    if len(names) > CLIENTS_SHOWN_MAX:
+        who += f" and {len(names) - CLIENTS_SHOWN_MAX} more"
     places = sorted({f"IPv{a.version}" if a.is_unspecified else str(a) for a in set(dialled.values())})
     problem = (
-        f"clients dial this gateway's own address ({', '.join(places[:CLIENTS_TOLD_MAX])}) and not the virtual IP "
+        f"clients dial this gateway's own address ({', '.join(places[:CLIENTS_SHOWN_MAX])}) and not the virtual IP "
         f"{virtual_ip}, so they will not follow a failover: {who}"
     )
     remedy = "correct the A or AAAA record, the forwarded port or the Endpoint that leads there, and reconnect them"

@@ -44,32 +44,34 @@ def set_fallback_routes(tunnel: str, ways: Ways) -> bool:
     hops = ((destination, hop) for destination, hop in ways.items() if hop is not None)
     # The kernel takes an IPv6 router only if it has a route to it.
     wanted |= {_Place(to, metric): hop for to, hop in sorted(hops, key=lambda way: way[1].router is not None)}
-    present = _present([tunnel])
-    lines = [_replacing(place, hop) for place, hop in wanted.items() if (place, hop) not in present.items()]
-    return _change([*lines, *(f"route del {place}" for place in present if place not in wanted)])
+    current = _current_routes([tunnel])
+    lines = [_replacing(place, hop) for place, hop in wanted.items() if (place, hop) not in current.items()]
+    return _change([*lines, *(f"route del {place}" for place in current if place not in wanted)])
 
 
 def remove_fallback_routes(tunnels: Collection[str], covering: Collection[kernel.Address] | None = None) -> None:
     """Remove the routes of the gateway with these devices. With `covering`, only those that cover such a host go."""
-    places = (p for p in _present(tunnels) if covering is None or any(host in p.destination for host in covering))
+    places = (
+        p for p in _current_routes(tunnels) if covering is None or any(host in p.destination for host in covering)
+    )
     _change(f"route del {place}" for place in places)
 
 
 def has_fallback_routes(tunnels: Collection[str]) -> bool:
     """Return whether `remove_fallback_routes` would remove something."""
-    return bool(_present(tunnels))
+    return bool(_current_routes(tunnels))
 
 
 def site_addresses(tunnel: str) -> set[kernel.Address]:
     """Ask the kernel for the next hops of the routes to sites."""
-    return {ip_address(hop.router) for hop in _present([tunnel]).values() if hop is not None and hop.router}
+    return {ip_address(hop.router) for hop in _current_routes([tunnel]).values() if hop is not None and hop.router}
 
 
 def _metric_of(device_number: int) -> int:
     return FALLBACK_METRICS[2 * device_number % len(FALLBACK_METRICS)]
 
 
-def _present(tunnels: Collection[str]) -> dict[_Place, NextHop | None]:
+def _current_routes(tunnels: Collection[str]) -> dict[_Place, NextHop | None]:
     """Leave out those of other gateways on this machine. The routes of a device that has gone are nobody else's."""
     others = (number for number, name in socket.if_nameindex() if name not in tunnels)
     of_others = {_metric_of(number) + step for number in others for step in (0, 1)}

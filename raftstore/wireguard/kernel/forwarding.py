@@ -22,7 +22,7 @@ from raftstore.config import WireguardTable
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.client_networks import routed_networks
 from raftstore.wireguard.kernel.inspection import ALIAS, exits
-from raftstore.wireguard.kernel.state import KEPT, LOCAL_TABLE, MAIN_TABLE, MARK, Link, Network, Rule
+from raftstore.wireguard.kernel.state import KEPT, LOCAL_TABLE, MAIN_TABLE, MARK, Link, Network, RoutingRule
 
 NETWORK_PRIORITY = MARK - 1
 ALLOW_PRIORITY = MARK
@@ -35,12 +35,12 @@ _BLACKHOLE = ("6", "blackhole")  # as releases of `ip` print it
 class FurtherLan(NamedTuple):
     """The IPv4 network of a card that is neither `outer` nor `inner`. IPv6 has one switch for all cards."""
 
-    card: str
+    interface: str
     network: Network
 
     def is_forwarded(self) -> bool:
         """Ask the kernel whether the answers of this network get to the clients."""
-        return bool(kernel.setting(f"ipv4/conf/{self.card}/forwarding"))
+        return bool(kernel.setting(f"ipv4/conf/{self.interface}/forwarding"))
 
 
 def further_lans(settings: WireguardTable, links: Iterable[Link]) -> list[FurtherLan]:
@@ -48,8 +48,8 @@ def further_lans(settings: WireguardTable, links: Iterable[Link]) -> list[Furthe
     if all(ip_network(text).version == 6 for text in settings.clients):
         return []
     known = (settings.device, settings.outer, settings.inner)
-    cards = (link for link in links if link.name not in known and _leads_to_a_network(link))
-    lans = (FurtherLan(card.name, address.network) for card in cards for address in card.addresses)
+    interfaces = (link for link in links if link.name not in known and _leads_to_a_network(link))
+    lans = (FurtherLan(interface.name, address.network) for interface in interfaces for address in interface.addresses)
     return [lan for lan in lans if lan.network.version == 4 and lan.network.num_addresses > 1]
 
 
@@ -66,7 +66,7 @@ def restore_forwarding(settings: WireguardTable, clients: Collection[Network]) -
     return changed
 
 
-def remove_former_forwarding(settings: WireguardTable, clients: Collection[Network]) -> None:
+def remove_old_forwarding(settings: WireguardTable, clients: Collection[Network]) -> None:
     """End the forwarding for devices and ranges that this gateway had before, unless another gateway may need it.
 
     The switches go first, so that the machine is no open router for a moment. `restore_forwarding` removes their rules.
@@ -79,11 +79,11 @@ def remove_former_forwarding(settings: WireguardTable, clients: Collection[Netwo
     _switch_off([s for s in _marked_switches() if s not in needed and not (is_ipv6_needed and s.startswith("ipv6"))])
     for version in kernel.ip_versions():
         wanted = {_to_range(network) for network in clients}
-        present = filter(None, map(_words_of, kernel.rules(version)))
-        former = [
-            words for words in present if words.startswith(f"priority {ALLOW_PRIORITY} to ") and words not in wanted
+        current = filter(None, map(_words_of, kernel.rules(version)))
+        previous = [
+            words for words in current if words.startswith(f"priority {ALLOW_PRIORITY} to ") and words not in wanted
         ]
-        kernel.ip_batch(version, (f"rule del {words} {KEPT}" for words in former))
+        kernel.ip_batch(version, (f"rule del {words} {KEPT}" for words in previous))
 
 
 def has_remains() -> bool:
@@ -166,13 +166,13 @@ def _set_rules(version: int, devices: Collection[str], to_clients: Iterable[str]
     While there are such devices, no rule for a range is removed. It may be that of another gateway on this machine, and
     it only leads to clients that are served here. The rule for a network goes with its route.
     """
-    present = [words for rule in kernel.rules(version) if (words := _words_of(rule))]
+    current = [words for rule in kernel.rules(version) if (words := _words_of(rule))]
     wanted = [_to_machine(device) for device in devices]
     if devices:
-        wanted += [*to_clients, *(words for words in present if words.startswith(f"priority {ALLOW_PRIORITY} to "))]
+        wanted += [*to_clients, *(words for words in current if words.startswith(f"priority {ALLOW_PRIORITY} to "))]
     wanted += [_nowhere(device) for device in devices]
-    lines = [f"rule add {words} {KEPT}" for words in wanted if words not in present]
-    lines += [f"rule del {words} {KEPT}" for words in reversed(present) if words not in wanted]
+    lines = [f"rule add {words} {KEPT}" for words in wanted if words not in current]
+    lines += [f"rule del {words} {KEPT}" for words in reversed(current) if words not in wanted]
     kernel.ip_batch(version, dict.fromkeys(lines))
     return [f"the rules that limit the forwarding of IPv{version}"] if lines else []
 
@@ -195,7 +195,7 @@ def _nowhere(device: str) -> str:
     return f"priority {DENY_PRIORITY} iif {device} blackhole"
 
 
-def _words_of(rule: Rule) -> str | None:
+def _words_of(rule: RoutingRule) -> str | None:
     """Return the words that have made this rule, or None if it is not the gateway's."""
     if not rule.is_kept:
         return None

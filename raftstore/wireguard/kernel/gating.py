@@ -25,7 +25,7 @@ from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.gate_filters import DeviceFilters, gated_devices
 from raftstore.wireguard.kernel.probe_passage import ProbePassage
 
-PROXY_CARDS_MAX = 16  # Of more cards with `proxy_arp`, the oldest are gated. Containers have the newest.
+PROXY_INTERFACES_MAX = 16  # Of more cards with `proxy_arp`, the oldest are gated. Containers have the newest.
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -62,59 +62,63 @@ class Gating:
         if self._gate is not None and not outsiders <= self._outsiders:
             self._gate.attach_hosts(self._settings.inner, map(str, outsiders))
             self._outsiders |= outsiders
-            self.restore_proxy_cards()
+            self.restore_proxy_interfaces()
 
-    def restore_proxy_cards(self) -> list[str]:
+    def restore_proxy_interfaces(self) -> list[str]:
         """Gate the cards with `proxy_arp`, and return what had to be changed. One that cannot be gated is a warning."""
         if self._gate is None:
             return []
         changed = []
         findings = []
-        for card in self._proxy_cards():
+        for interface in self._proxy_interfaces():
             try:
-                changed += self._restore_proxy_card(self._gate, card)
+                changed += self._restore_proxy_interface(self._gate, interface)
             except (GateError, InvalidArgument) as problem:
-                risk = f"{card} has proxy_arp, and would claim clients' addresses if this gateway hung: {problem}"
-                findings.append(Finding(Severity.WARNS, risk, f"or switch proxy_arp off for {card}"))
+                risk = f"{interface} has proxy_arp, and would claim clients' addresses if this gateway hung: {problem}"
+                findings.append(Finding(Severity.WARNS, risk, f"or switch proxy_arp off for {interface}"))
         self.findings = findings
         return changed
 
-    def _proxy_cards(self) -> list[str]:
+    def _proxy_interfaces(self) -> list[str]:
         if not any(map(kernel.setting, kernel.settings_like("ipv4/conf/*/proxy_arp"))):
             return []
         links = sorted(kernel.links().values(), key=lambda link: link.number)
-        cards = [link.name for link in links if link.has_arp and not link.is_port and link.name != self._settings.inner]
+        interfaces = [
+            link.name for link in links if link.has_arp and not link.is_port and link.name != self._settings.inner
+        ]
         if not kernel.setting("ipv4/conf/all/proxy_arp"):
-            cards = [card for card in cards if kernel.setting(f"ipv4/conf/{card}/proxy_arp")]
-        return cards[:PROXY_CARDS_MAX]
+            interfaces = [interface for interface in interfaces if kernel.setting(f"ipv4/conf/{interface}/proxy_arp")]
+        return interfaces[:PROXY_INTERFACES_MAX]
 
-    def _restore_proxy_card(self, gate: Gate, card: str) -> list[str]:
+    def _restore_proxy_interface(self, gate: Gate, interface: str) -> list[str]:
         """Attach to each card once in each process, because a filter of an earlier one has that one's hosts.
 
         Attaching again also puts the gate first again.
         """
-        ours = DeviceFilters.read(gate.bpffs, self._node_id, card).ours
-        present = {each.use for each in ours if each.link is None and (card, each.use) in self._done}
-        if card != self._settings.outer and programs_before(gate.bpffs, self._node_id, card, "egress", uses=present):
-            present = set()
-        missing = self._address_uses((4,)) - present
+        ours = DeviceFilters.read(gate.bpffs, self._node_id, interface).ours
+        current = {each.use for each in ours if each.link is None and (interface, each.use) in self._done}
+        if interface != self._settings.outer and programs_before(
+            gate.bpffs, self._node_id, interface, "egress", uses=current
+        ):
+            current = set()
+        missing = self._address_uses((4,)) - current
         try:
             for clients in self._ranges:
                 if use_of_range(clients) in missing:
-                    gate.attach_addresses(card, str(clients))
+                    gate.attach_addresses(interface, str(clients))
             if use_of_hosts(4) in missing:
-                gate.attach_hosts(card, (str(address) for address in self._outsiders if address.version == 4))
+                gate.attach_hosts(interface, (str(address) for address in self._outsiders if address.version == 4))
         finally:
-            if card != self._settings.outer:
-                gate.forget(card)  # It may go at any time, and the gateway works without it.
-        self._done |= {(card, use) for use in missing}
-        return [f"the gate on {card}"] if missing else []
+            if interface != self._settings.outer:
+                gate.forget(interface)  # It may go at any time, and the gateway works without it.
+        self._done |= {(interface, use) for use in missing}
+        return [f"the gate on {interface}"] if missing else []
 
     def _address_uses(self, versions: Collection[int]) -> set[str]:
         of_ranges = {use_of_range(clients) for clients in self._ranges if clients.version in versions}
         return of_ranges | {use_of_hosts(v) for v in versions if any(a.version == v for a in self._outsiders)}
 
-    def remove_former(self) -> None:
+    def remove_stale(self) -> None:
         """Remove the filters that no longer fit. `attach` and `cover` must be done, and all other leftovers gone."""
         if self._gate is None:
             return
@@ -122,14 +126,14 @@ class Gating:
         port = f"udp-{settings.port}"
         wanted = {(settings.device, TUNNEL), (settings.outer, port)}
         wanted |= {(settings.inner, use) for use in self._address_uses((4, 6))}
-        wanted |= {(card, use) for card in self._proxy_cards() for use in self._address_uses((4,))}
-        former = [
+        wanted |= {(interface, use) for interface in self._proxy_interfaces() for use in self._address_uses((4,))}
+        previous = [
             (filters, [each for each in filters.ours if (filters.device, each.use) not in wanted])
             for filters in gated_devices(self._gate.bpffs, self._node_id)
         ]
-        if any(each.use == TUNNEL and filters.why_needed(TUNNEL) for filters, unfit in former for each in unfit):
+        if any(each.use == TUNNEL and filters.why_needed(TUNNEL) for filters, unfit in previous for each in unfit):
             return
-        for filters, unfit in former:
+        for filters, unfit in previous:
             if unneeded := [each for each in unfit if each.use == port or not filters.why_needed(each.use)]:
                 log.info("%s removes the gate of a former configuration from %s", self._node_id, filters.device)
                 for each in unneeded:

@@ -142,9 +142,13 @@ def _check_outer(settings: WireguardTable, links: Iterable[Link]) -> list[Findin
     }
     if not lans or settings.outer in lans:
         return []
-    card, lan = next(iter(lans.items()))
-    problem = f"the virtual IP {address} lies in {lan}, the network of {card}, but wireguard.outer is {settings.outer}"
-    remedy = f"set wireguard.outer to {card} if clients come in there, and wireguard.inner to the card to the inside"
+    interface, lan = next(iter(lans.items()))
+    problem = (
+        f"the virtual IP {address} lies in {lan}, the network of {interface}, but wireguard.outer is {settings.outer}"
+    )
+    remedy = (
+        f"set wireguard.outer to {interface} if clients come in there, and wireguard.inner to the card to the inside"
+    )
     return [Finding(Severity.WARNS, problem, remedy)]
 
 

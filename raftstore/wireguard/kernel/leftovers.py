@@ -31,22 +31,22 @@ _PORT_POLL_S = 0.02
 log = logging.getLogger("raftstore.gateway")
 
 
-def remove_former_devices(settings: WireguardTable, node_id: str) -> None:
+def remove_old_devices(settings: WireguardTable, node_id: str) -> None:
     """Remove this node's devices of other names, with their peers.
 
     Do that before the gate opens. It would open for those peers too, and nobody would ever release them.
     """
     links = kernel.links()
-    former = [link.name for link in links.values() if link.alias == ALIAS + node_id and link.name != settings.device]
-    _take(map(device_step, former), node_id)
-    if former and settings.device not in links:
+    previous = [link.name for link in links.values() if link.alias == ALIAS + node_id and link.name != settings.device]
+    _take(map(device_step, previous), node_id)
+    if previous and settings.device not in links:
         until_s = time.monotonic() + PORT_FREE_WAIT_S
         while is_port_in_use("udp", settings.port) and time.monotonic() < until_s:
             time.sleep(_PORT_POLL_S)
 
 
 def remove_leftovers(settings: WireguardTable, node_id: str) -> None:
-    """Remove all else, after `remove_former_devices`."""
+    """Remove all else, after `remove_old_devices`."""
     _take(_leftover_steps(settings, node_id), node_id)
 
 
@@ -55,9 +55,9 @@ def _take(steps: Iterable[PlannedStep], node_id: str) -> None:
 
 
 def _leftover_steps(settings: WireguardTable, node_id: str) -> Iterator[PlannedStep]:
-    for card in cards_with_proxy_entries():
-        if card != settings.inner:
-            yield from proxy_steps(card, settings.device)
+    for interface in interfaces_with_proxy_entries():
+        if interface != settings.inner:
+            yield from proxy_steps(interface, settings.device)
     links = kernel.links()
     for device in masquerade.devices_with_table():
         if device != settings.device and device not in links:
@@ -71,18 +71,18 @@ def device_step(device: str) -> PlannedStep:
     return PlannedStep(f"remove the device {device} with its peers", partial(run, "ip", "link", "del", "dev", device))
 
 
-def cards_with_proxy_entries() -> list[str]:
+def interfaces_with_proxy_entries() -> list[str]:
     """Return the cards on which the kernel answers ARP or NDP for single addresses of others."""
     return sorted({entry["dev"] for entry in kernel.ip_json("neigh", "show", "proxy") if "dev" in entry})
 
 
-def proxy_steps(card: str, tunnel: str) -> Iterator[PlannedStep]:
+def proxy_steps(interface: str, tunnel: str) -> Iterator[PlannedStep]:
     """Yield the step that removes the marked proxy entries of a card, except those of another gateway's clients."""
-    marked = {address for address, is_marked in proxy_entries(card).items() if is_marked}
+    marked = {address for address, is_marked in proxy_entries(interface).items() if is_marked}
     if ours := marked - routed_elsewhere(marked, tunnel):
-        lines = "\n".join(f"neigh del proxy {address} dev {card}" for address in ours)
+        lines = "\n".join(f"neigh del proxy {address} dev {interface}" for address in ours)
         remove = partial(run, "ip", "-force", "-batch", "-", text=lines, ignore=error_texts.ENTRY_IS_GONE)
-        yield PlannedStep(f"remove the clients' proxy entries from {card}", remove)
+        yield PlannedStep(f"remove the clients' proxy entries from {interface}", remove)
 
 
 def nat_step(device: str) -> PlannedStep:
@@ -96,7 +96,7 @@ def address_steps(settings: WireguardTable, node_id: str) -> Iterator[PlannedSte
     others = (link.name for link in links if link.alias.startswith(ALIAS) and link.alias != ALIAS + node_id)
     ports_of_others = {listen_port(device) for device in others}
     for version in kernel.ip_versions():
-        if lines := source_routes.former_lines(settings, version, ports_of_others):
+        if lines := source_routes.stale_lines(settings, version, ports_of_others):
             change = partial(kernel.ip_batch, version, lines, error_texts.ENTRY_IS_GONE)
             yield PlannedStep("remove the rule and the routes for handshake initiations", change)
     for address in virtual_ip.marked_addresses():
@@ -114,7 +114,7 @@ def _mac(address: str) -> bytes:
 
 
 def _multicast_steps(mac: bytes, except_on: Collection[str]) -> Iterator[PlannedStep]:
-    for card in virtual_ip.listeners(mac):
-        if card not in except_on:
-            remove = partial(run, "ip", "maddress", "del", mac.hex(":"), "dev", card)
-            yield PlannedStep(f"remove the multicast address {mac.hex(':')} from {card}", remove)
+    for interface in virtual_ip.listeners(mac):
+        if interface not in except_on:
+            remove = partial(run, "ip", "maddress", "del", mac.hex(":"), "dev", interface)
+            yield PlannedStep(f"remove the multicast address {mac.hex(':')} from {interface}", remove)

@@ -53,8 +53,8 @@ def restore_masquerade(
         raise CommandError(str(missing[0]))
     table = _table_of(settings.device)
     wanted = _definition(table, settings, gateways, probes) if settings.masquerade else ""
-    present = _listing(table)
-    if present.split() == wanted.split() or _printed.get(table) == (wanted, present):
+    current = _listing(table)
+    if current.split() == wanted.split() or _printed.get(table) == (wanted, current):
         return []
     try:
         run("nft", "-f", "-", text=f"add table {table}\ndelete table {table}\n{wanted}")
@@ -63,10 +63,10 @@ def restore_masquerade(
             advice = "wireguard.masquerade needs the kernel's modules nft_chain_nat, nft_masq, nft_ct and nft_fib_inet"
             raise CommandError(f"{problem}; {advice}") from None
         raise
-    if _listing(table) != present:
+    if _listing(table) != current:
         return [f"the nftables table {table}"]
-    if present:
-        _printed[table] = (wanted, present)
+    if current:
+        _printed[table] = (wanted, current)
     return []
 
 
@@ -75,8 +75,13 @@ def addresses_to_spare(settings: WireguardTable, links: Mapping[str, Link]) -> l
     if not settings.masquerade or settings.mode != FLOATING:
         return []
     virtual_ip = ip_address(settings.address)
-    cards = [settings.outer, settings.inner]
-    own = (address.ip for card in dict.fromkeys(cards) if card in links for address in links[card].addresses)
+    interfaces = [settings.outer, settings.inner]
+    own = (
+        address.ip
+        for interface in dict.fromkeys(interfaces)
+        if interface in links
+        for address in links[interface].addresses
+    )
     return [address for address in own if address.version == virtual_ip.version and address != virtual_ip]
 
 

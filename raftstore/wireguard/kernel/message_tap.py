@@ -125,7 +125,7 @@ _DIGEST_WORD = """
 """
 
 
-class Message(NamedTuple):
+class TappedMessage(NamedTuple):
     """One of WireGuard's packets."""
 
     is_sent: bool  # Otherwise it has arrived.
@@ -148,7 +148,7 @@ class MessageTap:
         finally:
             os.close(places)  # The program holds it.
 
-    def messages(self) -> list[Message]:
+    def messages(self) -> list[TappedMessage]:
         """Return what has been shown since the last look, in its order. This does not block."""
         found = []
         with contextlib.suppress(OSError):  # There is no more, or the device is down.
@@ -175,7 +175,7 @@ def _program(port: int, places: int) -> bytes:
     return bpf.assemble((bpf.BEGIN + bpf.MATCH_PROTOCOL + _NEWS).format(**digests, **values, **bpf.ETHER_TYPES))
 
 
-def _message(packet: bytes, *, is_sent: bool) -> Message:
+def _message(packet: bytes, *, is_sent: bool) -> TappedMessage:
     """The filter has read the same places. But a packet may claim the other IP version, so nothing here can raise."""
     if packet[0] >> 4 == 6 and len(packet) >= 40:
         host = f"[{socket.inet_ntop(socket.AF_INET6, packet[24:40] if is_sent else packet[8:24])}]"
@@ -186,4 +186,4 @@ def _message(packet: bytes, *, is_sent: bool) -> Message:
         source = packet[12:16]
         udp = 4 * (packet[0] & 15)
     port = packet[udp + 2 : udp + 4] if is_sent else packet[udp : udp + 2]
-    return Message(is_sent, f"{host}:{int.from_bytes(port)}", packet[udp + _UDP_HEADER_BYTES :], source)
+    return TappedMessage(is_sent, f"{host}:{int.from_bytes(port)}", packet[udp + _UDP_HEADER_BYTES :], source)

@@ -19,7 +19,7 @@ ANSWERS = 2
 BROADCAST = b"\xff" * 6
 SOLICITED = 0x40000000
 OVERRIDE = 0x20000000
-MAC_CHANGE_LOOKS = 3
+MAC_CHANGE_POLLS = 3
 
 _ICMP6_FILTER = 1
 _SOLICITATION = 135
@@ -28,7 +28,7 @@ _SOURCE_MAC_OPTION = 1
 _TARGET_MAC_OPTION = 2
 _NDP_LAYOUT = "!BBHI16sBB6s"  # with one option, which holds a MAC address
 _NDP_HEADER_BYTES = 24
-_NOBODY = bytes(4)  # the sender of an ARP probe, which no host enters into its cache
+_UNSPECIFIED = bytes(4)  # the sender of an ARP probe, which no host enters into its cache
 # A question that gateways leave unanswered has this in a field that all hosts must ignore: ARP's target MAC address, or
 # the reserved field of NDP.
 _NOT_FOR_GATEWAYS = kernel.MARK
@@ -48,8 +48,8 @@ def strict_arp_settings() -> dict[str, int]:
     """Return the sysctls that `restore_strict_arp` would set now. One that is strict in another way is left out."""
     of_all = "ipv4/conf/all/arp_ignore"
     lax = [] if kernel.setting(of_all) in _STRICT_ARP_IGNORE else [of_all]
-    of_cards = kernel.settings_like("ipv4/conf/*/arp_ignore")
-    lax += [name for name in of_cards if kernel.setting(name) not in (None, 0, *_STRICT_ARP_IGNORE)]
+    of_interfaces = kernel.settings_like("ipv4/conf/*/arp_ignore")
+    lax += [name for name in of_interfaces if kernel.setting(name) not in (None, 0, *_STRICT_ARP_IGNORE)]
     return dict.fromkeys(lax, 1) | {"ipv4/conf/all/arp_announce": 2}
 
 
@@ -100,20 +100,20 @@ class MacWatch:
     def __init__(self, device: str) -> None:
         self._device = device
         self._mac: bytes | None = None
-        self._looks_left = 0
+        self._polls_left = 0
         self.has_just_changed()
 
     def has_just_changed(self) -> bool:
-        """Look, and return true for `MAC_CHANGE_LOOKS` looks after a change, because an announcement may get lost."""
+        """Look, and return true for `MAC_CHANGE_POLLS` looks after a change, because an announcement may get lost."""
         if not kernel.has_link(self._device):
             return False  # Many cards take a new address only while they are down, and nobody would hear of it then.
         with contextlib.suppress(OSError):  # The device has just gone.
-            former, self._mac = self._mac, mac_of(self._device)
-            self._looks_left = MAC_CHANGE_LOOKS if former not in (None, self._mac) else max(0, self._looks_left - 1)
-        return self._looks_left > 0
+            previous, self._mac = self._mac, mac_of(self._device)
+            self._polls_left = MAC_CHANGE_POLLS if previous not in (None, self._mac) else max(0, self._polls_left - 1)
+        return self._polls_left > 0
 
 
-class Message(NamedTuple):
+class NeighbourMessage(NamedTuple):
     """What a packet of ARP or NDP says about one address."""
 
     asker: Any = None  # who waits for a gateway's answer, as `AddressSocket.answer` needs it
@@ -137,30 +137,32 @@ class AddressSocket:
         """Close the socket."""
         self.socket.close()
 
-    def receive(self) -> Message:
+    def receive(self) -> NeighbourMessage:
         """Read one packet. One that is about another address says nothing."""
         packet, sender = self.socket.recvfrom(2048)
         return self._read_arp(packet) if self._address.version == 4 else self._read_ndp(packet, sender)
 
-    def _read_arp(self, packet: bytes) -> Message:
+    def _read_arp(self, packet: bytes) -> NeighbourMessage:
         if len(packet) < struct.calcsize(ARP_LAYOUT):
-            return Message()
+            return NeighbourMessage()
         *_, operation, mac, source, target_mac, target = struct.unpack_from(ARP_LAYOUT, packet)
         is_asked = operation == ASKS and target == self._address.packed
         is_for_gateways = target_mac != _NOT_FOR_GATEWAYS.to_bytes(6)
-        return Message(
+        return NeighbourMessage(
             asker=(mac, source) if is_asked and is_for_gateways else None,
             claimed_by=mac if source == self._address.packed else None,
-            is_answer_to_us=operation == ANSWERS and target == _NOBODY,
+            is_answer_to_us=operation == ANSWERS and target == _UNSPECIFIED,
         )
 
-    def _read_ndp(self, packet: bytes, sender: Any) -> Message:
+    def _read_ndp(self, packet: bytes, sender: Any) -> NeighbourMessage:
         if packet[8:_NDP_HEADER_BYTES] != self._address.packed:
-            return Message()
+            return NeighbourMessage()
         flags = int.from_bytes(packet[4:8])
         if packet[0] == _ADVERTISEMENT:
-            return Message(claimed_by=_target_mac(packet[_NDP_HEADER_BYTES:]), is_answer_to_us=bool(flags & SOLICITED))
-        return Message(asker=sender if sender[0] != "::" and flags != _NOT_FOR_GATEWAYS else None)
+            return NeighbourMessage(
+                claimed_by=_target_mac(packet[_NDP_HEADER_BYTES:]), is_answer_to_us=bool(flags & SOLICITED)
+            )
+        return NeighbourMessage(asker=sender if sender[0] != "::" and flags != _NOT_FOR_GATEWAYS else None)
 
     def answer(self, asker: Any, mac: bytes) -> None:
         """Tell the `asker` of a message that the address is at this MAC address."""
@@ -177,7 +179,7 @@ class AddressSocket:
         else:
             self.socket.sendto(advertisement(self._address, mac, OVERRIDE), ("ff02::1", 0))
 
-    def ask(self, *, spare_gateways: bool = False, source: bytes = _NOBODY) -> None:
+    def ask(self, *, spare_gateways: bool = False, source: bytes = _UNSPECIFIED) -> None:
         """Ask all hosts who has the address. This claims nothing but the `source` of an ARP request."""
         mac = mac_of(self._device)
         mark = _NOT_FOR_GATEWAYS if spare_gateways else 0

@@ -28,7 +28,7 @@ from raftstore.config import WireguardTable
 from raftstore.system.bpf import GateError
 from raftstore.wireguard.kernel.device import AT_ONCE, HANDSHAKE_EVERY_S, Device, Peer
 from raftstore.wireguard.kernel.direct_clients import DirectClients
-from raftstore.wireguard.kernel.message_tap import COOKIE_REPLY, DATA, INITIATION, RESPONSE, Message, MessageTap
+from raftstore.wireguard.kernel.message_tap import COOKIE_REPLY, DATA, INITIATION, RESPONSE, MessageTap, TappedMessage
 
 SWEEP_CLIENTS_PER_S = 500  # With more peers than this, the device is not asked each second, so that it costs the same.
 # The longest time between two sweeps. A client's counter must not grow by four initiations, which look like data.
@@ -124,14 +124,14 @@ class PeerWatch:
         """Ask the device for all peers, and return them."""
         self.read()
         self._swept_revision = None  # If this fails, so does the next look.
-        former, self._peers = self._peers, self._read_peers()
+        previous, self._peers = self._peers, self._read_peers()
         self.sweeps += 1
         self._swept_s = time.monotonic()
         self._swept_revision = self._device.revision
         self._moved = {}
         self._hinted = set()
         for key, peer in self._peers.items():
-            before = former.get(key)
+            before = previous.get(key)
             if peer is not before and peer.is_connected:
                 self._has_news |= before is None or before.endpoint != peer.endpoint or not before.is_connected
                 self._keys_at[peer.endpoint] = key
@@ -194,7 +194,7 @@ class PeerWatch:
         self._swept_revision = None
         self._has_news = True
 
-    def _note_handshake(self, kind: int, message: Message) -> None:
+    def _note_handshake(self, kind: int, message: TappedMessage) -> None:
         key = self._recipient(kind, message)
         if key is None:
             self._note_gap()
@@ -205,14 +205,14 @@ class PeerWatch:
             self._their_indexes.add(message.body[8:12], key)
             self.direct.note_answer(key, message.source)
 
-    def _note_arrival(self, kind: int, message: Message) -> None:
+    def _note_arrival(self, kind: int, message: TappedMessage) -> None:
         key = self._own_indexes.get(message.body[8:12] if kind == RESPONSE else message.body[4:8])
         if key and kind == RESPONSE:
             self._their_indexes.add(message.body[4:8], key)
         elif key and self._is_outdated(key, message.endpoint):
             self._hinted.add(key)
 
-    def _note_data(self, message: Message) -> None:
+    def _note_data(self, message: TappedMessage) -> None:
         index = message.body[4:8]
         key = self._their_indexes.get(index)
         if key is None and (key := self._connected_at(message.endpoint)):
@@ -230,8 +230,8 @@ class PeerWatch:
     def _note_moved(self, key: str, endpoint: str) -> None:
         self._has_news = True
         if (peer := self._peer(key)) is not None:
-            shaken = peer.last_handshake if _lasts_until_sweep(peer) else int(time.time())
-            self._moved[key] = replace(peer, endpoint=endpoint, last_handshake=shaken)
+            last_handshake = peer.last_handshake if _lasts_until_sweep(peer) else int(time.time())
+            self._moved[key] = replace(peer, endpoint=endpoint, last_handshake=last_handshake)
             self._keys_at[endpoint] = key
 
     def _peer(self, key: str) -> Peer | None:
@@ -247,7 +247,7 @@ class PeerWatch:
             return key != self._device.probe_key and self._is_stale()
         return peer.endpoint != endpoint or not _lasts_until_sweep(peer)
 
-    def _recipient(self, kind: int, message: Message) -> str | None:
+    def _recipient(self, kind: int, message: TappedMessage) -> str | None:
         """Return the key of the peer for which a handshake message is meant, unless the search would take too long."""
         at = _MAC1_AT[kind]
         covered, mac1 = message.body[:at], message.body[at : at + _MAC_BYTES]

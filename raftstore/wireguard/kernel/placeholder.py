@@ -28,15 +28,15 @@ def hold_places(tunnel: str, nested: Set[str], leaving: Collection[str] = ()) ->
     """
     rows = (line.partition("\t") for line in run("wg", "show", tunnel, "allowed-ips").splitlines())
     held = {key: set(prefixes.split()) - {"(none)"} for key, _, prefixes in rows if key not in leaving}
-    present = {key: held.pop(key) for key in PLACEHOLDER_KEYS if key in held}
+    current = {key: held.pop(key) for key in PLACEHOLDER_KEYS if key in held}
     wanted = set(nested).difference(*held.values())
-    if list(present.values()) == ([wanted] if wanted else []):
+    if list(current.values()) == ([wanted] if wanted else []):
         return False
     if wanted:
-        key = min(PLACEHOLDER_KEYS, key=lambda key: len(present.get(key, ())))
+        key = min(PLACEHOLDER_KEYS, key=lambda key: len(current.get(key, ())))
         lines = ["[Peer]", f"PublicKey = {key}", *(f"AllowedIPs = {prefix}" for prefix in wanted)]
         run("wg", "addconf", tunnel, "/dev/stdin", text="".join(f"{line}\n" for line in lines))
-        present.pop(key, None)
-    for former in present:
-        run("wg", "set", tunnel, "peer", former, "remove")
+        current.pop(key, None)
+    for previous in current:
+        run("wg", "set", tunnel, "peer", previous, "remove")
     return True

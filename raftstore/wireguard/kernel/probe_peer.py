@@ -41,7 +41,7 @@ _UDP_HEADER_BYTES = 8
 log = logging.getLogger("raftstore.gateway")
 
 
-class Layout(NamedTuple):
+class IpLayout(NamedTuple):
     """Where the fields of an IP packet are, if it has no options and no extension headers."""
 
     is_version: Bytes
@@ -65,8 +65,8 @@ class Layout(NamedTuple):
 
 
 LAYOUTS = {
-    4: Layout(Bytes(0, b"\x40", 0xF0), (Bytes(0, b"\x45"), Bytes(6, b"\0\0", 0x3FFF)), 9, 12, 16, 20, 1, 8),
-    6: Layout(Bytes(0, b"\x60", 0xF0), (), 6, 8, 24, 40, 58, 128),
+    4: IpLayout(Bytes(0, b"\x40", 0xF0), (Bytes(0, b"\x45"), Bytes(6, b"\0\0", 0x3FFF)), 9, 12, 16, 20, 1, 8),
+    6: IpLayout(Bytes(0, b"\x60", 0xF0), (), 6, 8, 24, 40, 58, 128),
 }
 
 
@@ -88,7 +88,7 @@ class Places(NamedTuple):
         return cls(min(outer, key=lambda own: own.version != version, default=None), one_of_each(inner + outer))
 
 
-class Admission(NamedTuple):
+class ProbeAdmission(NamedTuple):
     """What the probe's peer may do."""
 
     addresses: tuple[Address, ...] = ()  # its own, at most one of each IP version
@@ -128,10 +128,10 @@ class ProbePeer:
         self.passage: ProbePassage | None = None  # in the gate, if the gateway can be a warm standby
         self._senders: set[str] = set()
         self._retry_at_s = 0.0
-        self._told: str | None = None  # why the filter could not be set, as the log has it
+        self._logged: str | None = None  # why the filter could not be set, as the log has it
         # Any thread may read these two. None means that there is no peer.
-        self.wanted: Admission | None = None
-        self.admitted: Admission | None = None
+        self.wanted: ProbeAdmission | None = None
+        self.admitted: ProbeAdmission | None = None
 
     def use_key(self, server_key: str) -> None:
         """Derive the keys from that of the gateways."""
@@ -148,14 +148,14 @@ class ProbePeer:
         self.wanted = self.admitted = None
         self._remove_filter()
 
-    def admit(self, wanted: Admission | None) -> None:
+    def admit(self, wanted: ProbeAdmission | None) -> None:
         """Set the peer anew. If this fails, `restore` tries again."""
         self.wanted = wanted
         self._senders = set() if wanted is None else set(map(str, (*wanted.addresses, *wanted.probers)))
         self._let_through((), ())
         self._remove()
         if wanted is not None:
-            self._add(wanted if wanted.addresses and self._set_filter(wanted) else Admission())
+            self._add(wanted if wanted.addresses and self._set_filter(wanted) else ProbeAdmission())
             self._let_through(wanted.probers, self.addresses)
 
     def _let_through(self, probers: Iterable[Address], addresses: Iterable[Address]) -> None:
@@ -163,7 +163,7 @@ class ProbePeer:
             self.passage.probers.replace(probers)
             self.passage.probe_addresses.replace(addresses)
 
-    def make_way(self, clients: Iterable[Peer]) -> None:
+    def yield_to(self, clients: Iterable[Peer]) -> None:
         """Leave if one of these clients, which are about to come, has an address of the probe."""
         ours = {host_network(str(address)) for address in self.addresses}
         if ours and any(not ours.isdisjoint(client.allowed_ips) for client in clients):
@@ -195,7 +195,7 @@ class ProbePeer:
         return admitted != self.wanted and (admitted is None or time.monotonic() >= self._retry_at_s)
 
     def _is_in_kernel(
-        self, admitted: Admission, peer: Peer | None, routed: Collection[str], claimed: Collection[str]
+        self, admitted: ProbeAdmission, peer: Peer | None, routed: Collection[str], claimed: Collection[str]
     ) -> bool:
         own = set(map(str, admitted.addresses))
         if peer is None or not peer.is_set_like(Peer(self.key, frozenset(own))):
@@ -204,7 +204,7 @@ class ProbePeer:
             return False
         return not own or self._bytecode(admitted) in run("tc", "filter", "show", "dev", self._tunnel, "ingress")
 
-    def _add(self, admission: Admission) -> None:
+    def _add(self, admission: ProbeAdmission) -> None:
         self.admitted = admission  # From here on there is something to remove.
         allowed = ",".join(host_network(str(address)) for address in admission.addresses)
         run("wg", "set", self._tunnel, "peer", self.key, "allowed-ips", allowed)
@@ -221,7 +221,7 @@ class ProbePeer:
             self._remove_filter()
             self.admitted = None
 
-    def _change_routes(self, how: str, admission: Admission, *, ignore: tuple[str, ...]) -> None:
+    def _change_routes(self, how: str, admission: ProbeAdmission, *, ignore: tuple[str, ...]) -> None:
         if lines := [f"route {how} {address} dev {self._tunnel}" for address in admission.addresses]:
             run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=ignore)
 
@@ -230,7 +230,7 @@ class ProbePeer:
         if which("tc"):
             run("tc", "filter", "del", "dev", self._tunnel, *_FILTER, ignore=error_texts.ANY_ERROR)
 
-    def _set_filter(self, admission: Admission) -> bool:
+    def _set_filter(self, admission: ProbeAdmission) -> bool:
         self._retry_at_s = time.monotonic() + RETRY_FILTER_S
         program = ("direct-action", "bytecode", self._bytecode(admission))
         try:
@@ -238,17 +238,17 @@ class ProbePeer:
                 run("tc", "qdisc", "add", "dev", self._tunnel, "clsact", ignore=error_texts.ANY_ERROR)
             run("tc", "filter", "replace", "dev", self._tunnel, *_FILTER, *program)
         except CommandError as problem:
-            if self._told != str(problem):
+            if self._logged != str(problem):
                 log.warning("%s lets probes make only a handshake: %s", self._node_id, problem)
-            self._told = str(problem)
+            self._logged = str(problem)
             return False
         return True
 
-    def _bytecode(self, admission: Admission) -> str:
+    def _bytecode(self, admission: ProbeAdmission) -> str:
         rules = (rule for address in admission.addresses for rule in self._rules(address, admission))
         return as_bytecode(compile_rules(rules, otherwise=_GO_ON))
 
-    def _rules(self, own: Address, admission: Admission) -> Iterator[Rule]:
+    def _rules(self, own: Address, admission: ProbeAdmission) -> Iterator[Rule]:
         layout = LAYOUTS[own.version]
         is_ours = [layout.is_version, Bytes(layout.source, own.packed)]
         is_ping = [*layout.carries(layout.icmp), Bytes(layout.body, bytes([layout.echo_request]))]

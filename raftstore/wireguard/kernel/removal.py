@@ -1,7 +1,7 @@
 """Takes all that a gateway has set up out of the kernel again, except its gate. The gateway must have ended.
 
 Only what bears the gateway's marks goes. Each step is planned from what the kernel has, so a later call finishes an
-interrupted one. Sysctls can bear no mark, so `install` notes their values beforehand with `present_sysctls`.
+interrupted one. Sysctls can bear no mark, so `install` notes their values beforehand with `current_sysctls`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftstore.wireguard.kernel.warm_routes import has_warm_rules, remove_warm_r
 _SET_TO = {"arp_ignore": 1, "arp_announce": 2, "proxy_delay": 0, "proxy_ndp": 1, "accept_ra": 2, "send_redirects": 0}
 
 
-def removal_steps(settings: WireguardTable, node_id: str, former_sysctls: Mapping[str, int]) -> Iterator[PlannedStep]:
+def removal_steps(settings: WireguardTable, node_id: str, previous_sysctls: Mapping[str, int]) -> Iterator[PlannedStep]:
     """Yield the steps. The device goes first, and takes its peers, addresses and routes along.
 
     So no client can pass when the rules and the NAT go. What another gateway on this machine needs too stays.
@@ -36,8 +36,8 @@ def removal_steps(settings: WireguardTable, node_id: str, former_sysctls: Mappin
         yield PlannedStep("remove the routes for absent clients", partial(remove_fallback_routes, ours))
     if has_warm_rules(ours):
         yield PlannedStep("remove the rule for the routes of warm clients", partial(remove_warm_rules, ours))
-    for card in leftovers.cards_with_proxy_entries():
-        yield from leftovers.proxy_steps(card, ours[0] if ours else "")
+    for interface in leftovers.interfaces_with_proxy_entries():
+        yield from leftovers.proxy_steps(interface, ours[0] if ours else "")
     if not others and forwarding.has_remains():
         yield PlannedStep("end the forwarding that the gateway has switched on", forwarding.end_forwarding)
     for device in masquerade.devices_with_table():
@@ -45,10 +45,10 @@ def removal_steps(settings: WireguardTable, node_id: str, former_sysctls: Mappin
             yield leftovers.nat_step(device)
     yield from leftovers.address_steps(replace(settings, address=""), node_id)
     if not others:  # last, because the kernel would answer ARP for the virtual IP
-        yield from _restoring_steps(former_sysctls)
+        yield from _restoring_steps(previous_sysctls)
 
 
-def present_sysctls(settings: WireguardTable) -> dict[str, int]:
+def current_sysctls(settings: WireguardTable) -> dict[str, int]:
     """Return the values of the sysctls that a gateway may change, by their paths below /proc/sys/net."""
     inner = settings.inner
     names = [*kernel.settings_like("ipv4/conf/*/arp_ignore"), "ipv4/conf/all/arp_announce"]
@@ -60,9 +60,9 @@ def present_sysctls(settings: WireguardTable) -> dict[str, int]:
     return {name: value for name in names if (value := kernel.setting(name)) is not None}
 
 
-def _restoring_steps(former: Mapping[str, int]) -> Iterator[PlannedStep]:
+def _restoring_steps(previous: Mapping[str, int]) -> Iterator[PlannedStep]:
     """Yield the steps that give sysctls their former values. One that somebody else has changed since stays."""
-    for name, value in former.items():
+    for name, value in previous.items():
         now = kernel.setting(name)
         if now is not None and now == _SET_TO.get(name.rpartition("/")[2]) != value:
             yield PlannedStep(

@@ -20,8 +20,8 @@ from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.state import Address, Network
 
-UNANSWERED_LOOKS = 3  # At so many looks, a second apart, clients must have sent something before the gateway warns.
-PACKETS_PER_LOOK_MAX = 1_000  # So many packets are read at one look.
+UNANSWERED_POLLS = 3  # At so many looks, a second apart, clients must have sent something before the gateway warns.
+PACKETS_PER_POLL_MAX = 1_000  # So many packets are read at one look.
 
 _ALL_PROTOCOLS = 3
 _SOL_PACKET = 263
@@ -30,7 +30,7 @@ _ADDRESSES = {0x0800: struct.Struct("12x4s4s"), 0x86DD: struct.Struct("8x16s16s"
 _HEADER_BYTES = 40
 
 
-class AnswerWatch:
+class ReturnPathWatch:
     """Watches the ranges that need a route. It reads only the addresses of packets."""
 
     def __init__(self, settings: WireguardTable) -> None:
@@ -45,7 +45,7 @@ class AnswerWatch:
             self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
             self._socket.bind((settings.device, _ALL_PROTOCOLS))
 
-    def look(self, behind_clients: Collection[Network], probes: Collection[Address] = ()) -> None:
+    def poll(self, behind_clients: Collection[Network], probes: Collection[Address] = ()) -> None:
         """Read what has passed the tunnel since the last look. Hosts in `behind_clients` are no inside hosts.
 
         An answer to one of `probes` proves the route. Their silence proves nothing, because most need no answer.
@@ -61,7 +61,7 @@ class AnswerWatch:
                 (answered if is_to_client else asking).update(n for n in self._unanswered if client in n)
         _, missed = struct.unpack("II", self._socket.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8))
         counted = set() if missed else asking  # The answers may be among the packets that were missed.
-        self._unanswered = {n: looks + (n in counted) for n, looks in self._unanswered.items() if n not in answered}
+        self._unanswered = {n: polls + (n in counted) for n, polls in self._unanswered.items() if n not in answered}
         if not self._unanswered:
             self.close()
 
@@ -75,8 +75,8 @@ class AnswerWatch:
         problem = "clients in {} get no answer from inside hosts, and that range is no part of the network of {}"
         return [
             Finding(Severity.WARNS, problem.format(clients, self._inner), inspection.route_remedy(clients))
-            for clients, looks in self._unanswered.items()
-            if looks >= UNANSWERED_LOOKS
+            for clients, polls in self._unanswered.items()
+            if polls >= UNANSWERED_POLLS
         ]
 
     def close(self) -> None:
@@ -89,7 +89,7 @@ class AnswerWatch:
 def _packets(listener: socket.socket) -> Iterator[tuple[bool, Address, Address]]:
     """Yield for each packet that waits whether it goes to a client, the client's address, and the other one."""
     with contextlib.suppress(OSError):  # There is no more, or the device is down.
-        for _ in range(PACKETS_PER_LOOK_MAX):
+        for _ in range(PACKETS_PER_POLL_MAX):
             header, (_, protocol, direction, *_) = listener.recvfrom(_HEADER_BYTES)
             if (layout := _ADDRESSES.get(protocol)) and len(header) >= layout.size:
                 source, destination = map(ip_address, layout.unpack_from(header))

@@ -74,7 +74,7 @@ class KernelRoute(NamedTuple):
     is_kept: bool  # whether it has the protocol in `KEPT`
 
 
-class _Group(NamedTuple):
+class _RouteGroup(NamedTuple):
     """Routes that differ only in the address of their destination."""
 
     first: KernelRoute
@@ -95,7 +95,7 @@ class _Group(NamedTuple):
 class Routes:
     """The routes of one IP version at one moment. To iterate over them costs microseconds for each."""
 
-    def __init__(self, groups: list[_Group]) -> None:
+    def __init__(self, groups: list[_RouteGroup]) -> None:
         self.groups = groups
 
     def __eq__(self, other: object) -> bool:
@@ -260,7 +260,7 @@ def _parse(version: int, dumped: Mapping[bytes, list[bytes]]) -> Routes:
             next_hops=_next_hops(attributes, flags, devices) if kind == _RTN_UNICAST else (),
             is_kept=protocol == _RTPROT_KERNEL,
         )
-        groups.append(_Group(first, addresses))
+        groups.append(_RouteGroup(first, addresses))
     return Routes(groups)
 
 

@@ -13,7 +13,7 @@ from raftstore.system import error_texts
 from raftstore.system.programs import run
 from raftstore.wireguard.kernel import state as kernel
 
-SILENT_LOOKS = 2  # An entry must have failed at so many looks in a row, because a client may just be moving.
+SILENT_POLLS = 2  # An entry must have failed at so many looks in a row, because a client may just be moving.
 ASKED_AGAIN_MAX = 64  # So many addresses are watched for which no gateway has answered ARP or NDP.
 
 
@@ -22,11 +22,11 @@ class SilentNeighbours:
 
     def __init__(self, inner: str) -> None:
         self._inner = inner
-        self._looks: Counter[str] = Counter()
+        self._failures: Counter[str] = Counter()
 
     def is_asking(self) -> bool:
         """Return whether the last `confirm` has let the kernel ask. An answer to that is no notification."""
-        return bool(self._looks)
+        return bool(self._failures)
 
     def failed(self) -> list[str]:
         """Ask the kernel for which addresses it has got no answer."""
@@ -36,8 +36,8 @@ class SilentNeighbours:
     def confirm(self, failed: Iterable[str]) -> list[str]:
         """Let the kernel ask again for these addresses, and return those that have failed at the last looks too."""
         silent = sorted(failed)[:ASKED_AGAIN_MAX]
-        self._looks = Counter({address: self._looks[address] + 1 for address in silent})
+        self._failures = Counter({address: self._failures[address] + 1 for address in silent})
         if silent:  # An old release of `ip` does not know `use`. Then only the clients' packets make the kernel ask.
             lines = (f"neigh replace {address} dev {self._inner} nud none use" for address in silent)
             run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=error_texts.ANY_ERROR)
-        return [address for address, looks in self._looks.items() if looks >= SILENT_LOOKS]
+        return [address for address, polls in self._failures.items() if polls >= SILENT_POLLS]

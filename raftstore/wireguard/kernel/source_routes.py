@@ -20,7 +20,7 @@ from raftstore.system.programs import run
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.routes import KernelRoute, NextHop, machine_routes, table_routes
-from raftstore.wireguard.kernel.state import KEPT, LOCAL_TABLE, MAIN_TABLE, Network, Rule
+from raftstore.wireguard.kernel.state import KEPT, LOCAL_TABLE, MAIN_TABLE, Network, RoutingRule
 
 SOURCE_TABLES = range(5182, 5198)  # The gateway takes the first one that nobody else uses.
 RULE_PRIORITY = 5182
@@ -47,12 +47,12 @@ class SourceRoutes:
         table = self._free_table(rules)
         if table is None:
             return []  # `findings` tells.
-        former = self._our_routes()
-        present = self._set_routes(self._copies(table), former)
-        changed = [] if present == former else ["the routes for handshake initiations"]
+        previous = self._our_routes()
+        current = self._set_routes(self._copies(table), previous)
+        changed = [] if current == previous else ["the routes for handshake initiations"]
         priority = min((rule.priority for rule in rules if self._is_our_rule(rule)), default=RULE_PRIORITY)
         changed += self._set_rule(priority, table, rules)
-        if priority > FIRST_PRIORITY and self._misrouted(present):
+        if priority > FIRST_PRIORITY and self._misrouted(current):
             changed += self._set_rule(FIRST_PRIORITY, table, kernel.rules(self._version))
         return changed
 
@@ -76,7 +76,7 @@ class SourceRoutes:
             return [Finding(Severity.NOTE, problem, f"run `ip route add default via ROUTER dev {self._outer}`")]
         return []
 
-    def is_of_former_release(self) -> bool:
+    def is_of_old_release(self) -> bool:
         """Return whether the rule was left by the release that marked nothing as its own."""
         return any(self._is_our_rule(rule) and not rule.is_kept for rule in kernel.rules(self._version))
 
@@ -94,7 +94,7 @@ class SourceRoutes:
         tables = (table_routes(self._version, table) for table in SOURCE_TABLES)
         return {route for routes in tables for route in routes.where(self._is_our_route)}
 
-    def _free_table(self, rules: list[Rule]) -> int | None:
+    def _free_table(self, rules: list[RoutingRule]) -> int | None:
         taken = {_table_of(rule) for rule in rules if not self._is_our_rule(rule)}
         unused = (table for table in SOURCE_TABLES if table not in taken)
         return next((t for t in unused if not table_routes(self._version, t).where(self._is_foreign_route)), None)
@@ -125,29 +125,29 @@ class SourceRoutes:
         way = hop._replace(router=None) if hop.router in own else hop
         return route._replace(table=table, source=self._source, next_hops=(way,), is_kept=True)
 
-    def _set_routes(self, wanted: list[KernelRoute], present: set[KernelRoute]) -> set[KernelRoute]:
+    def _set_routes(self, wanted: list[KernelRoute], current: set[KernelRoute]) -> set[KernelRoute]:
         """Add before removing, so that no packet finds the table empty. Returns the routes that we have then.
 
         A copy that the kernel refuses is left out, because one odd route must not stop the gateway. `findings` tells if
         that matters.
         """
         places = {_place(route) for route in wanted}
-        lines = [f"route replace {_place(r)} {_way(r)} {KEPT}" for r in wanted if r not in present]
-        lines += [f"route del {_place(route)}" for route in present if _place(route) not in places]
+        lines = [f"route replace {_place(r)} {_way(r)} {KEPT}" for r in wanted if r not in current]
+        lines += [f"route del {_place(route)}" for route in current if _place(route) not in places]
         kernel.ip_batch(self._version, lines, ignore=error_texts.ANY_ERROR)
-        return self._our_routes() if lines else present
+        return self._our_routes() if lines else current
 
     # --- the rule -----------------------------------------------------------------------------------------------------
-    def _is_our_rule(self, rule: Rule) -> bool:
+    def _is_our_rule(self, rule: RoutingRule) -> bool:
         return _port_of(rule) == self._port
 
-    def _set_rule(self, priority: int, table: int, rules: list[Rule]) -> list[str]:
+    def _set_rule(self, priority: int, table: int, rules: list[RoutingRule]) -> list[str]:
         """Add before removing. Of two rules that differ only in their protocol, `ip` removes the older one."""
         words = partial(_rule_words, self._port)
         wanted = words(priority, table)
-        present = {(words(r.priority, r.fields["table"]), r.is_kept) for r in rules if self._is_our_rule(r)}
-        lines = [] if (wanted, True) in present else [f"rule add {wanted} {KEPT}"]
-        lines += [f"rule del {former}" for former, _ in present - {(wanted, True)}]
+        current = {(words(r.priority, r.fields["table"]), r.is_kept) for r in rules if self._is_our_rule(r)}
+        lines = [] if (wanted, True) in current else [f"rule add {wanted} {KEPT}"]
+        lines += [f"rule del {previous}" for previous, _ in current - {(wanted, True)}]
         kernel.ip_batch(self._version, lines)
         return ["the rule for handshake initiations"] if lines else []
 
@@ -180,7 +180,7 @@ class NoSourceRoutes:
         """Return nothing, because the machine's own routes are the operator's matter."""
         return []
 
-    def is_of_former_release(self) -> bool:
+    def is_of_old_release(self) -> bool:
         """Return false, because that release always had a virtual IP."""
         return False
 
@@ -192,7 +192,7 @@ def source_routes_of(settings: WireguardTable) -> SourceRoutes | NoSourceRoutes:
     return SourceRoutes(settings.outer, settings.device, settings.address, settings.port)
 
 
-def former_lines(settings: WireguardTable, version: int, ports_of_others: Collection[int]) -> list[str]:
+def stale_lines(settings: WireguardTable, version: int, ports_of_others: Collection[int]) -> list[str]:
     """Return the commands of `ip` that remove the rules and routes of another port or virtual IP than in `settings`.
 
     What belongs to the gateways with `ports_of_others` stays. The rules go last, because they lead to the routes.
@@ -218,11 +218,11 @@ def is_source_for(address: str, ports: Collection[int]) -> bool:
     return any(route.source == address for table in tables for route in table_routes(version, table))
 
 
-def _table_of(rule: Rule) -> int:
+def _table_of(rule: RoutingRule) -> int:
     return int(rule.fields.get("table", 0))
 
 
-def _port_of(rule: Rule) -> int | None:
+def _port_of(rule: RoutingRule) -> int | None:
     """Return the UDP port of a rule that looks like a gateway's, or None."""
     fields = {name: value for name, value in rule.fields.items() if name != "table"}
     port = fields.pop("sport", None)

@@ -72,7 +72,7 @@ class _Details(NamedTuple):
     kind_of_master: str
 
 
-class Rule(NamedTuple):
+class RoutingRule(NamedTuple):
     """A rule of policy routing."""
 
     priority: int
@@ -138,10 +138,10 @@ def has_link(device: str) -> bool:
     return ~flags & (_IFF_UP | _IFF_RUNNING) == 0
 
 
-def rules(version: int) -> list[Rule]:
+def rules(version: int) -> list[RoutingRule]:
     """Return the rules of policy routing for this IP version."""
     return [
-        Rule(
+        RoutingRule(
             priority=entry["priority"],
             fields={name: value for name, value in entry.items() if name not in _RULE_DETAILS},
             is_kept=entry.get("protocol") == _KERNEL_PROTOCOL,

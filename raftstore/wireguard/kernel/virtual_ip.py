@@ -12,9 +12,9 @@ from ipaddress import ip_address
 from raftstore.system import error_texts
 from raftstore.system.programs import run
 from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.address_conflicts import AddressConflicts
 from raftstore.wireguard.kernel.findings import Finding
 from raftstore.wireguard.kernel.neighbours import AddressSocket, MacWatch, mac_of, multicast_mac, restore_strict_arp
-from raftstore.wireguard.kernel.rivals import Rivals
 
 ASK_EVERY_S = 2.0  # how often a gateway that answers for the virtual IP asks whether somebody else does
 SETTLE_S = 1.0  # For so long after it has begun to answer, a claim may be a late one of the former holder.
@@ -53,23 +53,23 @@ class VirtualIp:
 class AnsweredIp(VirtualIp, ABC):
     """A virtual IP for which this process answers ARP or NDP on the device `outer`. A dead one answers nobody.
 
-    While it answers, no other gateway tells another MAC address. So whoever does is a rival, unless `minds_rivals` is
-    false because the network itself may answer, as that of a cloud does.
+    While this gateway answers, no other gateway announces a different MAC address, so any such claim is an address
+    conflict. `detects_conflicts` is false where the network itself may answer, as in a cloud.
     """
 
-    def __init__(self, outer: str, address: str, *, minds_rivals: bool = True) -> None:
+    def __init__(self, outer: str, address: str, *, detects_conflicts: bool = True) -> None:
         super().__init__(outer, address)
         self._lan = AddressSocket(outer, self._address)
         self.socket = self._lan.socket
         self.readers[self.socket] = self.answer
-        self._minds_rivals = minds_rivals
-        self._rivals = Rivals(address, outer)
-        self._card = MacWatch(outer)
-        self._told: tuple[bytes, float] | None = None  # the MAC address that it tells, and since when
+        self._detects_conflicts = detects_conflicts
+        self._conflicts = AddressConflicts(address, outer)
+        self._mac_watch = MacWatch(outer)
+        self._announced: tuple[bytes, float] | None = None  # the MAC address that it tells, and since when
         self._ask_at_s = 0.0
 
     @abstractmethod
-    def _mac_to_tell(self) -> bytes | None:
+    def _mac_to_announce(self) -> bytes | None:
         """Return the MAC address to which hosts should send now, or None to tell them nothing."""
 
     def answer(self) -> None:
@@ -78,39 +78,39 @@ class AnsweredIp(VirtualIp, ABC):
             message = self._lan.receive()
             if message.asker is None and message.claimed_by is None:
                 return
-            mac = self._mac_to_tell()
+            mac = self._mac_to_announce()
             if self._is_settled(mac) and message.claimed_by not in (None, mac):
-                self._rivals.note(message.claimed_by)
+                self._conflicts.note(message.claimed_by)
             if mac is not None and message.asker is not None and message.claimed_by != mac:
                 self._lan.answer(message.asker, mac)
 
     def _is_settled(self, mac: bytes | None) -> bool:
         """Take note of what this gateway tells now, and return whether any other claim is that of a rival."""
-        told = self._told
-        if mac is None or told is None or told[0] != mac:
-            self._told = None if mac is None else (mac, time.monotonic())
+        announced = self._announced
+        if mac is None or announced is None or announced[0] != mac:
+            self._announced = None if mac is None else (mac, time.monotonic())
             return False
-        return self._minds_rivals and time.monotonic() >= told[1] + SETTLE_S
+        return self._detects_conflicts and time.monotonic() >= announced[1] + SETTLE_S
 
-    def tell_all(self) -> None:
+    def broadcast(self) -> None:
         """Send a gratuitous ARP or its twin of NDP, so that all hosts of the LAN forget any other MAC address."""
         with contextlib.suppress(OSError):  # The device may be down. `has_link` tells.
-            if (mac := self._mac_to_tell()) is not None:
+            if (mac := self._mac_to_announce()) is not None:
                 self._lan.announce(mac)
 
     def watch(self) -> None:
         """Ask for rivals. Announce the address when one has gone, and when the card has got another MAC address."""
-        has_rival_gone = self._rivals.forget_silent()
-        if self._card.has_just_changed() or has_rival_gone:
-            self.tell_all()
+        has_conflict_ended = self._conflicts.forget_silent()
+        if self._mac_watch.has_just_changed() or has_conflict_ended:
+            self.broadcast()
         with contextlib.suppress(OSError):
-            if self._is_settled(self._mac_to_tell()) and time.monotonic() >= self._ask_at_s:
+            if self._is_settled(self._mac_to_announce()) and time.monotonic() >= self._ask_at_s:
                 self._ask_at_s = time.monotonic() + ASK_EVERY_S
                 self._lan.ask()
 
     def findings(self) -> list[Finding]:
         """Name the rivals."""
-        return self._rivals.findings()
+        return self._conflicts.findings()
 
 
 class SharedIp(AnsweredIp):
@@ -127,7 +127,7 @@ class SharedIp(AnsweredIp):
         super().__init__(outer, address)
         self._mac = multicast_mac(self._address)
 
-    def _mac_to_tell(self) -> bytes | None:
+    def _mac_to_announce(self) -> bytes | None:
         return self._mac if self._is_set else None  # Before the bootstrap the address may be that of the old server.
 
     def restore(self) -> list[str]:
@@ -144,7 +144,9 @@ class SharedIp(AnsweredIp):
 def listeners(mac: bytes) -> list[str]:
     """Return the cards that were told to listen to this multicast address. A bond's ports only follow their bond."""
     entries = [line.split() for line in (kernel.TABLES / "dev_mcast").read_text(errors="replace").splitlines()]
-    return [card for _, card, _, is_told, address in entries if address == mac.hex() and is_told != "0"]
+    return [
+        interface for _, interface, _, is_explicit, address in entries if address == mac.hex() and is_explicit != "0"
+    ]
 
 
 def marked_addresses() -> list[str]:
@@ -156,9 +158,11 @@ def marked_addresses() -> list[str]:
 class FloatingIp(AnsweredIp):
     """The virtual IP of the mode `floating`. Only while `is_held()` is true, this tells the card's own MAC address."""
 
-    def __init__(self, outer: str, address: str, is_held: Callable[[], bool], *, minds_rivals: bool = True) -> None:
-        super().__init__(outer, address, minds_rivals=minds_rivals)
+    def __init__(
+        self, outer: str, address: str, is_held: Callable[[], bool], *, detects_conflicts: bool = True
+    ) -> None:
+        super().__init__(outer, address, detects_conflicts=detects_conflicts)
         self._is_held = is_held
 
-    def _mac_to_tell(self) -> bytes | None:
+    def _mac_to_announce(self) -> bytes | None:
         return mac_of(self._outer) if self._is_held() else None

@@ -19,7 +19,7 @@ from raftstore.wireguard.kernel.data_path import KernelPath, OuterAddress
 from raftstore.wireguard.kernel.device import Peer, usable_endpoint
 from raftstore.wireguard.kernel.findings import Finding
 from raftstore.wireguard.kernel.senders import AGAIN_MS, SenderWatch, without_senders
-from raftstore.wireguard.modes.standby import StandbyDevice, standby_peer
+from raftstore.wireguard.modes.balanced_device import StandbyDevice, standby_peer
 
 ASKING_SHARE = 0.2  # of the time, at most, the device is asked for handshakes and told whom to call
 ASKING_BURST_S = 0.5  # So much of that time can be saved up, so that a client is fetched without a pause.
@@ -87,9 +87,9 @@ class BalancedPath(KernelPath):
         self._proofs = {}
         return Heard(proofs, senders.difference(self.device.connected_from))
 
-    def begin_rounds(self, calls: Iterable[tuple[str, str]]) -> None:
+    def begin_rounds(self, handshakes: Iterable[tuple[str, str]]) -> None:
         """Send handshake initiations to these sessions' clients at these endpoints. `listen` repeats them."""
-        for session_id, remote in calls:
+        for session_id, remote in handshakes:
             blank = self._read.get(self._table.get(session_id, b""))
             if blank is not None and blank.key not in self._proofs and (endpoint := usable_endpoint(remote)):
                 self.device.begin_round(blank.key, endpoint)
@@ -120,9 +120,9 @@ class BalancedPath(KernelPath):
         except NotReadyYet:  # The gateway finds that at its next look, and opens the data path anew.
             return
         with self._budget.spending():
-            proofs, to_call = self.device.attend(self._blanks, self.calls.waiting)
+            proofs, to_initiate = self.device.attend(self._blanks, self.handshakes.waiting)
             self._proofs |= proofs
-            self.calls.answer_hints(to_call)
+            self.handshakes.answer_hints(to_initiate)
         self._ask_at_s = time.monotonic() + (ASK_UNHEARD_EVERY_S if self._watch is None else ASK_EVERY_S)
 
 

@@ -51,7 +51,7 @@ class FloatingPath(KernelPath):
         super().__init__(settings, node_id, make_virtual_ip)
         self._warm: dict[str, Peer] = {}  # by key, from before each is set until it is removed or served
         self._damaged: set[str] = set()
-        self._untold: deque[str] = deque()  # those of them that `damaged` has yet to return
+        self._unreported: deque[str] = deque()  # those of them that `damaged` has yet to return
 
     def _make_device(self, key: str) -> WarmDevice:
         return WarmDevice(self._settings.device, self._warm, self._note_damage, key=key, port=self._settings.port)
@@ -67,7 +67,7 @@ class FloatingPath(KernelPath):
         if super().is_intact(gate):
             return True
         if self._warm:
-            self._untold.extend(self._warm)
+            self._unreported.extend(self._warm)
             with contextlib.suppress(CommandError):  # The standby removes them too, and tells if that fails.
                 self.cool_peers(list(self._warm))
         return False
@@ -105,11 +105,11 @@ class FloatingPath(KernelPath):
     def _note_damage(self, key: str) -> None:
         if key not in self._damaged:
             self._damaged.add(key)
-            self._untold.append(key)
+            self._unreported.append(key)
 
     def damaged(self) -> list[str]:
         """Return the keys of the warm peers that must be set anew, each once. Another thread may ask."""
-        return [self._untold.popleft() for _ in range(len(self._untold))]
+        return [self._unreported.popleft() for _ in range(len(self._unreported))]
 
     # --- the switch ---------------------------------------------------------------------------------------------------
     def switch(self, staying: Collection[Peer]) -> None:
@@ -127,11 +127,11 @@ class FloatingPath(KernelPath):
             self.addresses.settle(addresses)
             self._claim_networks(networks_of(staying))
 
-    def call_warmed(self, peers: Collection[Peer]) -> None:
+    def initiate_warmed(self, peers: Collection[Peer]) -> None:
         """Call these peers, which have stayed. Those without an endpoint only get their keepalive."""
         self.check_devices()
         there = [peer for peer in peers if peer.key in self.device.keys]
-        self.calls.ask(there, announces=True)
+        self.handshakes.ask(there, announces=True)
         self.device.update(peer for peer in there if peer.keepalive and not peer.endpoint)
 
     def settle(self, peers: list[Peer]) -> bool:
@@ -139,7 +139,7 @@ class FloatingPath(KernelPath):
 
         Returns False, and does nothing, while calls are waiting.
         """
-        if self.calls.waiting:
+        if self.handshakes.waiting:
             return False
         if not self._warm:  # Otherwise they have left, and are warm again.
             self.check_devices()

@@ -26,14 +26,14 @@ from raftstore.wireguard.modes.announce import run_announce_program
 from raftstore.wireguard.modes.balanced_path import BalancedPath
 from raftstore.wireguard.modes.floating_path import FloatingPath
 
-TELL_AGAIN_AFTER_S = (0.25, 0.75, 1.75)  # when the gratuitous ARP for the virtual IP is repeated
+ANNOUNCE_AGAIN_AFTER_S = (0.25, 0.75, 1.75)  # when the gratuitous ARP for the virtual IP is repeated
 ANNOUNCE_EVERY_MIN_MS = 1_000
 
 
 class SharedSide:
     """WireGuard's side of the mode `shared`, from which the others derive."""
 
-    tells_whom_it_dials: ClassVar[bool] = False  # whether a dialled endpoint counts as the client's for a moment
+    reports_dialled_endpoints: ClassVar[bool] = False  # whether a dialled endpoint counts as the client's for a moment
 
     def __init__(self, settings: WireguardTable) -> None:
         self._settings = settings
@@ -85,7 +85,7 @@ class FloatingSide(SharedSide):
             self._settings.outer,
             self._settings.address,
             lambda: self._rules.held_epoch() is not None,
-            minds_rivals=self._program is None,
+            detects_conflicts=self._program is None,
         )
         return self._virtual_ip
 
@@ -94,9 +94,9 @@ class FloatingSide(SharedSide):
             await run_announce_program(
                 self._program, self._settings.address, self._node_id, epoch, is_repetition=self._rules.is_announced()
             )
-        self._virtual_ip.tell_all()
-        for after_s in TELL_AGAIN_AFTER_S:
-            asyncio.get_running_loop().call_later(after_s, self._virtual_ip.tell_all)
+        self._virtual_ip.broadcast()
+        for after_s in ANNOUNCE_AGAIN_AFTER_S:
+            asyncio.get_running_loop().call_later(after_s, self._virtual_ip.broadcast)
 
 
 class BalancedSide(SharedSide):
@@ -104,11 +104,11 @@ class BalancedSide(SharedSide):
 
     # A dialled client answers to the virtual IP, and so perhaps to another gateway. That one takes the answer as a hint
     # only if the cluster knows the endpoint.
-    tells_whom_it_dials = True
+    reports_dialled_endpoints = True
 
     def __init__(self, settings: WireguardTable) -> None:
         super().__init__(settings)
-        self._calling = Batches(self._call_all)
+        self._initiating = Batches(self._initiate_all)
         self._context: ModeContext
         self._path: BalancedPath
         self._thread: Executor
@@ -138,10 +138,10 @@ class BalancedSide(SharedSide):
 
     async def call(self, session_id: str, remote: str) -> None:
         """Begin one round of handshake initiations, unless the client has a working session here."""
-        await self._calling.add((session_id, remote))
+        await self._initiating.add((session_id, remote))
 
-    async def _call_all(self, calls: list[tuple[str, str]]) -> None:
-        await asyncio.get_running_loop().run_in_executor(self._thread, self._path.begin_rounds, calls)
+    async def _initiate_all(self, handshakes: list[tuple[str, str]]) -> None:
+        await asyncio.get_running_loop().run_in_executor(self._thread, self._path.begin_rounds, handshakes)
 
 
 class _OwnAddress:

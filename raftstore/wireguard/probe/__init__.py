@@ -13,7 +13,7 @@ The other modules let gateways probe each other. `mutual.py` puts them together:
 | `notice.py` | tells the other gateways the results |
 | `blame.py` | decides whose fault a failed probe is |
 | `judging.py` | keeps this gateway's faults and disputes until their step passes |
-| `sentences.py` | describes them to the operator |
+| `messages.py` | describes them to the operator |
 
 `kernel/probe_peer.py` is the side that is probed.
 """

@@ -19,9 +19,9 @@ from raftstore.wireguard.kernel.probe_passage import PROBE_PORTS
 from raftstore.wireguard.kernel.probe_peer import MAGIC, TOKEN_BYTES
 from raftstore.wireguard.probe import packets
 from raftstore.wireguard.probe.control import control_token
-from raftstore.wireguard.probe.notice import Address, Check
+from raftstore.wireguard.probe.notice import Address, ProbeCheck
 from raftstore.wireguard.probe.protocol import CookieReceived, Established, Initiator, PacketReceived
-from raftstore.wireguard.probe.streaks import Outcome
+from raftstore.wireguard.probe.streaks import AttemptOutcome
 from raftstore.wireguard.probe.tap import Tap
 
 REPEAT_AFTER_S = 0.3  # Then the packets without an answer are sent again.
@@ -37,10 +37,12 @@ _turns = count(secrets.randbelow(len(PROBE_PORTS)))
 class Plan(NamedTuple):
     """What an attempt tries."""
 
-    handshake: Check
+    handshake: ProbeCheck
     source: Address  # on the device `outer`
     target: Address
-    errands: Mapping[Check, tuple[Address, Address]]  # the source and the destination of a packet in the tunnel
+    probe_packets: Mapping[
+        ProbeCheck, tuple[Address, Address]
+    ]  # the source and the destination of a packet in the tunnel
 
 
 class Attempt:
@@ -51,14 +53,14 @@ class Attempt:
         self._port = port
         self._initiator = initiator
         self._now_ns = now_ns
-        self._waiting = {secrets.token_bytes(TOKEN_BYTES): check for check in plan.errands}
-        self._passed: set[Check] = set()
-        self._controlled: set[Check] = set()
+        self._waiting = {secrets.token_bytes(TOKEN_BYTES): check for check in plan.probe_packets}
+        self._passed: set[ProbeCheck] = set()
+        self._controlled: set[ProbeCheck] = set()
         self._cookies = 0
         self._is_complete = asyncio.Event()
         self._socket: socket.socket
 
-    async def run(self, device: str, tap: Tap) -> Outcome:
+    async def run(self, device: str, tap: Tap) -> AttemptOutcome:
         """Return what has got through. Raises OSError if this machine cannot send, which proves nothing.
 
         The socket is bound to the device, so that a packet for the virtual IP leaves the machine.
@@ -75,7 +77,7 @@ class Attempt:
                 tap.listeners.remove(self._receive)
             if self._passed:  # After an answer to which nothing follows, WireGuard would begin a handshake itself.
                 self._send(self._initiator.seal(b""))
-        return Outcome(self._passed, self._controlled)
+        return AttemptOutcome(self._passed, self._controlled)
 
     def _bind(self) -> None:
         for turn in islice(_turns, PORTS_TRIED_MAX):
@@ -89,7 +91,7 @@ class Attempt:
     async def _wait_and_repeat(self) -> None:
         for repeat in range(REPEATS + 1):
             if repeat and self._passed:
-                self._send_errands()
+                self._send_probe_packets()
             elif repeat == HANDSHAKE_REPEAT:
                 self._send(self._initiator.initiation(self._now_ns()))
             with contextlib.suppress(TimeoutError):
@@ -104,7 +106,7 @@ class Attempt:
         match self._initiator.receive(payload, self._now_ns()):
             case Established():
                 self._passed.add(self._plan.handshake)
-                self._send_errands()
+                self._send_probe_packets()
                 self._note(b"")
             case CookieReceived() if self._cookies < COOKIES_MAX:
                 self._cookies += 1
@@ -120,9 +122,9 @@ class Attempt:
         if self._passed and not self._waiting:
             self._is_complete.set()
 
-    def _send_errands(self) -> None:
+    def _send_probe_packets(self) -> None:
         for token, check in self._waiting.items():
-            source, destination = self._plan.errands[check]
+            source, destination = self._plan.probe_packets[check]
             if check.step == "forwarding":  # to WireGuard's port, because every network lets that reach a gateway
                 source_port = secrets.choice(_SOURCE_PORTS)
                 packet = packets.datagram(source, destination, source_port, self._port, MAGIC + token)

@@ -25,7 +25,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from raftstore.wireguard.probe.notice import FORWARDING, OF_HOLDER, Check, Notice, Result
+from raftstore.wireguard.probe.notice import FORWARDING, OF_HOLDER, Notice, ProbeCheck, Result
 
 
 class Probe(NamedTuple):
@@ -33,7 +33,7 @@ class Probe(NamedTuple):
 
     prober: str
     target: str
-    check: Check
+    check: ProbeCheck
 
 
 class Blame(enum.IntEnum):
@@ -51,7 +51,7 @@ class Survey:
     results: Mapping[Probe, Result]
     controlled: Collection[Probe] = ()  # These fail although their control datagram arrives.
     faulty: Collection[str] = ()  # the gateways that admit a fault of their own
-    admitted: Collection[tuple[str, Check]] = ()  # those of these faults that probes have found
+    admitted: Collection[tuple[str, ProbeCheck]] = ()  # those of these faults that probes have found
     earlier: Collection[str] = ()  # the gateways of a release without controls
     holders: Collection[str] = ()
 
@@ -79,26 +79,30 @@ class Survey:
         """Return whether this probe counts as passed."""
         return self.results.get(probe, Result.UNKNOWN).has_passed
 
-    def results_at(self, target: str, check: Check) -> list[Result]:
+    def results_at(self, target: str, check: ProbeCheck) -> list[Result]:
         """Return what the probers of a gateway have found for one check."""
         return [result for probe, result in self.results.items() if (probe.target, probe.check) == (target, check)]
 
-    def passes(self, target: str, check: Check) -> bool:
+    def passes(self, target: str, check: ProbeCheck) -> bool:
         """Return whether any prober gets through. One is enough to show that the target works."""
         return any(result.has_passed for result in self.results_at(target, check))
 
-    def fails(self, target: str, check: Check) -> bool:
+    def fails(self, target: str, check: ProbeCheck) -> bool:
         """Return whether some prober has a result, and none gets through."""
         return bool(self.results_at(target, check)) and not self.passes(target, check)
 
 
-def failed_probes(survey: Survey, required: Collection[Check]) -> list[Probe]:
+def failed_probes(survey: Survey, required: Collection[ProbeCheck]) -> list[Probe]:
     """Return the probes that fail and should pass. Any other step that fails is closed, which may be intended."""
     regressed = {probe.check for probe, result in survey.results.items() if result is Result.REGRESSES}
     expected = regressed.union(required)
     failed = [probe for probe, result in survey.results.items() if result.has_failed and probe.check in expected]
     # Where the handshake fails at a gateway's own address, a failure at the virtual IP adds nothing.
-    return [p for p in failed if p.check is not Check.VIRTUAL_IP or p._replace(check=Check.HANDSHAKE) not in failed]
+    return [
+        p
+        for p in failed
+        if p.check is not ProbeCheck.VIRTUAL_IP or p._replace(check=ProbeCheck.HANDSHAKE) not in failed
+    ]
 
 
 def blames(survey: Survey, failed: Collection[Probe]) -> dict[Probe, Blame]:
@@ -128,7 +132,7 @@ def _blame_by_earlier_release(probe: Probe, survey: Survey) -> Blame:
 
     Such a gateway takes the blame for each failed probe of it. If the newer one did not, it would win every dispute.
     """
-    if probe.check in FORWARDING and survey.fails(probe.prober, Check.HANDSHAKE):
+    if probe.check in FORWARDING and survey.fails(probe.prober, ProbeCheck.HANDSHAKE):
         return Blame.DISPUTED
     return _certain_unless_wavering(probe.prober, survey)
 
@@ -148,11 +152,11 @@ def _has_own_control(probe: Probe, survey: Survey) -> bool:
 
 def _has_other_control(probe: Probe, survey: Survey, failed: Collection[Probe]) -> bool:
     """Return whether another probe between the same two gateways serves as a control."""
-    if probe.check is Check.VIRTUAL_IP:
-        return survey.has_passed(probe._replace(check=Check.HANDSHAKE))
-    if probe.check is Check.HANDSHAKE:
+    if probe.check is ProbeCheck.VIRTUAL_IP:
+        return survey.has_passed(probe._replace(check=ProbeCheck.HANDSHAKE))
+    if probe.check is ProbeCheck.HANDSHAKE:
         # The handshake alone would not do. A prober that may send nothing but replies passes it, but not forwarding.
-        reverse = Probe(probe.target, probe.prober, Check.HANDSHAKE)
+        reverse = Probe(probe.target, probe.prober, ProbeCheck.HANDSHAKE)
         fails_any = any((other.prober, other.target) == (probe.target, probe.prober) for other in failed)
         return survey.has_passed(reverse) and not fails_any
     return False
@@ -160,12 +164,12 @@ def _has_other_control(probe: Probe, survey: Survey, failed: Collection[Probe]) 
 
 def _is_seconded(probe: Probe, survey: Survey, failed: Collection[Probe], silenced: Collection[str]) -> bool:
     agreeing = {other.prober for other in failed if (other.target, other.check) == (probe.target, probe.check)}
-    check = Check.HANDSHAKE if probe.check in OF_HOLDER else probe.check
+    check = ProbeCheck.HANDSHAKE if probe.check in OF_HOLDER else probe.check
     seconders = agreeing - {probe.prober, *silenced}
     return any(_pass_each_other(probe.prober, seconder, check, survey) for seconder in seconders)
 
 
-def _pass_each_other(one: str, other: str, check: Check, survey: Survey) -> bool:
+def _pass_each_other(one: str, other: str, check: ProbeCheck, survey: Survey) -> bool:
     """Among more than five gateways, only one of the two may probe the other."""
     measured = [probe for probe in (Probe(one, other, check), Probe(other, one, check)) if probe in survey.results]
     return bool(measured) and all(map(survey.has_passed, measured))

@@ -11,16 +11,16 @@ from typing import NamedTuple
 
 from raftstore.status import ProbeResult, ProbeStep
 from raftstore.wireguard.probe.blame import Blame, Probe, Survey, blame_for, blames, failed_probes
-from raftstore.wireguard.probe.notice import OF_HOLDER, Check, Result
+from raftstore.wireguard.probe.notice import OF_HOLDER, ProbeCheck, Result
 
 SETTLE_S = 7.0  # Within this time after a change in the network, each prober has reported a new attempt.
 REMEMBER_S = 300.0  # A failed step is forgotten when nobody has measured it for this long.
 
 _WORST_FIRST: tuple[ProbeResult, ...] = ("fails", "disputed", "closed", "passes", "unknown")
-_HANDSHAKES = (Check.HANDSHAKE, Check.VIRTUAL_IP)
+_HANDSHAKES = (ProbeCheck.HANDSHAKE, ProbeCheck.VIRTUAL_IP)
 
 
-class Record(NamedTuple):
+class FailureRecord(NamedTuple):
     """How long a failure has been known."""
 
     since_s: float
@@ -39,7 +39,7 @@ class Charge(NamedTuple):
     """A failed check for which this gateway is blamed."""
 
     probe: Probe
-    record: Record
+    record: FailureRecord
     is_fault: bool  # Otherwise the blame has yet to last for `SETTLE_S`.
     is_shared: bool = False  # whether a later holder of the virtual IP has failed the check too
 
@@ -63,13 +63,13 @@ class Moment(NamedTuple):
 class Judge:
     """Judges one process. `asked` are the checks of which the operator has said that they must pass."""
 
-    def __init__(self, node_id: str, asked: Collection[Check]) -> None:
+    def __init__(self, node_id: str, asked: Collection[ProbeCheck]) -> None:
         self._node_id = node_id
         self._asked = asked
         self._moment = Moment(0.0, Survey({}), {}, ())
-        self._charges: dict[Check, Charge] = {}
-        self._disputes: dict[Probe, Record] = {}
-        self.has_worked: set[Check] = set()  # at any gateway, since this process began
+        self._charges: dict[ProbeCheck, Charge] = {}
+        self._disputes: dict[Probe, FailureRecord] = {}
+        self.has_worked: set[ProbeCheck] = set()  # at any gateway, since this process began
 
     def judge(self, survey: Survey, now_s: float) -> None:
         """Update the faults and disputes from the newest reports."""
@@ -78,7 +78,7 @@ class Judge:
         old_disputes = {probe for probe, record in self._disputes.items() if record.is_settled(now_s)}
         self._moment = moment = Moment(now_s, survey, blames(survey, failed), old_disputes)
 
-        charges = {check: _next_charge(self._node_id, check, self._charges.get(check), moment) for check in Check}
+        charges = {check: _next_charge(self._node_id, check, self._charges.get(check), moment) for check in ProbeCheck}
         self._charges = {check: charge for check, charge in charges.items() if charge is not None}
 
         faults = {probe.check for probe in self.faults}
@@ -93,7 +93,7 @@ class Judge:
         return [charge.probe for charge in self._charges.values() if charge.is_fault]
 
     @property
-    def settled_faults(self) -> frozenset[Check]:
+    def settled_faults(self) -> frozenset[ProbeCheck]:
         """The faults to admit to the others. An earlier admission would silence evidence that is still to come."""
         now_s = self._moment.now_s
         return frozenset(
@@ -103,7 +103,7 @@ class Judge:
     @property
     def disputes(self) -> list[Probe]:
         """The failed probes by or of this gateway for which nobody is blamed, in the order of their steps."""
-        return [probe for check in Check for probe in sorted(p for p in self._disputes if p.check is check)]
+        return [probe for check in ProbeCheck for probe in sorted(p for p in self._disputes if p.check is check)]
 
     @property
     def is_forwarding_disputed(self) -> bool:
@@ -117,24 +117,24 @@ class Judge:
 
     def _are_cut_off(self, one: str, other: str) -> bool:
         """A gateway that pauses misses its handshakes too, but only in one direction, and briefly."""
-        handshakes = Probe(one, other, Check.HANDSHAKE), Probe(other, one, Check.HANDSHAKE)
+        handshakes = Probe(one, other, ProbeCheck.HANDSHAKE), Probe(other, one, ProbeCheck.HANDSHAKE)
         records = [self._disputes.get(probe) for probe in handshakes]
         return all(record is not None and record.is_settled(record.confirmed_s) for record in records)
 
-    def has_just_passed(self, check: Check) -> bool:
+    def has_just_passed(self, check: ProbeCheck) -> bool:
         """Return whether the last attempt of some prober has passed this check here."""
         return Result.PASSES in self._moment.survey.results_at(self._node_id, check)
 
     def steps(self) -> dict[ProbeStep, ProbeResult]:
         """Return the worst result of each step. Those that only a holder has are left out unless they are known."""
         found: dict[ProbeStep, list[ProbeResult]] = {}
-        for check in Check:
+        for check in ProbeCheck:
             result = self._result(check)
             if result != "unknown" or check not in OF_HOLDER:
                 found.setdefault(check.step, []).append(result)
         return {step: min(results, key=_WORST_FIRST.index) for step, results in found.items()}
 
-    def _result(self, check: Check) -> ProbeResult:
+    def _result(self, check: ProbeCheck) -> ProbeResult:
         if any(probe.check is check for probe in self.faults):
             return "fails"
         if self._moment.survey.passes(self._node_id, check):
@@ -144,14 +144,14 @@ class Judge:
         return "closed" if _is_closed(self._node_id, check, self._moment) else "unknown"
 
 
-def _is_closed(target: str, check: Check, moment: Moment) -> bool:
+def _is_closed(target: str, check: ProbeCheck, moment: Moment) -> bool:
     """Return whether a check fails and nobody expects it to pass. A failed handshake hides the virtual IP's result."""
     counted = {probe.check for probe in moment.blames if probe.target == target}
-    is_hidden = check is Check.VIRTUAL_IP and Check.HANDSHAKE in counted
+    is_hidden = check is ProbeCheck.VIRTUAL_IP and ProbeCheck.HANDSHAKE in counted
     return moment.survey.fails(target, check) and check not in counted and not is_hidden
 
 
-def _next_charge(target: str, check: Check, previous: Charge | None, moment: Moment) -> Charge | None:
+def _next_charge(target: str, check: ProbeCheck, previous: Charge | None, moment: Moment) -> Charge | None:
     if moment.survey.passes(target, check) or _is_closed(target, check, moment):
         return None
     failed = sorted(probe for probe in moment.blames if (probe.target, probe.check) == (target, check))
@@ -170,7 +170,7 @@ def _next_charge(target: str, check: Check, previous: Charge | None, moment: Mom
 
 
 def _charged(accusing: list[Probe], previous: Charge | None, moment: Moment) -> Charge:
-    record = Record(moment.now_s if previous is None else previous.record.since_s, moment.now_s)
+    record = FailureRecord(moment.now_s if previous is None else previous.record.since_s, moment.now_s)
     was_fault = previous is not None and previous.is_fault
     is_fault = was_fault or record.is_settled(moment.now_s) or any(map(moment.is_certain, accusing))
     return Charge(accusing[0], record, is_fault)
@@ -195,13 +195,13 @@ def _of_previous_holder(charge: Charge, moment: Moment) -> Charge | None:
     return None if charge.record.has_expired(moment.now_s) else charge
 
 
-def _next_dispute(probe: Probe, previous: Record | None, moment: Moment) -> Record | None:
+def _next_dispute(probe: Probe, previous: FailureRecord | None, moment: Moment) -> FailureRecord | None:
     survey = moment.survey
     if (probe.target, probe.check) in survey.admitted:
         return None
     if probe in moment.blames:
         since_s = moment.now_s if previous is None else previous.since_s
-        return None if _is_explained(probe, moment) else Record(since_s, moment.now_s)
+        return None if _is_explained(probe, moment) else FailureRecord(since_s, moment.now_s)
     if previous is None or probe in survey.results or previous.has_expired(moment.now_s):
         return None
     if probe.check in OF_HOLDER and any(survey.passes(holder, probe.check) for holder in survey.holders):

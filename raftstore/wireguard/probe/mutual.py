@@ -22,26 +22,26 @@ from raftstore.store.gateway_api import FITNESS_LEVEL, GatewayApi, GatewayReport
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.kernel.data_path import KernelPath
 from raftstore.wireguard.kernel.firewall.model import Packet
-from raftstore.wireguard.kernel.probe_peer import Admission
+from raftstore.wireguard.kernel.probe_peer import ProbeAdmission
 from raftstore.wireguard.kernel.state import has_link
 from raftstore.wireguard.probe.attempt import Plan
 from raftstore.wireguard.probe.blame import Probe, Survey
 from raftstore.wireguard.probe.control import send_control
 from raftstore.wireguard.probe.judging import Judge
-from raftstore.wireguard.probe.notice import NAME_LENGTH, Address, Check, Notice, Result, of_version, read_notice
-from raftstore.wireguard.probe.prober import Prober, Target
-from raftstore.wireguard.probe.sentences import Sentences
+from raftstore.wireguard.probe.messages import ProbeMessages
+from raftstore.wireguard.probe.notice import NAME_LENGTH, Address, Notice, ProbeCheck, Result, of_version, read_notice
+from raftstore.wireguard.probe.prober import Prober, ProbeTarget
 from raftstore.wireguard.probe.tap import Transit
 
 PROBED_MAX = 4  # Of more gateways, each one probes so many that follow it in the order of their ids.
 WAVERING_POLL_S = 0.2  # How often the reports are read while a probe of this gateway is about to fail.
 WAY_IN = ("handshake", "virtual_ip", "tunnel")  # the steps that a client proves by being heard
 
-_TUNNEL = {4: Check.TUNNEL_4, 6: Check.TUNNEL_6}
-_FORWARDING = {4: Check.FORWARDING_4, 6: Check.FORWARDING_6}
+_TUNNEL = {4: ProbeCheck.TUNNEL_4, 6: ProbeCheck.TUNNEL_6}
+_FORWARDING = {4: ProbeCheck.FORWARDING_4, 6: ProbeCheck.FORWARDING_6}
 
 
-class Fellow(NamedTuple):
+class Participant(NamedTuple):
     """Another gateway that takes part."""
 
     name: str  # of its process
@@ -83,7 +83,7 @@ class MutualProbes:
         self._virtual_ip = ip_address(settings.address) if is_floating else None
         self._health_host = ip_address(settings.health_address) if is_floating and settings.health_address else None
         self._tunnel_addresses = [ip_address(text) for text in settings.tunnel_addresses]
-        self._judge = Judge(self._node_id, asked=[Check.RETURN_PATH])
+        self._judge = Judge(self._node_id, asked=[ProbeCheck.RETURN_PATH])
         self._prober = Prober(settings, self._cluster_time_ns, self._hurry, self._send_control)
         self._has_news = asyncio.Event()
         self._clock_offset_ns = 0
@@ -91,7 +91,7 @@ class MutualProbes:
         self._prober_addresses: dict[str, tuple[Address, ...]] = {}  # of each prober, also while it is away
         self._admitting: asyncio.Future[Any] | None = None
         self._notice: Notice | None = None
-        self._fellows: dict[str, Fellow] = {}
+        self._participants: dict[str, Participant] = {}
         self._last_notices: dict[str, Notice] = {}  # of each gateway, also while it is away
         self._doubters: set[str] = set()  # the probers whose last attempt here has missed a check
         self.faults: tuple[Fault, ...] = ()  # the failed steps that are this gateway's own fault
@@ -135,27 +135,29 @@ class MutualProbes:
         others = members[own_place + 1 :] + members[:own_place]
 
         self._clock_offset_ns = self._store.leases().cluster_time_ms * 10**6 - time.monotonic_ns()
-        self._read_fellows()
+        self._read_participants()
         self._admit(others[-PROBED_MAX:])
         self._prober.follow(dict(self._plans(others[:PROBED_MAX])))
         self._publish()
         self._judge_self()
 
-    def judge_anew(self) -> None:
+    def judge_again(self) -> None:
         """Judge this gateway by the newest reports."""
-        self._read_fellows()
+        self._read_participants()
         self._judge_self()
 
-    def _read_fellows(self) -> None:
+    def _read_participants(self) -> None:
         has_lease = self._store.node.lease_until_ns > self._store.now_ns()
         reports = self._store.reports_of_others() if has_lease else {}
         notices = ((node_id, report, read_notice(report.probes)) for node_id, report in reports.items())
-        self._fellows = {node_id: Fellow(_name_in(report), notice) for node_id, report, notice in notices if notice}
+        self._participants = {
+            node_id: Participant(_name_in(report), notice) for node_id, report, notice in notices if notice
+        }
 
     # --- being probed -------------------------------------------------------------------------------------------------
     def _admit(self, probers: Sequence[str]) -> None:
         known = self._prober_addresses | {
-            n: (each.notice.outer, *each.notice.inner) for n, each in self._fellows.items()
+            n: (each.notice.outer, *each.notice.inner) for n, each in self._participants.items()
         }
         self._prober_addresses = {node_id: known[node_id] for node_id in probers if node_id in known}
         addresses = self._free_addresses()
@@ -165,17 +167,17 @@ class MutualProbes:
         if wanted != self._path.probe_peer.wanted:
             self._admitting = asyncio.ensure_future(self._apply(wanted))
 
-    def _admission(self, addresses: tuple[Address, ...]) -> Admission:
+    def _admission(self, addresses: tuple[Address, ...]) -> ProbeAdmission:
         pinged = {self._tunnel_host(self._path.places.inner, version) for version in (4, 6)} | {self._health_host}
         needs_claim = self._health_host is not None and not self._settings.masquerade and self._context.is_holder()
-        return Admission(
+        return ProbeAdmission(
             addresses,
             pinged=frozenset(host for host in pinged if host is not None),
             probers=frozenset(address for of_one in self._prober_addresses.values() for address in of_one),
             claimed=addresses if needs_claim else (),
         )
 
-    async def _apply(self, wanted: Admission | None) -> None:
+    async def _apply(self, wanted: ProbeAdmission | None) -> None:
         with contextlib.suppress(CommandError):  # The next comparison with the kernel tries again, and tells.
             await self._do(self._path.admit_probes, wanted)
             self._hurry()
@@ -218,49 +220,56 @@ class MutualProbes:
             self._context.hurry_report()
 
     # --- probing ------------------------------------------------------------------------------------------------------
-    def _plans(self, node_ids: Sequence[str]) -> Iterator[tuple[Target, Plan]]:
+    def _plans(self, node_ids: Sequence[str]) -> Iterator[tuple[ProbeTarget, Plan]]:
         """A gateway that has lost a link would blame the others for it."""
         source = None if self._notice is None else self._notice.outer
         if source is None or not (has_link(self._settings.outer) and has_link(self._settings.inner)):
             return
         for node_id in node_ids:
-            if (fellow := self._fellows.get(node_id)) is None:
+            if (participant := self._participants.get(node_id)) is None:
                 continue
-            plans = [Plan(Check.HANDSHAKE, source, fellow.notice.outer, dict(self._errands(node_id, fellow.notice)))]
-            if self._virtual_ip is not None and fellow.notice.is_holder:
-                plans.append(Plan(Check.VIRTUAL_IP, source, self._virtual_ip, {}))
+            plans = [
+                Plan(
+                    ProbeCheck.HANDSHAKE,
+                    source,
+                    participant.notice.outer,
+                    dict(self._probe_packets(node_id, participant.notice)),
+                )
+            ]
+            if self._virtual_ip is not None and participant.notice.is_holder:
+                plans.append(Plan(ProbeCheck.VIRTUAL_IP, source, self._virtual_ip, {}))
             for plan in plans:
                 if plan.target.version == source.version:
-                    yield Target(node_id, fellow.name, plan.handshake, self._path.probe_peer.keys), plan
+                    yield ProbeTarget(node_id, participant.name, plan.handshake, self._path.probe_peer.keys), plan
 
-    def _errands(self, node_id: str, notice: Notice) -> Iterator[tuple[Check, tuple[Address, Address]]]:
+    def _probe_packets(self, node_id: str, notice: Notice) -> Iterator[tuple[ProbeCheck, tuple[Address, Address]]]:
         for own in notice.probe_addresses:
             if (host := self._tunnel_host(notice.inner, own.version)) is not None:
                 yield _TUNNEL[own.version], (own, host)
             if host := of_version(self._path.places.inner, own.version):
                 yield _FORWARDING[own.version], (own, host)
             if notice.is_holder and self._health_host is not None and self._health_host.version == own.version:
-                yield Check.RETURN_PATH, (own, self._health_host)
+                yield ProbeCheck.RETURN_PATH, (own, self._health_host)
 
     # --- being judged -------------------------------------------------------------------------------------------------
     def _judge_self(self) -> None:
-        everybody = dict(self._fellows)
+        participants = dict(self._participants)
         if self._notice is not None:
-            everybody[self._node_id] = Fellow(_name_in(self._store.report.published()), self._notice)
-        notices = {node_id: fellow.notice for node_id, fellow in everybody.items()}
+            participants[self._node_id] = Participant(_name_in(self._store.report.published()), self._notice)
+        notices = {node_id: participant.notice for node_id, participant in participants.items()}
         self._last_notices |= notices
-        survey = Survey.of(notices, {node_id: fellow.name for node_id, fellow in everybody.items()})
+        survey = Survey.of(notices, {node_id: participant.name for node_id, participant in participants.items()})
         self._probe_back(survey)
         self._judge.judge(survey, time.monotonic())
 
         self.faults = tuple(
-            Fault(self._sentences(probe.target).fault(probe), is_way_in=probe.check.step in WAY_IN)
+            Fault(self._messages(probe.target).fault(probe), is_way_in=probe.check.step in WAY_IN)
             for probe in self._judge.faults
         )
         first_of_each: dict[tuple[str, str], Probe] = {}  # Each step builds on those before it.
         for probe in self._judge.disputes:
             first_of_each.setdefault((probe.prober, probe.target), probe)
-        self.disputes = tuple(self._sentences(probe.target).dispute(probe) for probe in first_of_each.values())
+        self.disputes = tuple(self._messages(probe.target).dispute(probe) for probe in first_of_each.values())
         self.is_forwarding_disputed = self._judge.is_forwarding_disputed
         self.status = {"probed": self._judge.steps()}
 
@@ -272,11 +281,13 @@ class MutualProbes:
             self._prober.hurry(node_id)
         self._doubters = doubters
 
-    def _sentences(self, target: str) -> Sentences:
+    def _messages(self, target: str) -> ProbeMessages:
         notice = self._last_notices[target]
         pinged = (*self._tunnel_addresses, *notice.inner)
         explanation = self.explanation if target == self._node_id else ""
-        return Sentences(self._settings, notice.outer, pinged, notice.probe_addresses, notice.is_holder, explanation)
+        return ProbeMessages(
+            self._settings, notice.outer, pinged, notice.probe_addresses, notice.is_holder, explanation
+        )
 
     def passed_packets(self) -> list[Packet]:
         """Return the kinds of packets that this machine's firewall has let pass at the last attempts."""
@@ -284,9 +295,12 @@ class MutualProbes:
 
     def _passed_packets(self) -> Iterator[Packet]:
         settings = self._settings
-        passed = set(filter(self._judge.has_just_passed, Check))
-        for notice in (fellow.notice for fellow in self._fellows.values()):
-            for check, host in ((Check.HANDSHAKE, self._path.places.outer), (Check.VIRTUAL_IP, self._virtual_ip)):
+        passed = set(filter(self._judge.has_just_passed, ProbeCheck))
+        for notice in (participant.notice for participant in self._participants.values()):
+            for check, host in (
+                (ProbeCheck.HANDSHAKE, self._path.places.outer),
+                (ProbeCheck.VIRTUAL_IP, self._virtual_ip),
+            ):
                 if check in passed and host is not None and host.version == notice.outer.version:
                     ends = ip_network(notice.outer), ip_network(host)
                     yield Packet("input", settings.outer, "", *ends, "udp", "new", settings.port)

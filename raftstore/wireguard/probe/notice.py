@@ -22,7 +22,7 @@ PARSED_MAX = 64
 _FAULTY = "faulty"
 
 
-class Check(enum.Enum):
+class ProbeCheck(enum.Enum):
     """One step of a probe, in one IP version where the tunnel has two. Notices list results in this order."""
 
     HANDSHAKE = "handshake", 0
@@ -38,8 +38,10 @@ class Check(enum.Enum):
         self.version = version
 
 
-OF_HOLDER = frozenset({Check.VIRTUAL_IP, Check.RETURN_PATH})  # Only the holder of the virtual IP can pass these.
-FORWARDING = frozenset({Check.FORWARDING_4, Check.FORWARDING_6})
+OF_HOLDER = frozenset(
+    {ProbeCheck.VIRTUAL_IP, ProbeCheck.RETURN_PATH}
+)  # Only the holder of the virtual IP can pass these.
+FORWARDING = frozenset({ProbeCheck.FORWARDING_4, ProbeCheck.FORWARDING_6})
 
 
 class Result(enum.Enum):
@@ -62,7 +64,7 @@ class Result(enum.Enum):
         return self in (Result.FAILS, Result.REGRESSES)
 
 
-Results = Mapping[Check, Result]  # One that is missing is unknown.
+Results = Mapping[ProbeCheck, Result]  # One that is missing is unknown.
 
 
 @dataclass(frozen=True)
@@ -74,8 +76,10 @@ class Notice:
     probe_addresses: tuple[Address, ...] = ()  # that a prober may use in its tunnel
     is_holder: bool = False  # whether it has announced the virtual IP
     results: Mapping[str, Results] = field(default_factory=dict)  # by the names of processes
-    controlled: Mapping[str, frozenset[Check]] = field(default_factory=dict)  # failed, but their control has arrived
-    faults: frozenset[Check] = frozenset()  # the failed checks that it knows to be its own fault
+    controlled: Mapping[str, frozenset[ProbeCheck]] = field(
+        default_factory=dict
+    )  # failed, but their control has arrived
+    faults: frozenset[ProbeCheck] = frozenset()  # the failed checks that it knows to be its own fault
     has_other_fault: bool = False  # whether a check other than the probes fails there
     has_controls: bool = True  # An earlier release sends no control datagrams, and lacks the three fields above.
 
@@ -118,20 +122,20 @@ def of_version(addresses: Iterable[Address], version: int) -> Address | None:
 
 
 def _letters(results: Results) -> str:
-    return "".join(results.get(check, Result.UNKNOWN).value for check in Check)
+    return "".join(results.get(check, Result.UNKNOWN).value for check in ProbeCheck)
 
 
 def _results(letters: str) -> Results:
-    found = zip(Check, map(Result, letters), strict=False)  # A later release may have more checks.
+    found = zip(ProbeCheck, map(Result, letters), strict=False)  # A later release may have more checks.
     return {check: result for check, result in found if result is not Result.UNKNOWN}
 
 
-def _digits(checks: Collection[Check]) -> str:
-    return "".join(str(number) for number, check in enumerate(Check) if check in checks)
+def _digits(checks: Collection[ProbeCheck]) -> str:
+    return "".join(str(number) for number, check in enumerate(ProbeCheck) if check in checks)
 
 
-def _checks(digits: str) -> frozenset[Check]:
-    return frozenset(check for number, check in enumerate(Check) if str(number) in digits)
+def _checks(digits: str) -> frozenset[ProbeCheck]:
+    return frozenset(check for number, check in enumerate(ProbeCheck) if str(number) in digits)
 
 
 def _words(addresses: Iterable[Address]) -> str:

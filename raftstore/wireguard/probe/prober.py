@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftstore.config import WireguardTable
 from raftstore.wireguard.clients.keys import ProbeKeys
 from raftstore.wireguard.probe.attempt import Attempt, Plan
-from raftstore.wireguard.probe.notice import Check, Result, Results
+from raftstore.wireguard.probe.notice import ProbeCheck, Result, Results
 from raftstore.wireguard.probe.protocol import Initiator
 from raftstore.wireguard.probe.streaks import Streaks
 from raftstore.wireguard.probe.tap import Tap, Transit
@@ -24,12 +24,12 @@ JITTER_S = 0.2  # Probers share a peer. So two attempts in the same milliseconds
 log = logging.getLogger("raftstore.gateway")
 
 
-class Target(NamedTuple):
+class ProbeTarget(NamedTuple):
     """One address of one process."""
 
     node_id: str
     name: str  # of the process
-    handshake: Check  # which address
+    handshake: ProbeCheck  # which address
     keys: ProbeKeys
 
 
@@ -50,13 +50,13 @@ class Prober:
         self._now_ns = now_ns
         self._on_change = on_change
         self._on_transit = on_transit
-        self._plans: Mapping[Target, Plan] = {}
-        self._streaks: dict[Target, Streaks] = {}
-        self._tasks: dict[Target, asyncio.Task[None]] = {}
-        self._is_due: dict[Target, asyncio.Event] = {}
+        self._plans: Mapping[ProbeTarget, Plan] = {}
+        self._streaks: dict[ProbeTarget, Streaks] = {}
+        self._tasks: dict[ProbeTarget, asyncio.Task[None]] = {}
+        self._is_due: dict[ProbeTarget, asyncio.Event] = {}
         self._tap: Tap | None = None
 
-    def follow(self, plans: Mapping[Target, Plan]) -> None:
+    def follow(self, plans: Mapping[ProbeTarget, Plan]) -> None:
         """Probe these targets from now on, and forget all others. Raises OSError if nothing can be heard."""
         self._plans = plans
         for target in self._tasks.keys() - plans.keys():
@@ -71,12 +71,12 @@ class Prober:
         for target in [target for target, task in self._tasks.items() if task.done()]:
             self._forget(target).result()  # The caller logs the error, and its next call starts over.
 
-    def _forget(self, target: Target) -> asyncio.Task[None]:
+    def _forget(self, target: ProbeTarget) -> asyncio.Task[None]:
         del self._streaks[target]
         del self._is_due[target]
         return self._tasks.pop(target)
 
-    async def _repeat(self, target: Target, tap: Tap) -> None:
+    async def _repeat(self, target: ProbeTarget, tap: Tap) -> None:
         initiator = Initiator(b64decode(target.keys.private_key(target.node_id)), b64decode(target.keys.gateway_key))
         is_due = self._is_due[target]
         while True:
@@ -91,7 +91,7 @@ class Prober:
                     async with asyncio.timeout(PROBE_EVERY_S - JITTER_S):
                         await is_due.wait()
 
-    async def _attempt(self, target: Target, initiator: Initiator, tap: Tap) -> None:
+    async def _attempt(self, target: ProbeTarget, initiator: Initiator, tap: Tap) -> None:
         plan = self._plans[target]
         attempt = Attempt(plan, self._settings.port, initiator, self._now_ns)
         try:
@@ -100,7 +100,7 @@ class Prober:
             log.debug("%s cannot be probed from here: %s", target.node_id, problem)
             self._streaks[target] = Streaks(target.handshake)
         else:
-            self._streaks[target].note(plan.errands, outcome)
+            self._streaks[target].note(plan.probe_packets, outcome)
 
     def hurry(self, node_id: str) -> None:
         """Probe this gateway again without waiting for the interval."""
@@ -108,13 +108,13 @@ class Prober:
             if target.node_id == node_id:
                 is_due.set()
 
-    def controlled(self) -> dict[str, frozenset[Check]]:
+    def controlled(self) -> dict[str, frozenset[ProbeCheck]]:
         """Return the checks that fail although their control datagram arrives, by the names of the processes."""
         return {target.name: streaks.controlled for target, streaks in self._streaks.items() if streaks.controlled}
 
-    def results(self, has_worked: Collection[Check]) -> dict[str, Results]:
+    def results(self, has_worked: Collection[ProbeCheck]) -> dict[str, Results]:
         """Return what is known, by the names of the processes."""
-        found: dict[str, dict[Check, Result]] = {}
+        found: dict[str, dict[ProbeCheck, Result]] = {}
         for target, streaks in self._streaks.items():
             found.setdefault(target.name, {}).update(streaks.results(has_worked))
         return {name: results for name, results in found.items() if results}

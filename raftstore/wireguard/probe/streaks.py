@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
-from raftstore.wireguard.probe.notice import FORWARDING, Check, Result, Results
+from raftstore.wireguard.probe.notice import FORWARDING, ProbeCheck, Result, Results
 
 MISSES = 4  # Consecutive failed attempts before a check counts as failed.
 FORWARDING_MISSES = 3  # Fewer suffice here, because each attempt sends four datagrams and needs no reply in the tunnel.
 
 
-class Outcome(NamedTuple):
+class AttemptOutcome(NamedTuple):
     """What one attempt has found."""
 
-    passed: Collection[Check]
-    controlled: Collection[Check] = ()  # the checks whose control datagram has arrived
+    passed: Collection[ProbeCheck]
+    controlled: Collection[ProbeCheck] = ()  # the checks whose control datagram has arrived
 
 
 class _Streak:
@@ -52,11 +52,11 @@ class _Streak:
 class Streaks:
     """Counts the failed attempts of each check at one address of one process. `handshake` says which address."""
 
-    def __init__(self, handshake: Check) -> None:
+    def __init__(self, handshake: ProbeCheck) -> None:
         self._handshake = handshake
-        self._streaks: dict[Check, _Streak] = {}
+        self._streaks: dict[ProbeCheck, _Streak] = {}
 
-    def note(self, tried: Collection[Check], outcome: Outcome) -> None:
+    def note(self, tried: Collection[ProbeCheck], outcome: AttemptOutcome) -> None:
         """Count an attempt. Without its handshake it says nothing about the checks in `tried`."""
         self._count(self._handshake, outcome)
         if self._handshake in outcome.passed:
@@ -65,7 +65,7 @@ class Streaks:
         known = {self._handshake} if self._streaks[self._handshake].has_failed else {self._handshake, *tried}
         self._streaks = {check: streak for check, streak in self._streaks.items() if check in known}
 
-    def _count(self, check: Check, outcome: Outcome) -> None:
+    def _count(self, check: ProbeCheck, outcome: AttemptOutcome) -> None:
         streak = self._streaks.setdefault(check, _Streak(FORWARDING_MISSES if check in FORWARDING else MISSES))
         if check in outcome.passed:
             streak.note_pass()
@@ -78,11 +78,11 @@ class Streaks:
         return any(streak.is_unsure for streak in self._streaks.values())
 
     @property
-    def controlled(self) -> frozenset[Check]:
+    def controlled(self) -> frozenset[ProbeCheck]:
         """The checks that fail although their control datagram arrives."""
         return frozenset(check for check, streak in self._streaks.items() if streak.is_controlled)
 
-    def results(self, has_worked: Collection[Check]) -> Results:
+    def results(self, has_worked: Collection[ProbeCheck]) -> Results:
         """Return what is known."""
         found = {}
         for check, streak in self._streaks.items():

@@ -17,7 +17,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from raftstore.system.classic_bpf import Bytes, Rule, compile_rules, filter_socket
-from raftstore.wireguard.kernel.probe_peer import LAYOUTS, MAGIC, Layout
+from raftstore.wireguard.kernel.probe_peer import LAYOUTS, MAGIC, IpLayout
 from raftstore.wireguard.probe.notice import Address
 
 PACKET_BYTES_MAX = 512  # No answer to a probe is longer.
@@ -95,6 +95,6 @@ class Tap:
         self._socket.close()
 
 
-def _ends(packet: bytes, layout: Layout) -> tuple[Address, Address]:
+def _ends(packet: bytes, layout: IpLayout) -> tuple[Address, Address]:
     """Return the source and the destination. In both IP versions they end the header."""
     return ip_address(packet[layout.source : layout.destination]), ip_address(packet[layout.destination : layout.body])

@@ -23,8 +23,8 @@ _NAT = re.compile(
 _QUOTES = re.compile(r"""[\\"']""")
 _USUAL_TUNNEL = re.compile(r"%i|wg\d*[+*]?")
 
-_WAY_IN = "-i|--in-interface|iifname|iif"
-_WAY_OUT = "-o|--out-interface|oifname|oif"
+_IN_INTERFACE = "-i|--in-interface|iifname|iif"
+_OUT_INTERFACE = "-o|--out-interface|oifname|oif"
 _SOURCE = "-s|--source|--src|--src-range|saddr|source address"
 _DESTINATION = "-d|--destination|--dst|--dst-range|daddr|destination address"
 
@@ -45,7 +45,7 @@ def adds_source_nat(command: str) -> bool:
 
 def way_out(command: str) -> str | None:
     """Return the device to which the rule is limited, if that is a single one."""
-    devices = _condition(_WAY_OUT, command).only
+    devices = _condition(_OUT_INTERFACE, command).only
     return devices[0] if len(devices) == 1 else None
 
 
@@ -61,13 +61,13 @@ class Tunnel:
         return self._may_come_from_clients(rule) and not self._leads_only_to_clients(rule)
 
     def _may_come_from_clients(self, rule: str) -> bool:
-        if any(map(self._is_device, _condition(_WAY_IN, rule).but)):
+        if any(map(self._is_device, _condition(_IN_INTERFACE, rule).but)):
             return False
         sources = _spans(_condition(_SOURCE, rule).only)
         return not sources or not self._server.peers or any(map(self._all_addresses.overlaps, sources))
 
     def _leads_only_to_clients(self, rule: str) -> bool:
-        devices = _condition(_WAY_OUT, rule).only
+        devices = _condition(_OUT_INTERFACE, rule).only
         if devices and all(map(self._is_device, devices)):
             return True
         # The server's own network may be a part of the LAN. A rule for that names the device of the LAN.

@@ -142,9 +142,9 @@ class _Device:
         if peer is not draft.peer:
             self._update(peer, draft)
         for network in peer.allowed_ips:
-            former = self._owners.get(network, peer)
-            if former is not peer:
-                text = f"the peer in line {former.line} has {network} too, and loses it to this later one."
+            previous = self._owners.get(network, peer)
+            if previous is not peer:
+                text = f"the peer in line {previous.line} has {network} too, and loses it to this later one."
                 self._server.note(draft.peer.line, text)
             self._owners[network] = peer
 

@@ -51,11 +51,15 @@ def changes_for_packets(server: Server) -> Iterator[Note]:
         yield from _untranslated_clients(server, nat_rules)
 
 
-def newly_translated_cards(server: Server, cards: Iterable[str]) -> Iterator[Note]:
+def newly_translated_interfaces(server: Server, interfaces: Iterable[str]) -> Iterator[Note]:
     """Yield a note if `masquerade` translates what leaves by one of these cards, and the server's NAT did not."""
     rules = [command for command in server.commands if command.is_nat]
     patterns = [(rule.nat_device or "*").replace("+", "*") for rule in rules]
-    others = [card for card in dict.fromkeys(cards) if not any(fnmatchcase(card, each) for each in patterns)]
+    others = [
+        interface
+        for interface in dict.fromkeys(interfaces)
+        if not any(fnmatchcase(interface, each) for each in patterns)
+    ]
     if rules and others:
         effect = "`masquerade` translates that too, so hosts there see a gateway in the place of the clients"
         yield Note(rules[0].line, f"the server's NAT leaves out what leaves by {' and '.join(others)}. {effect}.")
@@ -102,11 +106,11 @@ def _untranslated_clients(server: Server, rules: Sequence[Command]) -> Iterator[
 def _sources(rule: Command, version: int) -> list[Network]:
     """Return the sources of one IP version that a NAT rule translates. What cannot be read counts as all."""
     versions = [each for each, sign in _ONLY_VERSION.items() if sign.search(rule.text)] or [4, 6]
-    everybody = [ip_network("0.0.0.0/0" if version == 4 else "::/0")] if version in versions else []
+    everything = [ip_network("0.0.0.0/0" if version == 4 else "::/0")] if version in versions else []
     if (source := _SOURCE.search(rule.text)) is None:
-        return everybody
+        return everything
     try:
         networks = [ip_network(text, strict=False) for text in source[1].split(",")]
     except ValueError:
-        return everybody
+        return everything
     return [network for network in networks if network.version == version]

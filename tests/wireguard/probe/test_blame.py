@@ -5,9 +5,14 @@ from itertools import combinations, permutations, product
 import pytest
 
 from raftstore.wireguard.probe.blame import Blame, Probe, Survey, blames, failed_probes
-from raftstore.wireguard.probe.notice import Check, Result
+from raftstore.wireguard.probe.notice import ProbeCheck, Result
 
-HANDSHAKE, TUNNEL, FORWARDING, VIRTUAL_IP = Check.HANDSHAKE, Check.TUNNEL_4, Check.FORWARDING_4, Check.VIRTUAL_IP
+HANDSHAKE, TUNNEL, FORWARDING, VIRTUAL_IP = (
+    ProbeCheck.HANDSHAKE,
+    ProbeCheck.TUNNEL_4,
+    ProbeCheck.FORWARDING_4,
+    ProbeCheck.VIRTUAL_IP,
+)
 HOLDER = "a"
 
 # What can be wrong at one gateway. `port` is a filter in front of its WireGuard port on `outer`. With `replies-only` it

@@ -8,7 +8,7 @@ import pytest
 
 from raftstore.wireguard.probe.blame import Survey
 from raftstore.wireguard.probe.judging import REMEMBER_S, SETTLE_S, Judge
-from raftstore.wireguard.probe.notice import NAME_LENGTH, Check, Notice, Result, read_notice
+from raftstore.wireguard.probe.notice import NAME_LENGTH, Notice, ProbeCheck, Result, read_notice
 
 PLACE = ip_address("10.0.0.1")
 
@@ -26,7 +26,7 @@ class Gateways:
             self.restart(node)
 
     def restart(self, node):
-        self.judges[node] = Judge(node, asked=[Check.RETURN_PATH])
+        self.judges[node] = Judge(node, asked=[ProbeCheck.RETURN_PATH])
 
     def see(self, for_s=0, **found):
         """Return the faults and the disputes of each gateway, after these results have stood for so long.
@@ -47,7 +47,7 @@ class Gateways:
     def _notice(self, node, text):
         notice = Notice(PLACE, is_holder=node == self.holder, faults=self.judges[node].settled_faults)
         for word in text.split():
-            letters = dict(zip(Check, word[1:], strict=False))
+            letters = dict(zip(ProbeCheck, word[1:], strict=False))
             name = word[0] * NAME_LENGTH
             notice.results[name] = {check: Result(letter.replace("c", "!")) for check, letter in letters.items()}
             notice.controlled[name] = {check for check, letter in letters.items() if letter == "c"}

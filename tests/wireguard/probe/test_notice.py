@@ -4,12 +4,12 @@ import random
 from dataclasses import replace
 from ipaddress import ip_address
 
-from raftstore.wireguard.probe.notice import FORWARDING, Check, Notice, Result, read_notice
+from raftstore.wireguard.probe.notice import FORWARDING, Notice, ProbeCheck, Result, read_notice
 
 PLACE = ip_address("10.0.0.1")
 BOTH = (PLACE, ip_address("fd00::1"))
-RESULTS = {"0a1b2c": {Check.HANDSHAKE: Result.PASSES, Check.FORWARDING_4: Result.REGRESSES}}
-NOTICE = Notice(PLACE, BOTH, BOTH, True, RESULTS, {"0a1b2c": FORWARDING}, frozenset({Check.RETURN_PATH}), True)
+RESULTS = {"0a1b2c": {ProbeCheck.HANDSHAKE: Result.PASSES, ProbeCheck.FORWARDING_4: Result.REGRESSES}}
+NOTICE = Notice(PLACE, BOTH, BOTH, True, RESULTS, {"0a1b2c": FORWARDING}, frozenset({ProbeCheck.RETURN_PATH}), True)
 OF_EARLIER_RELEASE = "10.0.0.1;10.0.0.1 fd00::1;10.0.0.1 fd00::1;holder;0a1b2c+??!???"
 
 

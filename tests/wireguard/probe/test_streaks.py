@@ -1,15 +1,15 @@
 """How single attempts become results."""
 
 from raftstore.wireguard.probe.attempt import REPEAT_AFTER_S, REPEATS
-from raftstore.wireguard.probe.notice import Check, Result
+from raftstore.wireguard.probe.notice import ProbeCheck, Result
 from raftstore.wireguard.probe.prober import JITTER_S, PROBE_EVERY_S
-from raftstore.wireguard.probe.streaks import FORWARDING_MISSES, MISSES, Outcome, Streaks
+from raftstore.wireguard.probe.streaks import FORWARDING_MISSES, MISSES, AttemptOutcome, Streaks
 
-HANDSHAKE, FORWARDING = Check.HANDSHAKE, Check.FORWARDING_4
-PASSED = Outcome({HANDSHAKE, FORWARDING})
-BOTH_LOST = Outcome({HANDSHAKE})
-ONLY_CONTROL = Outcome({HANDSHAKE}, {FORWARDING})
-NO_HANDSHAKE = Outcome(())
+HANDSHAKE, FORWARDING = ProbeCheck.HANDSHAKE, ProbeCheck.FORWARDING_4
+PASSED = AttemptOutcome({HANDSHAKE, FORWARDING})
+BOTH_LOST = AttemptOutcome({HANDSHAKE})
+ONLY_CONTROL = AttemptOutcome({HANDSHAKE}, {FORWARDING})
+NO_HANDSHAKE = AttemptOutcome(())
 
 
 def after(*outcomes):

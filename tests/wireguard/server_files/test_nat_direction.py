@@ -3,7 +3,7 @@
 import pytest
 
 from raftstore.wireguard.server_files.reading import read_server_file
-from raftstore.wireguard.server_files.rules import changes_for_packets, newly_translated_cards
+from raftstore.wireguard.server_files.rules import changes_for_packets, newly_translated_interfaces
 from tests.wireguard.server_files.scenes import INTERFACE, key, read
 
 IPTABLES = "iptables -t nat -A POSTROUTING"
@@ -77,4 +77,4 @@ def test_the_tunnel_has_the_name_of_the_file(tmp_path):
 
 
 def test_a_rule_for_all_devices_but_the_tunnel_leaves_out_no_card():
-    assert not list(newly_translated_cards(read(with_rules(f"{NFT} oifname != %i masquerade")), ["eth0"]))
+    assert not list(newly_translated_interfaces(read(with_rules(f"{NFT} oifname != %i masquerade")), ["eth0"]))

@@ -191,14 +191,14 @@ def _forward_findings(
     tables: Sequence[RuleTable], settings: WireguardTable, exits: Collection[str], clients: Network
 ) -> Iterator[Finding]:
     tunnel = settings.device
-    anybody = EVERYWHERE[clients.version]
+    anywhere = EVERYWHERE[clients.version]
 
-    def from_clients(devices: Collection[str], state: str, destination: Network = anybody) -> Drop | None:
+    def from_clients(devices: Collection[str], state: str, destination: Network = anywhere) -> Drop | None:
         ways = [Packet("forward", tunnel, device, clients, destination, "tcp", state) for device in devices]
         return _drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
 
     def to_clients(devices: Collection[str], state: str) -> Drop | None:
-        ways = [Packet("forward", device, tunnel, anybody, clients, "tcp", state) for device in devices]
+        ways = [Packet("forward", device, tunnel, anywhere, clients, "tcp", state) for device in devices]
         return _drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
 
     # A connection needs its first packet to pass in one direction, and the answer in the other one.
@@ -216,7 +216,7 @@ def _forward_findings(
             problem = f"lets the clients of {clients} reach only each other or the gateway"
     elif drop := from_clients([settings.inner], "new") or to_clients([settings.inner], "established"):
         problem = f"lets no client of {clients} connect to a host behind {settings.inner}"
-        if str(anybody) in settings.networks:  # The clients may be meant to reach only the Internet.
+        if str(anywhere) in settings.networks:  # The clients may be meant to reach only the Internet.
             severity = Severity.NOTE
     elif not settings.masquerade and (drop := to_clients([settings.inner], "new")):  # With NAT only answers arrive.
         problem = f"lets only answers through to {clients}, so a download stalls when its client moves here"

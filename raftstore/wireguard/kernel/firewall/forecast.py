@@ -160,10 +160,10 @@ class Forecast:
     def _remove(self, rule: _Rule) -> bool:
         """Remove the first such rule, as iptables does. Returns whether there was one."""
         table = self._table(rule.program, "filter")
-        present = table.chains[rule.chain].rules if table and rule.chain in table.chains else []
-        for place, each in enumerate(present):
+        current = table.chains[rule.chain].rules if table and rule.chain in table.chains else []
+        for place, each in enumerate(current):
             if rule in _rules(rule.program, rule.chain, each.words):
-                del present[place]
+                del current[place]
                 self._forget_twin(rule.program)
                 return True
         return False

@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable
 
 from raftstore.gateway.loops import COMPARE_S, Loops
 
-CALLS = "the calls to its clients"  # what they are called in the log
+HANDSHAKES = "the calls to its clients"  # what they are called in the log
 
 
-class Calling:
-    """Repeats `step`, which returns what `Caller.step` does. Use it in the event loop, except for `wake`."""
+class HandshakeLoop:
+    """Repeats `step`, which returns what `Handshaker.step` does. Use it in the event loop, except for `wake`."""
 
     def __init__(self, loops: Loops, step: Callable[[], Awaitable[float | None]]) -> None:
         self._loops = loops
@@ -41,7 +41,7 @@ class Calling:
         while True:
             self._has_work.clear()
             self._pause_s = COMPARE_S  # unless the step succeeds
-            await self._loops.attempt(CALLS, self._take_step)
+            await self._loops.attempt(HANDSHAKES, self._take_step)
             await self._pause()
 
     async def _take_step(self) -> None:

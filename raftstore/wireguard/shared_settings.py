@@ -30,7 +30,7 @@ LOCAL_KEYS = frozenset(
 DIGEST_BYTES = 4
 
 
-def terms_of(settings: WireguardTable, public_key: str) -> dict[str, str]:
+def shared_settings_of(settings: WireguardTable, public_key: str) -> dict[str, str]:
     """Return each term as a text, in the form of cluster.conf. The order within a list does not count."""
     values = {field.name: getattr(settings, field.name) for field in fields(settings) if field.name not in LOCAL_KEYS}
     texts = {name: orjson.dumps(sorted(set(v)) if isinstance(v, tuple) else v).decode() for name, v in values.items()}

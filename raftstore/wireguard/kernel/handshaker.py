@@ -1,4 +1,4 @@
-"""Calls clients: it makes WireGuard send them handshake initiations, in the order and at the pace of `call_queue.py`.
+"""Makes WireGuard send handshake initiations to clients, in the order and at the pace set by `handshake_queue.py`.
 
 So a client learns within one round trip that this gateway serves it now.
 
@@ -17,33 +17,33 @@ from dataclasses import replace
 from raftstore.config import WireguardTable
 from raftstore.system.bpf import GateError
 from raftstore.system.clock import SystemClock
-from raftstore.wireguard.kernel.call_queue import Call, CallQueue
 from raftstore.wireguard.kernel.device import Device, Peer
+from raftstore.wireguard.kernel.handshake_queue import Handshake, HandshakeQueue
 from raftstore.wireguard.kernel.peer_watch import PeerWatch
 from raftstore.wireguard.kernel.senders import SenderWatch
 
-LOOK_AGAIN_S = 0.005  # how often a full window is looked at
+POLL_S = 0.005  # how often a full window is looked at
 REPEATING_SHARE = 0.2  # of the time, at most, the device is asked for all peers in order to repeat calls
 
 
-class Caller:
+class Handshaker:
     """The calls of one data path. All methods block, and belong into its thread.
 
-    `set_anew` removes peers and sets them again. `announce` sends the gratuitous ARP for their addresses.
+    `recreate` removes peers and sets them again. `announce` sends the gratuitous ARP for their addresses.
     """
 
     def __init__(
         self,
         settings: WireguardTable,
         watch: PeerWatch,
-        set_anew: Callable[[list[Peer]], object],
+        recreate: Callable[[list[Peer]], object],
         announce: Callable[[list[Peer]], None],
     ) -> None:
         self._settings = settings
         self._watch = watch
-        self._set_anew = set_anew
+        self._recreate = recreate
         self._announce = announce
-        self._queue = CallQueue()
+        self._queue = HandshakeQueue()
         self._unanswered: dict[str, Peer] = {}  # by key. WireGuard goes on calling them by itself.
         self._device: Device
         self._senders: SenderWatch | None = None  # only while it can matter, because it looks at each packet
@@ -51,7 +51,7 @@ class Caller:
         self._repeat_at_s = 0.0  # at the earliest
         self._delayed_ns = 0  # when the last call left that had to wait
         self._is_delaying = False
-        self.called: set[str] = set()  # the keys of all that were called. Whoever has read it may empty it.
+        self.initiated: set[str] = set()  # the keys of all that were called. Whoever has read it may empty it.
         self.wake: Callable[[], object] = lambda: None  # It is told when `step` has work.
         watch.on_session = self._note_session
         watch.on_cookie = lambda: self._queue.note_overload(time.monotonic())
@@ -77,22 +77,22 @@ class Caller:
         within five seconds. With `announces` the gratuitous ARP of each goes out with its call. That of a call which
         has to wait always does, because a gate that was shut for a moment may have dropped an earlier one.
         """
-        calls = [Call(peer, is_repeated, announces) for peer in peers if peer.endpoint]
-        self._add(calls, are_sending=False)
-        for call in (call for call in calls if not call.attempts):
-            call.announces = self._is_delaying = True
+        handshakes = [Handshake(peer, is_repeated, announces) for peer in peers if peer.endpoint]
+        self._add(handshakes, are_sending=False)
+        for handshake in (handshake for handshake in handshakes if not handshake.attempts):
+            handshake.announces = self._is_delaying = True
 
     def answer_hints(self, peers: Collection[Peer]) -> None:
         """Call these peers once, and before others, because packets have come from their endpoints."""
-        self._add([Call(peer, is_repeated=False) for peer in peers], are_sending=True)
+        self._add([Handshake(peer, is_repeated=False) for peer in peers], are_sending=True)
 
-    def _add(self, calls: list[Call], *, are_sending: bool) -> None:
-        if calls:
+    def _add(self, handshakes: list[Handshake], *, are_sending: bool) -> None:
+        if handshakes:
             self._watch.read()  # What it has seen of former sessions is no answer.
-            self._watch.expect(call.peer for call in calls)
-            self._queue.add(calls, are_sending=are_sending)
+            self._watch.expect(handshake.peer for handshake in handshakes)
+            self._queue.add(handshakes, are_sending=are_sending)
             self.wake()
-            self._call_first()
+            self._initiate_first()
 
     def forget(self, keys: Iterable[str]) -> None:
         """Call these peers no more. Unknown keys do no harm."""
@@ -102,7 +102,7 @@ class Caller:
 
     def clear(self) -> None:
         """Call nobody any more."""
-        self._queue = CallQueue()
+        self._queue = HandshakeQueue()
         self._unanswered = {}
         self._note_rest()
 
@@ -110,15 +110,17 @@ class Caller:
         """Send the initiations that are due. Returns in how many seconds to do this again, or None if all is done."""
         queue = self._queue
         self._watch.read()
-        self._unanswered.update((call.peer.key, call.peer) for call in queue.follow_timers(time.monotonic()))
-        has_called = self._call_first()
+        self._unanswered.update(
+            (handshake.peer.key, handshake.peer) for handshake in queue.follow_timers(time.monotonic())
+        )
+        has_initiated = self._initiate_first()
         if time.monotonic() >= self._repeat_at_s:
             self._repeat(queue.take_repetitions(time.monotonic()))
         if queue.waiting:
-            return 0.0 if has_called else LOOK_AGAIN_S
+            return 0.0 if has_initiated else POLL_S
         self._note_rest()
         if queue.has_repetitions:
-            return max(LOOK_AGAIN_S, self._repeat_at_s - time.monotonic())
+            return max(POLL_S, self._repeat_at_s - time.monotonic())
         return queue.next_timer_s - time.monotonic() if queue.keys else None
 
     def _note_session(self, key: str) -> None:
@@ -136,18 +138,20 @@ class Caller:
             self._senders.close()
             self._senders = None
 
-    def _call_first(self) -> bool:
+    def _initiate_first(self) -> bool:
         if self._senders is not None:
             self._queue.note_senders(self._senders.senders())
-        quicker = self._queue.take_quicker()
-        calls = self._queue.take_first(time.monotonic())
+        connected = self._queue.take_connected()
+        handshakes = self._queue.take_first(time.monotonic())
         if self.waiting:
             self._listen_for_senders()
-        with self._sending(calls):
-            self._announce([call.peer for call in (*quicker, *calls) if call.announces])
-            self._device.call([call.peer for call in calls])
-        self._device.call([replace(call.peer, endpoint=None) for call in quicker if call.peer.keepalive])
-        return bool(calls)
+        with self._sending(handshakes):
+            self._announce([handshake.peer for handshake in (*connected, *handshakes) if handshake.announces])
+            self._device.initiate([handshake.peer for handshake in handshakes])
+        self._device.initiate(
+            [replace(handshake.peer, endpoint=None) for handshake in connected if handshake.peer.keepalive]
+        )
+        return bool(handshakes)
 
     def _listen_for_senders(self) -> None:
         if self._senders is None and self._may_hear_senders:
@@ -156,34 +160,34 @@ class Caller:
             except (GateError, OSError):  # Then the clients are called in the order of their arrival.
                 self._may_hear_senders = False
 
-    def _repeat(self, calls: list[Call]) -> None:
+    def _repeat(self, handshakes: list[Handshake]) -> None:
         """Repeat the initiation and the gratuitous ARP, because either may get lost.
 
         That ends a session. So the device is asked first, since a client may have answered on another card.
         """
-        if not calls:
+        if not handshakes:
             return
-        with self._sending(calls):
+        with self._sending(handshakes):
             begun_s = time.monotonic()
             there = self._watch.sweep()
             self._repeat_at_s = begun_s + (time.monotonic() - begun_s) / REPEATING_SHARE
             silent = []
-            for call in calls:
-                peer = there.get(call.peer.key)
-                if peer is not None and peer.endpoint == call.peer.endpoint and not peer.last_handshake:
+            for handshake in handshakes:
+                peer = there.get(handshake.peer.key)
+                if peer is not None and peer.endpoint == handshake.peer.endpoint and not peer.last_handshake:
                     silent.append(peer)
                 else:
-                    self._queue.remove(call.peer.key)
-            calls[:] = (call for call in calls if call.peer.key in self._queue.keys)
-            self._set_anew(silent)
+                    self._queue.remove(handshake.peer.key)
+            handshakes[:] = (handshake for handshake in handshakes if handshake.peer.key in self._queue.keys)
+            self._recreate(silent)
             self._announce(silent)
-            self._device.call(silent)
+            self._device.initiate(silent)
 
     @contextlib.contextmanager
-    def _sending(self, calls: list[Call]) -> Iterator[None]:
+    def _sending(self, handshakes: list[Handshake]) -> Iterator[None]:
         """A call whose command fails counts as one whose packet was lost."""
         try:
             yield
         finally:
-            self._queue.note_sent(calls, time.monotonic())
-            self.called.update(call.peer.key for call in calls)
+            self._queue.note_sent(handshakes, time.monotonic())
+            self.initiated.update(handshake.peer.key for handshake in handshakes)

@@ -51,16 +51,16 @@ class StandbyDevice(Device):
         super().__init__(name, key=key, port=port)
         self.connected_from: Collection[str | None] = ()  # the endpoints of the served clients that have a session
         self._served: set[str] = set()  # One of them may have lost its allowed IPs, and needs its release all the same.
-        self._told: dict[str, Peer] = {}  # the standby peers as they were when their handshakes were told
+        self._reported: dict[str, Peer] = {}  # the standby peers as they were when their handshakes were told
         self._rounds: dict[str, _Round] = {}
         self._has_gaps = True  # whether a standby peer may be missing
 
     # --- the served clients -------------------------------------------------------------------------------------------
     def peers(self) -> dict[str, Peer]:
         """Ask the device for the peers that it serves."""
-        return self._look()[0]
+        return self._read_state()[0]
 
-    def _look(self) -> tuple[dict[str, Peer], dict[str, Peer]]:
+    def _read_state(self) -> tuple[dict[str, Peer], dict[str, Peer]]:
         """Return the served peers and the standby peers."""
         there = super().peers()
         self._served = {key for key, peer in there.items() if peer.addresses or peer.networks or key in self._served}
@@ -74,15 +74,15 @@ class StandbyDevice(Device):
         That saves it a round trip. But the initiation of another gateway may have crossed this handshake, so that the
         client has other keys by now. Therefore it is called after all, unless one of its packets comes soon.
         """
-        standby = self._look()[1] if any(peer.key not in self._served for peer in peers) else {}
+        standby = self._read_state()[1] if any(peer.key not in self._served for peer in peers) else {}
         alike = {p.key: found for p in peers if (found := standby.get(p.key)) and _has_keys_of(p, found)}
-        kept = {key: self._told.get(key, found) for key, found in alike.items() if _has_fresh_handshake(found)}
+        kept = {key: self._reported.get(key, found) for key, found in alike.items() if _has_fresh_handshake(found)}
         self.remove(peer.key for peer in peers if peer.key in standby and peer.key not in alike)
-        to_call = super().set([replace(peer, endpoint=None) if peer.key in kept else peer for peer in peers])
+        to_initiate = super().set([replace(peer, endpoint=None) if peer.key in kept else peer for peer in peers])
         for key, proven in kept.items():
             if proven.endpoint is not None:
                 self._rounds[key] = _Round.beginning(proven.endpoint, SESSION_HEARD_S, alike[key].received_bytes)
-        return to_call
+        return to_initiate
 
     def update(self, peers: Iterable[Peer]) -> None:
         """Set these peers, which are served from now on."""
@@ -96,7 +96,7 @@ class StandbyDevice(Device):
         super().remove(keys)
         for key in keys:
             self._served.discard(key)
-            self._told.pop(key, None)
+            self._reported.pop(key, None)
             self._rounds.pop(key, None)
             self._has_gaps = True
 
@@ -117,32 +117,32 @@ class StandbyDevice(Device):
         Returns the endpoints of the standby peers that have completed a handshake since the last time, by their keys,
         and the peers that have to be called now. `waiting` are the keys of those whose last call has not left yet.
         """
-        served, standby = self._look()
+        served, standby = self._read_state()
         blanks = {key: blank for key, blank in clients.items() if key not in served}
-        sound = {key: peer for key, peer in standby.items() if key in blanks and self._is_sound(peer, blanks[key])}
-        shaken = {key: peer for key, peer in sound.items() if peer.last_handshake}
-        told = {key: self._told[key] for key, peer in shaken.items() if self._was_told(peer)}
-        proofs = {key: peer.endpoint for key, peer in shaken.items() if key not in told and peer.endpoint}
+        valid = {key: peer for key, peer in standby.items() if key in blanks and self._is_valid(peer, blanks[key])}
+        with_handshake = {key: peer for key, peer in valid.items() if peer.last_handshake}
+        reported = {key: self._reported[key] for key, peer in with_handshake.items() if self._was_reported(peer)}
+        proofs = {key: peer.endpoint for key, peer in with_handshake.items() if key not in reported and peer.endpoint}
 
-        gaps = [key for key in blanks if key not in sound]
-        anew = {key: blanks[key] for key in gaps[:AT_ONCE]}  # After a large import, releases must not wait for all.
+        gaps = [key for key in blanks if key not in valid]
+        to_reset = {key: blanks[key] for key in gaps[:AT_ONCE]}  # After a large import, releases must not wait for all.
         for key, each in list(self._rounds.items()):
             if key in waiting:
                 self._rounds[key] = _Round.beginning(each.remote, AGAIN_AFTER_S[0])
             elif key in served and not each.is_answered_by(served[key]):
-                anew |= self._continue_round(served[key])
+                to_reset |= self._continue_round(served[key])
             elif key in blanks and key not in proofs:
-                anew |= self._continue_round(blanks[key])
+                to_reset |= self._continue_round(blanks[key])
             else:
                 del self._rounds[key]
 
-        super().remove((standby.keys() - sound.keys()) | (anew.keys() & (served.keys() | standby.keys())))
-        super().update(map(silenced, anew.values()))
-        self._told = {key: peer for key, peer in (shaken | told).items() if key not in anew}
+        super().remove((standby.keys() - valid.keys()) | (to_reset.keys() & (served.keys() | standby.keys())))
+        super().update(map(silenced, to_reset.values()))
+        self._reported = {key: peer for key, peer in (with_handshake | reported).items() if key not in to_reset}
         self._has_gaps = len(gaps) > AT_ONCE
-        return proofs, [peer for peer in anew.values() if peer.endpoint]
+        return proofs, [peer for peer in to_reset.values() if peer.endpoint]
 
-    def _is_sound(self, peer: Peer, blank: Peer) -> bool:
+    def _is_valid(self, peer: Peer, blank: Peer) -> bool:
         """Return whether a standby peer may stay as it is.
 
         The session of a proof that nobody has used must end. WireGuard would answer the client with keepalives, so
@@ -153,11 +153,11 @@ class StandbyDevice(Device):
             return False
         if peer.last_handshake:
             return _has_fresh_handshake(peer)
-        is_called = peer.endpoint is not None and not peer.received_bytes
-        return not is_called or peer.key in self._rounds  # An earlier process may have left a round.
+        was_initiated = peer.endpoint is not None and not peer.received_bytes
+        return not was_initiated or peer.key in self._rounds  # An earlier process may have left a round.
 
-    def _was_told(self, peer: Peer) -> bool:
-        return peer.key in self._told and self._told[peer.key].last_handshake == peer.last_handshake
+    def _was_reported(self, peer: Peer) -> bool:
+        return peer.key in self._reported and self._reported[peer.key].last_handshake == peer.last_handshake
 
     def _continue_round(self, peer: Peer) -> dict[str, Peer]:
         """Return the peer if it has to be set anew now. With an endpoint it is called, and without one it hangs up."""

@@ -8,10 +8,10 @@ from typing import NamedTuple
 from raftstore.config import Address as Place
 from raftstore.config import WireguardTable
 from raftstore.wireguard.probe.blame import Probe
-from raftstore.wireguard.probe.notice import FORWARDING, Address, Check, of_version
+from raftstore.wireguard.probe.notice import FORWARDING, Address, ProbeCheck, of_version
 
 
-class Sentences(NamedTuple):
+class ProbeMessages(NamedTuple):
     """Describes the failed probes of one target."""
 
     settings: WireguardTable
@@ -62,6 +62,6 @@ class Sentences(NamedTuple):
                 return f"{settings.health_address} answers no ping through the tunnel", self.explanation or remedy
 
 
-def _step(check: Check) -> str:
+def _step(check: ProbeCheck) -> str:
     name = check.step.replace("_", " ").replace("ip", "IP")
     return f"{name} (IPv{check.version})" if check.version else name

@@ -18,7 +18,7 @@ from raftstore.wireguard.resolver import BackgroundResolver
 REPORTED_ADDRESSES_MAX = 8
 
 
-class Fellows(NamedTuple):
+class Membership(NamedTuple):
     """The cluster as a data path sees it."""
 
     # Until the node belongs to a cluster, the virtual IP may be the address of the server that is about to be replaced.
@@ -31,7 +31,7 @@ def reported_addresses(addresses: Iterable[kernel.Address]) -> str:
     return " ".join([str(address) for address in addresses][:REPORTED_ADDRESSES_MAX])
 
 
-class FellowWatch:
+class MembershipWatch:
     """Follows the cluster map, the name server and the gateways' reports. Call the methods in the event loop.
 
     The map names one address of each gateway. Its report names the others, such as those of another IP version.
@@ -41,7 +41,7 @@ class FellowWatch:
         self._store = store
         self._names = BackgroundResolver()
 
-    def look(self) -> Fellows:
+    def poll(self) -> Membership:
         """Return what is known now. This never waits, so a host name counts from a later call on."""
         node = self._store.node
         cluster_map = None
@@ -54,7 +54,7 @@ class FellowWatch:
         self._names.keep_only(places.values())
         named = (address for place in places.values() for address in self._names.addresses(place))
         reported = (address for node_id in places for address in self._reported_by(node_id))
-        return Fellows(cluster_map is not None, frozenset((*named, *reported)))
+        return Membership(cluster_map is not None, frozenset((*named, *reported)))
 
     def _reported_by(self, node_id: str) -> Iterator[kernel.Address]:
         with contextlib.suppress(Unavailable, ValueError):  # A later release may report what is not known here.

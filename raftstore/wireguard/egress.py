@@ -20,14 +20,14 @@ from raftstore.wireguard.kernel import next_hops
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.device import usable_endpoint
 
-WAY_OUT = "the way to its clients"  # what the check is called in the log
-WAY_OUT_EVERY_S = 3.0  # between two checks
+EGRESS = "the way to its clients"  # what the check is called in the log
+EGRESS_EVERY_S = 3.0  # between two checks
 CONFIRM_AFTER_S = 1.0  # A route may be missing for a moment, and a backup router takes over within 4 s.
 SAMPLE_MAX = 16  # The way to so many clients is checked. They stand for the others.
 SEARCHED_MAX = 200  # among so many further clients one check looks for those that are awake
 
 
-class WayOut:
+class EgressCheck:
     """Keeps a sample of the clients that are awake. Use it in the event loop."""
 
     def __init__(
@@ -43,7 +43,7 @@ class WayOut:
         self._unsearched: list[str] = []
         self.check = Check(fall=2)
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Bring `check` up to date."""
         with contextlib.suppress(Unavailable):  # A node that has not caught up since its start knows no client yet.
             await self._refresh_sample()

@@ -16,12 +16,12 @@ from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.neighbours import AddressSocket, multicast_mac
 
 FORGET_AFTER_S = 8.0  # A rival counts as gone when it has not claimed the address for so long.
-RIVALS_MAX = 4  # how many are remembered
-QUESTIONS = 2  # of `check_rivals`, because one may get lost
+CONFLICTS_MAX = 4  # how many are remembered
+QUESTIONS = 2  # of `check_address_conflicts`, because one may get lost
 ANSWER_S = 0.25  # how long it waits after each
 
 
-class Rivals:
+class AddressConflicts:
     """The machines that have claimed an address lately. Any thread may ask for the findings."""
 
     def __init__(self, address: str, device: str) -> None:
@@ -31,14 +31,14 @@ class Rivals:
 
     def note(self, mac: bytes) -> None:
         """Take note that this MAC address has claimed the address."""
-        if mac in self._heard_s or len(self._heard_s) < RIVALS_MAX:
+        if mac in self._heard_s or len(self._heard_s) < CONFLICTS_MAX:
             self._heard_s = {**self._heard_s, mac: time.monotonic()}
 
     def forget_silent(self) -> bool:
         """Forget the rivals that have gone, and return whether there were any."""
-        former = self._heard_s
-        self._heard_s = {mac: at_s for mac, at_s in former.items() if time.monotonic() < at_s + FORGET_AFTER_S}
-        return len(self._heard_s) < len(former)
+        previous = self._heard_s
+        self._heard_s = {mac: at_s for mac, at_s in previous.items() if time.monotonic() < at_s + FORGET_AFTER_S}
+        return len(self._heard_s) < len(previous)
 
     def findings(self) -> list[Finding]:
         """Return a finding for each rival."""
@@ -50,12 +50,12 @@ class Rivals:
         ]
 
 
-def check_rivals(settings: WireguardTable) -> list[Finding]:
+def check_address_conflicts(settings: WireguardTable) -> list[Finding]:
     """Ask the LAN of `outer` who has the virtual IP, by a question that no gateway answers. This needs root rights."""
     if settings.outer not in (name for _, name in socket.if_nameindex()):
         return []  # `check_links` tells.
     address = ip_address(settings.address)
-    rivals = Rivals(settings.address, settings.outer)
+    conflicts = AddressConflicts(settings.address, settings.outer)
     with contextlib.closing(AddressSocket(settings.outer, address)) as lan:
         for _ in range(QUESTIONS):
             with contextlib.suppress(OSError):  # The device is down.
@@ -65,8 +65,8 @@ def check_rivals(settings: WireguardTable) -> list[Finding]:
                     message = lan.receive()
                     # A gateway of an earlier release does answer. In the mode `shared` its MAC address tells.
                     if message.is_answer_to_us and message.claimed_by not in (None, multicast_mac(address)):
-                        rivals.note(message.claimed_by)
-    return rivals.findings()
+                        conflicts.note(message.claimed_by)
+    return conflicts.findings()
 
 
 def _is_readable(made: socket.socket, timeout_s: float) -> bool:
