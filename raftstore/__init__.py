@@ -83,7 +83,7 @@ if TYPE_CHECKING:
     from raftstore.store.node.host.handles import BlockingSessionHandle, SessionHandle
     from raftstore.store.node.node import Node
 else:
-    _HOMES = {
+    _MODULE_OF = {
         "BlockingNode": "raftstore.store.node.blocking",
         "BlockingSessionHandle": "raftstore.store.node.host.handles",
         "BlockingSessionHost": "raftstore.store.node.host.api",
@@ -102,9 +102,9 @@ else:
 
     def __getattr__(name: str) -> object:
         """Import a public name. Python calls this only for names that the module does not have yet."""
-        if name not in _HOMES:
+        if name not in _MODULE_OF:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        value = globals()[name] = import_name(_HOMES[name], name)
+        value = globals()[name] = import_name(_MODULE_OF[name], name)
         return value
 
     def __dir__() -> list[str]:

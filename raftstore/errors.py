@@ -89,7 +89,9 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         session_id: str | None = None,
         owner_address: str | None = None,
     ) -> None:
-        super().__init__(_in_words(f"{reason}: {detail}" if detail else str(reason), session, session_id, owner))
+        super().__init__(
+            _with_session_details(f"{reason}: {detail}" if detail else str(reason), session, session_id, owner)
+        )
         self.reason = reason
         self.session = session
         self.session_id = session_id if session is None else session.session_id
@@ -154,7 +156,7 @@ class OutcomeUnknown(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         *,
         session: Session | None = None,  # as the node has seen it last, for the text
     ) -> None:
-        super().__init__(_in_words(f"{reason}: {op_id}", session, session_id))
+        super().__init__(_with_session_details(f"{reason}: {op_id}", session, session_id))
         self.op_id = op_id
         self.reason = reason
         self.session_id = session_id
@@ -172,7 +174,7 @@ class ChangeUnknown(RaftstoreError):  # noqa: N818 - an outcome, not a failure
     """
 
 
-def _in_words(what: str, session: Session | None, session_id: str | None, owner: str | None = None) -> str:
+def _with_session_details(what: str, session: Session | None, session_id: str | None, owner: str | None = None) -> str:
     """Return the text of an error, followed by as much as is known about its session."""
     if session is not None:
         numbers = f"epoch {session.epoch}, version {session.state_version}"

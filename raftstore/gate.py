@@ -37,7 +37,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_add
 from typing import NamedTuple
 
 from raftstore.errors import InvalidArgument
-from raftstore.gate_placement import Code, Place, Placement
+from raftstore.gate_placement import Code, GatePlacement, Place
 from raftstore.system import bpf
 from raftstore.system.bpf import BpfDeniedError, GateError
 from raftstore.system.clock import SystemClock
@@ -146,7 +146,7 @@ class Gate:
         if descriptor != bpf.NO_MAP:
             weakref.finalize(self, os.close, descriptor)
         self._deadline, self._version = bpf.mapped_numbers(descriptor, 2)
-        self._placement = Placement(self.bpffs, os.path.basename(path).removeprefix("raftstore-"))
+        self._placement = GatePlacement(self.bpffs, os.path.basename(path).removeprefix("raftstore-"))
         self._tunnels: set[str] = set()
         self._host_maps: dict[int, int] = {}  # the descriptor of the set of `attach_hosts`, by IP version
         self._hosts: set[IPv4Address | IPv6Address] = set()

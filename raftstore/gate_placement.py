@@ -57,7 +57,7 @@ def handle_of(gate: str, use: str) -> str:
     return f"{zlib.crc32(f'raftstore-{gate}-{use}'.encode()) or 1:#x}"
 
 
-class Placement:
+class GatePlacement:
     """The programs that one `Gate` has attached. The methods block, and any thread may call them."""
 
     def __init__(self, bpffs: str, gate: str) -> None:
@@ -81,7 +81,7 @@ class Placement:
                 raise GateError(f"{place.device} needs a qdisc `clsact`: {problem}") from None
             filters = show_filters(*place.hook)
             if is_exclusive:
-                self._refuse_rivals(place, filters)
+                self._refuse_other_gates(place, filters)
             self._set_filter(place, code, handle_of(self._gate, place.use))
             self._remove_spare_filter(place, filters)
             self._attached[place] = code
@@ -125,7 +125,7 @@ class Placement:
             hooks = {place.hook for place in self._attached}
             self._seen_ids = {hook: ids for hook, ids in self._seen_ids.items() if hook in hooks}
 
-    def _refuse_rivals(self, place: Place, filters: str) -> None:
+    def _refuse_other_gates(self, place: Place, filters: str) -> None:
         for other in gates_with(self._bpffs, place.use, *place.hook, filters) - {self._gate}:
             found = f"{place.device} has the gate of {other}, which drops everything when {other} has no lease"
             pins = quoted(f"{self._bpffs}/raftstore-{other}-_")

@@ -61,7 +61,7 @@ class Client(asyncio.DatagramProtocol):
         self._public_key = self._private_key.public_key().public_bytes_raw()
         self._request: Request | None = None  # the one that waits for its answer
         self._asked = ""  # the node that was asked last
-        self._patience_s = SILENCE_S
+        self._timeout_s = SILENCE_S
         self._ask_at_s = 0.0
 
     async def run(self) -> str:
@@ -70,7 +70,7 @@ class Client(asyncio.DatagramProtocol):
         try:
             while not self.end:
                 if time.monotonic() >= self._ask_at_s:
-                    self._patience_s = min(self._patience_s * BACKOFF, SILENCE_MAX_S)
+                    self._timeout_s = min(self._timeout_s * BACKOFF, SILENCE_MAX_S)
                     self.ask(self._next_node())
                 self.send(b"")
                 await asyncio.sleep(KEEPALIVE_S)
@@ -80,10 +80,10 @@ class Client(asyncio.DatagramProtocol):
 
     async def open_socket(self) -> None:
         """Take a new socket, and so a new address."""
-        former = self._udp
+        previous = self._udp
         await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, local_addr=("0.0.0.0", 0))
-        if former is not None:
-            former.close()
+        if previous is not None:
+            previous.close()
 
     async def roam(self) -> None:
         """Go on from a new address, as a phone does that leaves its Wi-Fi."""
@@ -119,7 +119,7 @@ class Client(asyncio.DatagramProtocol):
 
     def _send_request(self, request: Request) -> None:
         self._request = sign(request, self._user.key)
-        self._ask_at_s = time.monotonic() + self._patience_s
+        self._ask_at_s = time.monotonic() + self._timeout_s
         self.transmit(self._request, self._asked)
 
     def transmit(self, message: Message, node: str) -> None:
@@ -200,5 +200,5 @@ class Client(asyncio.DatagramProtocol):
         self._request = None
 
     def _note_heard(self) -> None:
-        self._patience_s = SILENCE_S
+        self._timeout_s = SILENCE_S
         self._ask_at_s = time.monotonic() + SILENCE_S

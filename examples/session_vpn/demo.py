@@ -70,7 +70,7 @@ class Demo:
 
     async def watch(self, what: str) -> None:
         """Send packets until they come back over a new binding, and print what the client has noticed."""
-        former = self.client.channel
+        previous = self.client.channel
         self._echo_s, self._silence_s, self._echoes = time.monotonic(), 0.0, 0
         deadline_s = time.monotonic() + STEP_WAIT_S
         while self._echoes < ECHOES:
@@ -78,7 +78,7 @@ class Demo:
                 raise NodeFailed(f"{what}, and no node serves her: {self.client.end or 'the machine may be too busy'}")
             self.client.send(b"hello")
             await asyncio.sleep(PACKET_EVERY_S)
-            if self.client.channel is former:
+            if self.client.channel is previous:
                 self._echoes = 0
         assert self.client.channel is not None
         epoch = self.client.channel.bound.epoch

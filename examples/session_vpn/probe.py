@@ -28,13 +28,13 @@ class Probe(Client):
 
     async def attach(self, node: str) -> str:
         """Log in at this node, or reconnect there. Returns the session's id, or "no"."""
-        former = self.channel
+        previous = self.channel
         self._settled.clear()
         self.ask(node)
         await _wait(self._settled, ATTACH_WAIT_S)
-        if self.channel is former:
+        if self.channel is previous:
             return "no"
-        self._previous = former
+        self._previous = previous
         return self._user.name
 
     async def ping(self, node: str) -> str:

@@ -69,7 +69,7 @@ GATEWAY_MUTANTS: dict[str, Defect] = {
     "gate-opened-without-proof": Defect(
         "The gate opens although clients of other gateways are still in the data path.",
         "two_gateways",
-        attribute(Engine, "look", _opens_always),
+        attribute(Engine, "check_gate", _opens_always),
     ),
     "goodbye-with-an-open-gate": Defect(
         "A gateway shuts down gracefully, and its gate stays open.",

@@ -77,7 +77,9 @@ def _blames_itself(original: Any) -> Any:
 
 def _forgets_the_trials(original: Any) -> Any:
     """Each trial is the first one of a round that need not wait."""
-    return lambda situation, memory: original(situation, memory._replace(home="", tried=(), rounds=choice.Backoff()))
+    return lambda situation, memory: original(
+        situation, memory._replace(home="", tried=(), rounds=choice.MoveBackoff())
+    )
 
 
 _FORGETS_THE_ANNOUNCER = attribute(Chooser, "announcer", lambda _: lambda self: "")

@@ -13,7 +13,7 @@ from raftstore.gateway.engine import Engine
 from raftstore.gateway.health import GatewayHealth
 from raftstore.gateway.installed import InstalledClients
 from raftstore.gateway.modes import balanced, floating
-from raftstore.gateway.modes.announcement import Announcement, Schedule
+from raftstore.gateway.modes.announcement import Announcement, AnnounceSchedule
 from raftstore.gateway.modes.balanced import Balanced
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.reconciler import Reconciler
@@ -91,7 +91,7 @@ def _passes_on_after_any_failure(original: Any) -> Any:
 
     async def look(self: Any) -> None:
         await original(self)
-        present = self._present_announcement()
+        present = self._current_announcement()
         if present is not None and present.has_succeeded and present.failures:
             await self._context.pass_on(await self._context.get(ADDRESS))
 
@@ -234,7 +234,7 @@ _OF_FLOATING: dict[str, Defect] = {
     "announced-only-once": Defect(
         "Rule 4: An address that a late request has taken away does not come back.",
         "unserved or liveness",
-        attribute(Schedule, "pauses_s", lambda _: lambda self: (10**6,)),
+        attribute(AnnounceSchedule, "pauses_s", lambda _: lambda self: (10**6,)),
     ),
     "unannounced-address-stays": Defect(
         "Rule 5: A holder keeps an address that it cannot announce.",
@@ -244,7 +244,7 @@ _OF_FLOATING: dict[str, Defect] = {
     "failed-repetition-moves": Defect(
         "Rule 5: A holder passes the address on because a repetition has failed.",
         "needless_move",
-        attribute(Floating, "_look_after_address", _passes_on_after_any_failure),
+        attribute(Floating, "_manage_address", _passes_on_after_any_failure),
     ),
     "warm-behind-an-open-gate": Defect(
         "A standby sets its warm clients while its gate is still open.",

@@ -16,7 +16,7 @@ from jepsen_like.sim.virtual_time import MS, Life, SimClock, SimLoop
 from jepsen_like.sim.worker_socket import SocketEnd, join
 from jepsen_like.sim.world import World
 from raftstore import Reason, SessionHandle, Unavailable, WorkerHost
-from raftstore.client.worker.worker import Options, Worker
+from raftstore.client.worker.worker import Options, WorkerClient
 from raftstore.store.node.workers.link import WorkerLink
 from raftstore.store.node.workers.wire import Message
 
@@ -27,7 +27,7 @@ REFUSAL_DELAY_NS = 180 * MS
 
 
 class _Host(WorkerHost):
-    def __init__(self, worker: Worker) -> None:
+    def __init__(self, worker: WorkerClient) -> None:
         self._worker = worker
 
 
@@ -76,7 +76,7 @@ class WorkerProgram(Server):
         self._until_ns = 0  # its running deadline as last seen
         self._covered: list[Watched] = []  # the handles that it has got since its last lapse
         self._opened_at: dict[str, int] = {}  # by session, when it last got a handle
-        self._worker = Worker(name, self._connect, self.clock, SessionHandle, Options(**self._options()))
+        self._worker = WorkerClient(name, self._connect, self.clock, SessionHandle, Options(**self._options()))
         loop.run(self._worker.begin)
 
     @property

@@ -17,7 +17,7 @@ class Fault(NamedTuple):
     is_way_in: bool = False  # whether it is a failed probe of the path from the clients into the tunnel
 
 
-class Check:
+class HealthCheck:
     """Turns single attempts into a result, so that one lost packet or a firewall reload moves no client.
 
     The check fails after `fall` consecutive failed attempts, and passes again after `rise` consecutive good ones.

@@ -70,7 +70,7 @@ Seen = TypeVar("Seen")
 log = logging.getLogger("raftstore.gateway")
 
 
-class Look(NamedTuple):
+class Observation(NamedTuple):
     """What a gateway has read before it looked for clients that must leave. A hook reads no table."""
 
     lease_until_ns: int
@@ -83,29 +83,29 @@ class Departures(Generic[Seen]):
     """The clients that must leave a data path. `Seen` is what a look has read first, such as the end of the lease."""
 
     def __init__(self) -> None:
-        self._looks = 0
+        self._checks = 0
         self._last_seen: Seen | None = None
         # For each client the number of the last look that did not find it, and what that look has read.
         self._before: dict[str, tuple[int, Seen | None]] = {}
         self.overdue: list[str] = []  # the clients that hold the gate back, because they were found first
-        self.looks_without_progress = 0  # how many looks in a row have found that none of these has left
+        self.checks_without_progress = 0  # how many looks in a row have found that none of these has left
 
-    def look(self, seen: Seen, must_leave: Iterable[str]) -> Seen | None:
+    def check(self, seen: Seen, must_leave: Iterable[str]) -> Seen | None:
         """Take note of a look. Returns what the newest look has read whose clients have all left, or None."""
-        previous_look = self._looks, self._last_seen
-        self._before = {client: self._before.get(client, previous_look) for client in must_leave}
-        self._looks += 1
+        previous = self._checks, self._last_seen
+        self._before = {client: self._before.get(client, previous) for client in must_leave}
+        self._checks += 1
         self._last_seen = seen
-        oldest, cleared = min(self._before.values(), key=lambda look: look[0], default=(self._looks, seen))
+        oldest, cleared = min(self._before.values(), key=lambda check: check[0], default=(self._checks, seen))
         overdue = sorted(client for client, (number, _) in self._before.items() if number == oldest)
         is_stuck = bool(overdue) and overdue == self.overdue
-        self.looks_without_progress = self.looks_without_progress + 1 if is_stuck else 0
+        self.checks_without_progress = self.checks_without_progress + 1 if is_stuck else 0
         self.overdue = overdue
         return cleared
 
-    def forgive_delay(self) -> None:
+    def reset_stall_count(self) -> None:
         """Begin anew to count the looks without progress."""
-        self.looks_without_progress = 0
+        self.checks_without_progress = 0
 
 
 class GateDeadline:
@@ -124,7 +124,7 @@ class GateDeadline:
         self.old_gate: Gate | None = None
         self._why_bypassed: str | None = None  # as of the last `follow_bypass`
         self.guarded_ns = 0  # the end of the last lease for which the gate was open, or 0 if it never was
-        self.departures: Departures[Look] = Departures()
+        self.departures: Departures[Observation] = Departures()
         self._pass_probes: Callable[[int], None] | None = None  # gets the deadline while the gate is held shut
         self._probes_until_ns = 0
         self._closures = ClosureLog(node.node_id)
@@ -207,11 +207,11 @@ class GateDeadline:
         """Report the closures of the last hour. Any thread may ask."""
         return {} if self.gate is None else {"gate_closures": self._closures.summary(self._store.now_ns())}
 
-    def cleared(self, look: Look, must_leave: Iterable[str]) -> Look | None:
+    def cleared(self, seen: Observation, must_leave: Iterable[str]) -> Observation | None:
         """Return the newest look whose clients have all left, or None. Those found later do not hold it back."""
-        return self.departures.look(look, must_leave)
+        return self.departures.check(seen, must_leave)
 
-    def advance(self, cleared: Look) -> None:
+    def advance(self, cleared: Observation) -> None:
         """Move the deadline to the end of the lease of a look that `cleared` has returned.
 
         If this run has no gate, the one of an earlier run opens for good. By then the shared table says that this node

@@ -51,7 +51,7 @@ class Facts(NamedTuple):
     creator: str | None = None  # who may create the session, if there is none or it has ended
     left_at: Binding = NOWHERE  # where it was when it last left this data path
     fetch_with: Binding | None = None  # where it is, if this gateway should fetch it from its owner
-    refuge: str | None = None  # who should get it, because that gateway is fitter
+    evacuate_to: str | None = None  # who should get it, because that gateway is fitter
     leaves_in_silence: bool = False  # That one is fitter only because no client answers here.
     is_answered: bool = False  # It is a session of the mode, and a client was heard here since it came.
     renew_before_ms: int = 0  # A session that ends before this cluster time is renewed.
@@ -111,15 +111,15 @@ def next_step(facts: Facts) -> NextAction | None:
         return NextAction(Action.RENEW)
     if facts.installed is not None and facts.installed.is_half_done:
         return NextAction(Action.RELEASE)
-    if facts.refuge is not None and facts.leaves_in_silence and last.proto != UNANSWERED:
+    if facts.evacuate_to is not None and facts.leaves_in_silence and last.proto != UNANSWERED:
         return NextAction(Action.MARK_UNANSWERED, last._replace(proto=UNANSWERED))
-    if facts.refuge is not None:
-        return NextAction(Action.MIGRATE, to=facts.refuge)
+    if facts.evacuate_to is not None:
+        return NextAction(Action.MIGRATE, to=facts.evacuate_to)
     if facts.installed is None and facts.may_install:
         return NextAction(Action.INSTALL)
     if facts.is_answered and last.proto == UNANSWERED:
         return NextAction(Action.RECORD_ENDPOINT, last._replace(proto=NOWHERE.proto))
-    binding = last if facts.installed is None else _present_binding(facts.installed, last, facts.now_ns)
+    binding = last if facts.installed is None else _current_binding(facts.installed, last, facts.now_ns)
     return None if binding == last else NextAction(Action.RECORD_ENDPOINT, binding)
 
 
@@ -133,7 +133,7 @@ def is_at_rest(facts: Facts) -> bool:
     return facts.is_owned and facts.installed is not None and not facts.awaits_turn
 
 
-def _present_binding(client: InstalledClient, last: Binding, now_ns: int) -> Binding:
+def _current_binding(client: InstalledClient, last: Binding, now_ns: int) -> Binding:
     """Return from where the client sends, and whether it sleeps. Then its silence says nothing about a gateway."""
     if (binding := client.binding()) is not None:
         return binding

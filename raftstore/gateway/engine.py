@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 from raftstore.gateway.client_table import ClientTable
 from raftstore.gateway.data_path import DataPath
-from raftstore.gateway.deadline import GateChoice, GateDeadline, Look
+from raftstore.gateway.deadline import GateChoice, GateDeadline, Observation
 from raftstore.gateway.evidence import ClientEvidence
 from raftstore.gateway.health import DATA_PATH, STALLED_POLLS_MAX, DataPathHealth
 from raftstore.gateway.installed import InstalledClients
@@ -61,7 +61,7 @@ class Engine:
         self._matched_revision = 0
         self._all_held_at: tuple[object, int] | None = None  # as of the last look, if the node held all clients then
         store.attach(status=self._status, why_not_serving=why_not_serving)
-        node.on_release(self.reconciler.let_go)
+        node.on_release(self.reconciler.release_session)
 
     def _mode_context(self) -> ModeContext:
         """Return all that the mode gets. Its functions look the parts up, because some are made after the mode."""
@@ -84,8 +84,8 @@ class Engine:
             has_heard_since=lambda since_ns: self.health.evidence.has_heard_since(since_ns),
             is_leaving=lambda: self.lifecycle.is_stopping or self.store.why_drained() is not None,
             note_heard=lambda: self.health.note_heard(),
-            look_at=lambda session_id: self.reconciler.enqueue(session_id),
-            look_at_all=lambda: self.reconciler.enqueue_all(),
+            enqueue=lambda session_id: self.reconciler.enqueue(session_id),
+            enqueue_all=lambda: self.reconciler.enqueue_all(),
             move=lambda session, to: self.sessions.move(session, to),
             set_value=lambda session, value: self.sessions.set_value(session, value),
             pass_on=lambda session: self.sessions.pass_on(session),
@@ -103,7 +103,7 @@ class Engine:
         if not self.lifecycle.may_resign:
             await self._start()
         elif not await self.loops.attempt(START, self._start_or_resign):
-            self.loops.insist(START, self._start_or_resign)
+            self.loops.retry_until_success(START, self._start_or_resign)
 
     async def _start_or_resign(self) -> None:
         try:
@@ -120,7 +120,7 @@ class Engine:
         self.store.steer(self.mode.steering())
         self.mode.start()
         self.reconciler.subscribe()
-        self.loops.repeat(GATE, self.look, GUARD_S)
+        self.loops.repeat(GATE, self.check_gate, GUARD_S)
         self.store.on_lease(self._note_lease)
         self.loops.repeat(DATA_PATH, self.reconciler.compare_data_path, COMPARE_S)
         self.loops.repeat(CLIENTS, self.reconciler.reconcile_all, 2 * COMPARE_S)  # Each comparison hurries it.
@@ -145,7 +145,7 @@ class Engine:
         errors = list(self.loops.last_errors.copy().items())[-SHOWN_MAX:]
         served = {session_id: client.notes.copy() for session_id, client in list(installed.items())[-SHOWN_MAX:]}
         refused = {s: ClientStatus(problem=why) for s, why in errors if s not in installed and self.node.owns(s)}
-        clients = {s: told for s, told in (served | refused).items() if s not in self.mode.own_entries}
+        clients = {s: status for s, status in (served | refused).items() if s not in self.mode.own_entries}
         return {
             "clients": clients,
             "waits_for": self.table.waits_for,
@@ -166,7 +166,7 @@ class Engine:
         if not self.deadline.departures.overdue:
             self.loops.hurry(GATE)
 
-    async def look(self) -> None:
+    async def check_gate(self) -> None:
         """Move the deadline of the gate to the end of the newest lease for which no foreign client is left.
 
         Give up if a client that must leave does not, and take that back when all have left.
@@ -193,16 +193,16 @@ class Engine:
         if not self.installed.is_known or self.lifecycle.is_stopping:
             return
         clients_sum = "" if deadline.has_gate else self.table.checksum
-        cleared = deadline.cleared(Look(until_ns, self.table.version, clients_sum, logged), foreign)
+        cleared = deadline.cleared(Observation(until_ns, self.table.version, clients_sum, logged), foreign)
         if not has_lease:
-            deadline.departures.forgive_delay()  # Without a lease, this gateway keeps nobody from taking over.
+            deadline.departures.reset_stall_count()  # Without a lease, this gateway keeps nobody from taking over.
         if self._is_stuck():
             # All clients of this node are cut off by now. So others had better take them over.
             stuck = deadline.departures.overdue[0]
             self.lifecycle.give_up(f"{stuck} is not served here any more, but cannot be removed from the data path")
         elif cleared is not None and self.lifecycle.resignation is None:
             deadline.advance(cleared)
-            self.standby.note_look()
+            self.standby.note_gate_check()
 
     async def _find_foreign(self) -> list[str]:
         """Return the clients that must leave. This never waits, so no client is installed meanwhile."""
@@ -218,7 +218,7 @@ class Engine:
 
         Behind a gate that was open, a client may stay if it has come by its present entry and its session is attached
         to this node. The latter holds for each session on the node's list: the node takes a session off the list before
-        it counts a lease that stands later in the log (`Replica.apply`), and `look` has read the lease first.
+        it counts a lease that stands later in the log (`Replica.apply`), and `check_gate` has read the lease first.
         """
         installed = self.installed.clients
         if not self.deadline.guarded_ns:
@@ -257,6 +257,6 @@ class Engine:
 
         While clients are coming, a release may only be waiting behind them. Then it gets as long as a poll.
         """
-        looks = self.deadline.departures.looks_without_progress
-        may_be_busy = self.installed.carrying > 0 and looks <= STALLED_POLLS_MAX
-        return looks * GUARD_S * 10**9 > self.reconciler.lease_ns and not may_be_busy
+        checks = self.deadline.departures.checks_without_progress
+        may_be_busy = self.installed.carrying > 0 and checks <= STALLED_POLLS_MAX
+        return checks * GUARD_S * 10**9 > self.reconciler.lease_ns and not may_be_busy

@@ -21,14 +21,14 @@ from abc import ABC, abstractmethod
 from functools import partial
 from typing import NamedTuple
 
-from raftstore.gateway.checks import Check, Fault
+from raftstore.gateway.checks import Fault, HealthCheck
 from raftstore.gateway.data_path import DataPath
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.evidence import ClientEvidence
 from raftstore.gateway.installed import InstalledClients
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, Loops
-from raftstore.gateway.modes.mode import Mode, Standing
+from raftstore.gateway.modes.mode import HealthSummary, Mode
 from raftstore.gateway.traffic import Traffic
 from raftstore.routing import Placement
 from raftstore.status import GatewayStatus
@@ -111,25 +111,25 @@ class GatewayHealth(ABC):
     # --- this gateway and the others ----------------------------------------------------------------------------------
     def check(self) -> bool:
         """Look for a trouble, and for fitter gateways. Returns whether either has changed."""
-        former, former_fitter = self.trouble, self.fitter
+        previous, previous_fitter = self.trouble, self.fitter
         self.trouble = trouble = self.find_trouble()
         if trouble is None:
             self.fitter = NOBODY
         else:
-            if former is not None and trouble.serves < former.serves and trouble.fitness == former.fitness:
+            if previous is not None and trouble.serves < previous.serves and trouble.fitness == previous.fitness:
                 self._store.report.ask_anew()  # The others have answered when its clients had less reason to leave.
                 self._loops.hurry(REPORT)
             self.fitter = self._store.fitter_others(trouble.serves, own=self.fitness())
-        if trouble is None and former is not None:
+        if trouble is None and previous is not None:
             log.info("%s is healthy again", self._node_id)
-        elif trouble is not None and (former is None or former.why != trouble.why):
+        elif trouble is not None and (previous is None or previous.why != trouble.why):
             log.warning("%s is unhealthy: %s", self._node_id, trouble.why)
         if not self._is_report_right():
             self._loops.hurry(REPORT)
         if self._store.node.table().version != self._table_version:
             self._table_version = self._store.node.table().version
             self._loops.hurry(EXAMINATION)
-        return trouble != former or self.fitter.weights != former_fitter.weights
+        return trouble != previous or self.fitter.weights != previous_fitter.weights
 
     def fitness(self) -> Fitness:
         """Return how good a place for further clients this gateway is."""
@@ -226,7 +226,7 @@ class DataPathHealth(GatewayHealth):
         self.warnings: list[str] = []
         self._ready_ns = NEVER_NS  # from when on this gateway could serve every client. Before, it waits for a lease.
         self._stalled_polls = 0  # how many checks have passed since the data path last answered
-        self._polls = Check(fall=2)  # One failure may come from a change by another program.
+        self._polls = HealthCheck(fall=2)  # One failure may come from a change by another program.
         self._changes = 0  # how many the data path had finished at the last check
         self._fault_count = 0  # of the data path, at the last check
 
@@ -308,11 +308,11 @@ class DataPathHealth(GatewayHealth):
         traffic = self._data_path.traffic()
         return traffic and traffic._replace(asking={*traffic.asking, *self.evidence.asking})
 
-    def standing(self) -> Standing:
+    def standing(self) -> HealthSummary:
         """Return what the checks, the probes and the clients say about this gateway."""
         trouble = self.trouble
         fails_way_in = any(fault.is_way_in for fault in self._data_path.faults())
-        return Standing(
+        return HealthSummary(
             has_own_fault=trouble is not None and trouble.serves <= Fitness.DOUBTFUL,
             is_forwarding_disputed=self._data_path.is_forwarding_disputed(),
             fails_probe=fails_way_in or self._data_path.is_disputed(),
@@ -361,11 +361,11 @@ class DataPathHealth(GatewayHealth):
     async def note_warnings(self) -> None:
         """Judge the clients' answers, gather all warnings, and log those that have come or gone."""
         await self.evidence.review()
-        former = self.warnings
+        previous = self.warnings
         self.warnings = [*self._data_path.warnings(), *self._mode.warnings(), *self.evidence.warnings()]
         for warning in self.warnings:
-            if warning not in former:
+            if warning not in previous:
                 log.warning("%s: %s", self._node_id, warning)
-        for warning in former:
+        for warning in previous:
             if warning not in self.warnings:
                 log.info("%s no longer warns: %s", self._node_id, warning)

@@ -13,9 +13,9 @@ of these words, and with the session as JSON on its standard input:
 
 **Why no other gateway carries a client while this one does.** Others may begin in four cases:
 
-- **The session is moved, detached or ended here.** The node awaits `_let_go` before it proposes that. A program that
-  fails or hangs keeps the session here. An `acquire` that is under way ends before, and no later one begins, because
-  `owns()` is false.
+- **The session is moved, detached or ended here.** The node awaits `_release_session` before it proposes that. A
+  program that fails or hangs keeps the session here. An `acquire` that is under way ends before, and no later one
+  begins, because `owns()` is false.
 - **This node's lease ends**, because it was killed, hangs or is cut off. The gate in the kernel has shut by then. The
   clients stay in the VPN behind it for a while. `_guard` reads the end of the next lease, and then looks each of their
   sessions up. If one is still attached to this node under the same epoch, nobody else has had it, and nobody can get it
@@ -45,8 +45,8 @@ from typing import Any, NamedTuple
 
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
-from raftstore.gateway.checks import Check
-from raftstore.gateway.deadline import GateDeadline, Look
+from raftstore.gateway.checks import HealthCheck
+from raftstore.gateway.deadline import GateDeadline, Observation
 from raftstore.gateway.health import GatewayHealth, Trouble
 from raftstore.gateway.hook_program import HookError, HookMissingError, HookProgram
 from raftstore.gateway.lifecycle import Lifecycle
@@ -64,7 +64,7 @@ CHECK_FALL = 2  # Consecutive failures of `check` before the node warns.
 KEEP_S = 15.0  # for how long clients stay behind a shut gate. Then they have given up, and their detach was refused.
 OUTAGES = (LEASE_LAPSED, "LOOP_STALLED")  # With these reasons of `on_fenced`, a session may still belong to this node.
 NOT_ACQUIRED = "NOT_ACQUIRED"  # why a session that no gateway could serve is detached
-DEVICES = "the devices"  # what `_care` is called in the log
+DEVICES = "the devices"  # what `_maintain` is called in the log
 VPN_ADVICE = "Check that the VPN runs, and that no other program holds its management socket"
 PAGE = 1_000  # how many sessions are renewed or bound again at once
 
@@ -111,13 +111,13 @@ class Hook:
         self._lifecycle = Lifecycle(store, self._loops, self._deadline, empty=self._reset, close=self.close)
         self._health = HookHealth(store, self._loops, self._deadline, self._lifecycle)
         self._program = HookProgram(program)
-        self._vpn_check = Check(fall=CHECK_FALL)
+        self._vpn_check = HealthCheck(fall=CHECK_FALL)
         self._places = places
         self._is_reset = asyncio.Event()  # false before the first `reset` has ended, and during one for lost sessions
         self._resetting = asyncio.Lock()
         self._resets_begun = self._resets_done = 0  # by `_reset_for_stop`
         self._kept: dict[str, int] = {}  # sessions whose clients stay in the VPN during an outage, with their epochs
-        self._looks_without_lease = 0
+        self._checks_without_lease = 0
         self._lost: dict[str, int] = {}  # sessions that must leave the VPN, and how often that has failed
         self._leaving: set[str] = set()  # lost sessions on which `_release_lost` works
         self._unacquired: set[str] = set()  # sessions that need an `acquire` if they stay here
@@ -129,7 +129,7 @@ class Hook:
         self._refused: dict[str, str] = {}  # sessions that no gateway could serve, and why
         store.attach(status=self._status, why_not_serving=self.why_not_serving)
         store.limit_releases(PROGRAMS_AT_ONCE)  # Otherwise a release would spend its time waiting for a turn.
-        node.on_release(self._let_go)
+        node.on_release(self._release_session)
         node.on_assigned(lambda session: self._spawn(self._acquire(session)))
         node.on_fenced(self._note_fenced)
         node.on_late_commit(lambda op_id, session: self._kept.get(session.session_id) == session.epoch)
@@ -185,14 +185,14 @@ class Hook:
             if isinstance(problem, HookMissingError) or not self._lifecycle.may_resign:
                 raise
             self._lifecycle.give_up(f"it cannot start: {problem}. {VPN_ADVICE}")
-            self._loops.insist("its start", self._reset_and_serve)
+            self._loops.retry_until_success("its start", self._reset_and_serve)
 
     async def _reset_and_serve(self) -> None:
         await self._reset()
         self._is_reset.set()
         loops = self._loops
         loops.repeat("the gate", self._guard, GUARD_S)
-        loops.repeat(DEVICES, self._care, COMPARE_S)
+        loops.repeat(DEVICES, self._maintain, COMPARE_S)
         loops.repeat("renewals", self._renew, GUARD_S)
         loops.repeat("bindings after an outage", self._bind_kept, GUARD_S)
         loops.repeat("its health", self._follow_health, GUARD_S)
@@ -227,7 +227,7 @@ class Hook:
         task.add_done_callback(self._tasks.discard)
 
     # --- sessions that come and go ------------------------------------------------------------------------------------
-    async def _let_go(self, session: Session) -> None:
+    async def _release_session(self, session: Session) -> None:
         session_id = session.session_id
         if self._lifecycle.stops_behind_gate:
             return  # The gate is shut, and `reset` follows. With many clients, their releases would take too long.
@@ -332,7 +332,7 @@ class Hook:
         for session_id in sorted(self._lost.keys() - self._leaving):
             self._leaving.add(session_id)
             self._spawn(self._release_lost(session_id))
-        cleared = self._deadline.cleared(Look(until_ns, logged=logged), self._leaving)
+        cleared = self._deadline.cleared(Observation(until_ns, logged=logged), self._leaving)
         if not self._leaving:
             self._lifecycle.resume()
         if cleared is not None and not self._lifecycle.is_stopping and self._lifecycle.resignation is None:
@@ -340,8 +340,8 @@ class Hook:
 
     async def _review_kept(self, *, has_lease: bool) -> None:
         """Find out which kept sessions are lost. The node tells nothing about those for which it does not act."""
-        self._looks_without_lease = 0 if has_lease else self._looks_without_lease + 1
-        if not has_lease and self._deadline.has_gate and self._looks_without_lease * GUARD_S < KEEP_S:
+        self._checks_without_lease = 0 if has_lease else self._checks_without_lease + 1
+        if not has_lease and self._deadline.has_gate and self._checks_without_lease * GUARD_S < KEEP_S:
             return
         for session_id, epoch in list(self._kept.items()):
             if self.node.owns(session_id):
@@ -400,7 +400,7 @@ class Hook:
                 gate.attach_port(place.device, place.port, place.protocol)
 
     # --- what else is done again and again ----------------------------------------------------------------------------
-    async def _care(self) -> None:
+    async def _maintain(self) -> None:
         """Forget the refusals that are over, and gate devices that were made anew."""
         for session_id in list(self._refused):
             session = await self._sessions.get(session_id)
@@ -458,9 +458,9 @@ class Hook:
 
     async def _move_away(self, session_id: str) -> None:
         session = await self._attached_here(session_id)
-        refuge = self._health.fitter.preferred_node(session_id)
-        if session is not None and refuge is not None:
-            await self._store.upkeep.migrate(session_id, expected_version=session.state_version, to=refuge)
+        target = self._health.fitter.preferred_node(session_id)
+        if session is not None and target is not None:
+            await self._store.upkeep.migrate(session_id, expected_version=session.state_version, to=target)
 
 
 async def _for_all(session_ids: list[str], work: Callable[[str], Awaitable[None]], at_once: int) -> None:

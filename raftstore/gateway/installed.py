@@ -115,7 +115,7 @@ class InstalledClients:
         client.entry = None
         self.revision += 1
 
-    def _count_in(self, session_id: str, client: InstalledClient) -> None:
+    def _register(self, session_id: str, client: InstalledClient) -> None:
         self.clients[session_id] = client
         self.revision += 1
 
@@ -140,7 +140,7 @@ class InstalledClients:
     def _count_arrival(self, session: Session, entry: bytes) -> InstalledClient:
         silent_ns = self._silent_ns.pop(session.session_id, SystemClock.now_ns())
         client = InstalledClient(entry, silent_ns, epoch=session.epoch, notes={"arrived_at": int(time.time())})
-        self._count_in(session.session_id, client)
+        self._register(session.session_id, client)
         return client
 
     def adopt(self, session: Session, entry: bytes) -> bool:
@@ -155,7 +155,7 @@ class InstalledClients:
     def adopt_leaving(self, session_ids: Iterable[str]) -> None:
         """Count these warm clients as installed ones that must leave."""
         for session_id in session_ids:
-            self._count_in(session_id, InstalledClient(None))
+            self._register(session_id, InstalledClient(None))
             self._touched.add(session_id)
 
     async def _carry(self, session: Session, entry: bytes) -> None:
@@ -214,7 +214,7 @@ class InstalledClients:
         for session_id in different:
             if session_id in found:
                 if session_id not in self.clients:
-                    self._count_in(session_id, InstalledClient(entries.get(session_id)))
+                    self._register(session_id, InstalledClient(entries.get(session_id)))
                 self.clients[session_id].remote = found[session_id]
             else:
                 del self.clients[session_id]

@@ -47,7 +47,7 @@ class Loops:
 
         self._tasks.append(asyncio.get_running_loop().create_task(loop()))
 
-    def insist(self, name: str, work: Work) -> None:
+    def retry_until_success(self, name: str, work: Work) -> None:
         """Try this work again and again, until it succeeds or the gateway stops."""
 
         async def loop() -> None:

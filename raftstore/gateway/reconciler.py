@@ -6,8 +6,8 @@ client at a time. Callbacks of the node only make it look earlier. `Agenda` choo
 
 **Why no other gateway carries a client while this one does.** Others may begin in five cases:
 
-- **The session is moved, detached or ended here.** The node first awaits `let_go`, which takes the client out of the
-  data path. A start that is under way ends before, and no later one begins, because `owns()` is false.
+- **The session is moved, detached or ended here.** The node first awaits `release_session`, which takes the client out
+  of the data path. A start that is under way ends before, and no later one begins, because `owns()` is false.
 - **This node's lease ends**, because it was killed, hangs or is cut off. The gate in the kernel has shut by then. It
   never opens for longer than the lease.
 - **Somebody else ends the session**, and it begins again elsewhere. The cluster waits until the lease that this node
@@ -113,7 +113,7 @@ class Reconciler:
         node.on_late_commit(lambda op_id, session: session.session_id in self._table.entries)
         node.on_table_changed(self.read_table)
 
-    async def let_go(self, session: Session) -> None:
+    async def release_session(self, session: Session) -> None:
         """Take a client out of the data path, because the node is about to give its session up."""
         session_id = session.session_id
         self._given_up[session_id] = session.state_version
@@ -125,7 +125,7 @@ class Reconciler:
             work.add_done_callback(partial(self._log_last_release, session_id))
             await asyncio.wait((work,), timeout=LAST_RELEASE_S)
         else:
-            work.add_done_callback(_forgive)
+            work.add_done_callback(_consume_error)
             await asyncio.shield(work)
         is_ordered = not self._sessions.is_moving(session_id) and not self._lifecycle.is_ending
         if is_ordered and session_id in self._mode.own_entries:
@@ -200,7 +200,7 @@ class Reconciler:
             if i % TURN_CLIENTS == 0:
                 await asyncio.sleep(0)
             if not self._node.lease_until_ns:
-                break  # Without a lease the node can repair nothing. `Engine.look` takes care of the data path.
+                break  # Without a lease the node can repair nothing. `Engine.check_gate` takes care of the data path.
             session = await self._sessions.get(session_id)
             if session is not None and session_id in self._table.entries:
                 self._mode.see(session)
@@ -300,14 +300,14 @@ class Reconciler:
             creator=self._creator(session_id, session) if needs_session else None,
             left_at=self._installed.left_at(session_id),
             fetch_with=self._fetch_with(session) if session is not None and is_wanted and not is_owned else None,
-            refuge=self._refuge(session) if session is not None and is_owned and has_fitter else None,
+            evacuate_to=self._evacuation_target(session) if session is not None and is_owned and has_fitter else None,
             leaves_in_silence=trouble is not None and trouble.is_silence,
             is_answered=installed is not None and self._is_answered(session_id, installed),
             renew_before_ms=self._renew_before_ms,
             now_ns=SystemClock.now_ns(),
         )
 
-    def _refuge(self, session: Session) -> str | None:
+    def _evacuation_target(self, session: Session) -> str | None:
         """Return the fitter gateway that gets a client. If the data path cannot release it, it stays and is served.
 
         The mode's own sessions stay too then, because the clients could not follow them.
@@ -321,7 +321,7 @@ class Reconciler:
         fitter = self._health.fitter
         if session_id in self._mode.own_entries:  # Whoever has passed it on would only do that again.
             fitter = Placement({n: weight for n, weight in fitter.weights.items() if n not in refusers_of(session)})
-        return self._mode.refuge(fitter, session_id)
+        return self._mode.evacuation_target(fitter, session_id)
 
     def _is_answered(self, session_id: str, installed: InstalledClient) -> bool:
         return session_id in self._mode.own_entries and self._health.evidence.has_heard_since(installed.silent_ns)
@@ -424,7 +424,7 @@ class Reconciler:
     async def _bind_again(self, session: Session, binding: Binding) -> None:
         """Bind a session that belongs to this node, but for which it does not act."""
         session_id = session.session_id
-        await asyncio.sleep(GUARD_S)  # The node may be about to give it up. Then `let_go` is called by now.
+        await asyncio.sleep(GUARD_S)  # The node may be about to give it up. Then `release_session` is called by now.
         if not self._is_being_given_up(session) and not self._node.owns(session_id):
             await self._store.upkeep.reattach(session_id, expected_version=session.state_version, binding=binding)
 
@@ -438,7 +438,7 @@ class Reconciler:
                 raise
 
 
-def _forgive(release: asyncio.Task[None]) -> None:
+def _consume_error(release: asyncio.Task[None]) -> None:
     """Take the error of a release for which the node may wait no longer. It has logged that, and the client stays."""
     if not release.cancelled():
         release.exception()

@@ -54,12 +54,12 @@ WARM_LEVEL = 3  # From this protocol level on, a takeover comes in bulk and all 
 WARM_AT_ONCE = 500  # So many warm clients are set, removed or looked at in one step. Then others get their turn.
 WARM_AGAIN_NS = 10 * 10**9  # Warm clients that could not be set or removed are tried again after so long.
 FOLLOW_S = 0.5  # how often a gateway looks at its warm clients if nothing has happened
-TAKEOVER_LOOK_S = 0.005
-TAKEOVER_LOOKS_MAX = 200  # If a takeover brings no session for so many looks, the gate opens without the missing ones.
+TAKEOVER_POLL_S = 0.005
+TAKEOVER_POLLS_MAX = 200  # If a takeover brings no session for so many looks, the gate opens without the missing ones.
 STANDBY = "its warm standby"  # what this is called in the log
 
 
-class Stage(Enum):
+class StandbyStage(Enum):
     """The table above describes each."""
 
     SERVING = auto()
@@ -126,9 +126,9 @@ class WarmStandby:
         self._repair = repair
         self._anchor = mode.steering().anchor or ""
         self.path: WarmPath | None = None
-        self.stage = Stage.SERVING
+        self.stage = StandbyStage.SERVING
         self._present: set[str] = set()  # the warm clients that may be in the data path
-        self._whole: dict[str, WarmClient] = {}  # those of them that are ready for a switch
+        self._ready: dict[str, WarmClient] = {}  # those of them that are ready for a switch
         self._outdated: dict[str, None] = {}  # clients to set or to remove
         self._failed: list[str] = []  # the same, but only from `_retry_at_ns` on
         self._retry_at_ns = 0
@@ -142,23 +142,23 @@ class WarmStandby:
     # --- what the reconciler and the engine ask and tell --------------------------------------------------------------
     def is_ready_for(self, session_id: str) -> bool:
         """Return whether the client is warm, so that the switch takes care of it if its session comes here."""
-        return self._has_present_entry(session_id)
+        return self._has_current_entry(session_id)
 
     def may_install(self, session_id: str) -> bool:
         """Return whether the client may be installed now. The gate would drop its handshake initiation."""
-        if self.stage is Stage.WARM:
+        if self.stage is StandbyStage.WARM:
             return session_id == self._anchor and self._is_inheriting()
-        return self.stage is Stage.SERVING
+        return self.stage is StandbyStage.SERVING
 
     def note_entry(self, session_id: str) -> None:
         """Take note that a client was added, changed or removed."""
-        if self.stage is Stage.WARM and session_id != self._anchor:
+        if self.stage is StandbyStage.WARM and session_id != self._anchor:
             self._outdated[session_id] = None
             self._loops.hurry(STANDBY)
 
     def see(self, session: Session) -> None:
         """Take note of a client's session, which may have a new endpoint."""
-        client = self._whole.get(session.session_id)
+        client = self._ready.get(session.session_id)
         if client is not None and client.remote != _remote_of(session):
             self._outdated[session.session_id] = None
 
@@ -167,12 +167,12 @@ class WarmStandby:
         if session_id == self._anchor:
             self._loops.hurry(STANDBY)
 
-    def note_look(self) -> None:
+    def note_gate_check(self) -> None:
         """Call the clients if the gate has opened for them, and let the others follow."""
         if self._has_waited_for_anchor():
             self._repair(self._anchor)
-        if self.stage is Stage.OPENING and self._deadline.why_shut() is None:
-            self.stage = Stage.SERVING
+        if self.stage is StandbyStage.OPENING and self._deadline.why_shut() is None:
+            self.stage = StandbyStage.SERVING
             self._path.call()
             installed = self._installed.clients
             for session_id in self._table.entries.keys() if self._anchor in installed else (self._anchor,):
@@ -181,7 +181,7 @@ class WarmStandby:
 
     def status(self) -> GatewayStatus:
         """Tell how many clients are warm. Any thread may ask."""
-        return {"warm_clients": len(self._whole)} if self.stage is Stage.WARM else {}
+        return {"warm_clients": len(self._ready)} if self.stage is StandbyStage.WARM else {}
 
     @property
     def _path(self) -> WarmPath:
@@ -190,11 +190,11 @@ class WarmStandby:
 
     # --- standing by --------------------------------------------------------------------------------------------------
     async def _follow(self) -> None:
-        if self.stage is Stage.SERVING and self._may_stand_by():
+        if self.stage is StandbyStage.SERVING and self._may_stand_by():
             self._deadline.hold_shut(self._path.pass_probes_until)
-            self.stage = Stage.WARM
+            self.stage = StandbyStage.WARM
             self._outdated = dict.fromkeys(s for s in self._table.entries if s != self._anchor)
-        if self.stage is not Stage.WARM:
+        if self.stage is not StandbyStage.WARM:
             return
         if not self._deadline.is_in_kernel:
             await self.empty()
@@ -205,7 +205,7 @@ class WarmStandby:
 
     async def empty(self) -> None:
         """Stop standing by. Warm clients that cannot be removed at once become installed ones that must leave."""
-        if self.stage is Stage.WARM:
+        if self.stage is StandbyStage.WARM:
             await self._remove_others(sorted(self._present))
             self._hand_over({})
 
@@ -245,14 +245,14 @@ class WarmStandby:
 
     def _note_damage(self) -> None:
         for session_id in self._path.damaged():
-            self._whole.pop(session_id, None)
+            self._ready.pop(session_id, None)
             self._outdated[session_id] = None
 
     def _must_leave(self, session_id: str) -> bool:
-        return session_id in self._present and not self._has_present_entry(session_id)
+        return session_id in self._present and not self._has_current_entry(session_id)
 
-    def _has_present_entry(self, session_id: str) -> bool:
-        client = self._whole.get(session_id)
+    def _has_current_entry(self, session_id: str) -> bool:
+        client = self._ready.get(session_id)
         return client is not None and client.entry == self._table.entries.get(session_id)
 
     async def _warm(self, session_ids: Iterable[str]) -> None:
@@ -260,18 +260,18 @@ class WarmStandby:
         clients = {s: WarmClient(entries[s], _remote_of(await self._sessions.get(s))) for s in session_ids}
         if clients:
             self._present.update(clients)
-            self._forget_whole(clients)
-            self._whole.update((session_id, clients[session_id]) for session_id in await self._path.warm(clients))
+            self._mark_not_ready(clients)
+            self._ready.update((session_id, clients[session_id]) for session_id in await self._path.warm(clients))
 
     async def _cool(self, session_ids: Collection[str]) -> None:
         if session_ids:
-            self._forget_whole(session_ids)
+            self._mark_not_ready(session_ids)
             await self._path.cool(session_ids)
             self._present.difference_update(session_ids)
 
-    def _forget_whole(self, session_ids: Iterable[str]) -> None:
+    def _mark_not_ready(self, session_ids: Iterable[str]) -> None:
         for session_id in session_ids:
-            self._whole.pop(session_id, None)
+            self._ready.pop(session_id, None)
 
     # --- the switch ---------------------------------------------------------------------------------------------------
     def _is_inheriting(self) -> bool:
@@ -280,7 +280,11 @@ class WarmStandby:
 
     def _has_waited_for_anchor(self) -> bool:
         """Return whether the anchor can be announced by now. After a start, it may come before it has settled."""
-        if self.stage is not Stage.WARM or self._anchor in self._installed.clients or not self._node.owns(self._anchor):
+        if (
+            self.stage is not StandbyStage.WARM
+            or self._anchor in self._installed.clients
+            or not self._node.owns(self._anchor)
+        ):
             return False
         return self._is_inheriting() and self._table.is_settled(self._anchor)
 
@@ -300,16 +304,16 @@ class WarmStandby:
                 await self._cool(others[start : start + WARM_AT_ONCE])
 
     async def _await_takeover(self) -> None:
-        looks = 0
-        while self._store.is_taking_over() and looks < TAKEOVER_LOOKS_MAX:
+        polls = 0
+        while self._store.is_taking_over() and polls < TAKEOVER_POLLS_MAX:
             held = self._store.count_held()
-            await asyncio.sleep(TAKEOVER_LOOK_S)
-            looks = 0 if self._store.count_held() > held else looks + 1
+            await asyncio.sleep(TAKEOVER_POLL_S)
+            polls = 0 if self._store.count_held() > held else polls + 1
 
     async def _find_ours(self) -> dict[str, Session]:
         """Return the sessions of the warm clients that can stay, as far as anybody knows now."""
         ours = {}
-        for i, session_id in enumerate(list(self._whole) if self._may_serve() else (), start=1):
+        for i, session_id in enumerate(list(self._ready) if self._may_serve() else (), start=1):
             if i % WARM_AT_ONCE == 0:
                 await asyncio.sleep(0)
             may_stay = self._node.owns(session_id) and self._may_stay(session_id)
@@ -323,19 +327,19 @@ class WarmStandby:
     def _may_stay(self, session_id: str) -> bool:
         if self._installed.data_path.has_expired(session_id):
             return False
-        return self._has_present_entry(session_id) and self._table.is_settled(session_id)
+        return self._has_current_entry(session_id) and self._table.is_settled(session_id)
 
     def _hand_over(self, ours: Mapping[str, Session]) -> None:
         """Make installed clients of all warm ones, and let the gate follow the lease again. This must not wait."""
         staying = {}
         for session_id, session in ours.items() if self._may_serve() else ():
-            if self._may_stay(session_id) and self._installed.adopt(session, self._whole[session_id].entry):
+            if self._may_stay(session_id) and self._installed.adopt(session, self._ready[session_id].entry):
                 staying[session_id] = _remote_of(session)
         self._installed.adopt_leaving(sorted(self._present - staying.keys()))
         self._path.switch(staying)
         self._deadline.end_hold()
-        self.stage = Stage.OPENING
-        self._present, self._whole, self._outdated, self._failed = set(), {}, {}, []
+        self.stage = StandbyStage.OPENING
+        self._present, self._ready, self._outdated, self._failed = set(), {}, {}, []
         self._loops.hurry(GATE)
 
 

@@ -45,7 +45,7 @@ class Boot:
         Otherwise such files get one more look, and then the start of the node reports them.
         """
         is_waiting = False
-        for look in itertools.count():
+        for attempt in itertools.count():
             try:
                 check_usable(files, self._node_id, datetime.now(UTC))
                 return
@@ -53,7 +53,7 @@ class Boot:
                 is_waiting = is_waiting or isinstance(problem, CertificateDatesError)
                 if is_waiting:
                     self._report(str(problem))
-                elif look > 0:
+                elif attempt > 0:
                     return
             await self._sleep(POLL_S)
             if self._stop.is_set():

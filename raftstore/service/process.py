@@ -86,7 +86,9 @@ async def serve(
                 boot.end()
                 probes.node = signals.node = node
                 async with (
-                    nullcontext() if isinstance(serving, Node) or insecure else _examined(node, serving, devices)
+                    nullcontext()
+                    if isinstance(serving, Node) or insecure
+                    else _with_doctor_findings(node, serving, devices)
                 ):
                     return await _serve_until(stop, node, serving, beside, drain=drain, debug_faults=debug_faults)
     finally:
@@ -122,7 +124,7 @@ async def _start(node: Node, gateway: Callable[[Node], Gateway | Hook] | None) -
 
 
 @asynccontextmanager
-async def _examined(node: Node, gateway: Gateway | Hook, devices: Sequence[str]) -> AsyncIterator[None]:
+async def _with_doctor_findings(node: Node, gateway: Gateway | Hook, devices: Sequence[str]) -> AsyncIterator[None]:
     """Let the status of a gateway tell what `raftstore doctor` objects to."""
     from raftstore.doctor import Check, watch  # A node without a gateway starts sooner without these.
 

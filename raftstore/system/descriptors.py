@@ -41,14 +41,14 @@ ADVICE = (
 T = TypeVar("T")
 
 
-class Holder(Protocol):
+class HasFileno(Protocol):
     """An object that owns a file descriptor, for example a socket."""
 
     def fileno(self) -> int:
         """Return the descriptor, or -1 when it has been closed."""
 
 
-H = TypeVar("H", bound=Holder)
+H = TypeVar("H", bound=HasFileno)
 
 
 class Reserve:
@@ -61,7 +61,7 @@ class Reserve:
     def __init__(self) -> None:
         self._null = -1
         self._spares: list[int] = []
-        self._patience = threading.local()  # holds `is_needed` in the threads that may wait
+        self._wait_policy = threading.local()  # holds `is_needed` in the threads that may wait
 
     def fill(self) -> None:
         """Take new spare descriptors until there are `SPARES_MAX`, or until the process has no more."""
@@ -111,14 +111,14 @@ class Reserve:
     @contextlib.contextmanager
     def waiting_while(self, is_needed: Callable[[], bool]) -> Iterator[None]:
         """Within this context `lend` waits for a descriptor as long as `is_needed()` is true. For this thread only."""
-        self._patience.is_needed = is_needed
+        self._wait_policy.is_needed = is_needed
         try:
             yield
         finally:
-            del self._patience.is_needed
+            del self._wait_policy.is_needed
 
     def _may_wait(self) -> bool:
-        is_needed: Callable[[], bool] | None = getattr(self._patience, "is_needed", None)
+        is_needed: Callable[[], bool] | None = getattr(self._wait_policy, "is_needed", None)
         return is_needed is not None and is_needed()
 
     @property
@@ -128,7 +128,7 @@ class Reserve:
 
 
 RESERVE = Reserve()
-_HELD: WeakSet[Holder] = WeakSet()
+_HELD: WeakSet[HasFileno] = WeakSet()
 
 
 def keep_from_children(holder: H) -> H:
@@ -137,7 +137,7 @@ def keep_from_children(holder: H) -> H:
     return holder
 
 
-def let_go_after_fork() -> None:
+def release_after_fork() -> None:
     """Redirect every descriptor of the parent's nodes to the null device. Runs first in each forked child."""
     held = [descriptor for descriptor in (holder.fileno() for holder in _HELD) if descriptor >= 0]
     if not held:
@@ -156,4 +156,4 @@ def _open_null() -> int:
     return os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
 
 
-os.register_at_fork(after_in_child=let_go_after_fork)
+os.register_at_fork(after_in_child=release_after_fork)

@@ -75,7 +75,7 @@ def parse_duration(text: str, bare_unit: str | None = None) -> Fraction:
 def _sum_of_parts(text: str) -> Fraction:
     rest = text.removeprefix("in ")  # `session get` prints "in 58.4 min".
     total_ms = Fraction()
-    former_size_ms = None
+    previous_size_ms = None
     while part := _PART.match(rest):
         count, unit = part.groups()
         if unit in _CALENDAR_UNITS:
@@ -83,12 +83,12 @@ def _sum_of_parts(text: str) -> Fraction:
         size_ms = _SIZES_MS.get(unit.lower())
         if size_ms is None:
             break
-        if former_size_ms is not None and size_ms >= former_size_ms:
+        if previous_size_ms is not None and size_ms >= previous_size_ms:
             raise ValueError(f"{text!r} must name each unit once, and the largest first, like 1h30m.")
         total_ms += _exactly(count) * size_ms
-        former_size_ms = size_ms
+        previous_size_ms = size_ms
         rest = rest[part.end() :]
-    if rest or former_size_ms is None:
+    if rest or previous_size_ms is None:
         raise NoDurationError(f"{text!r} is not a duration. {_FORMS}")
     return total_ms
 

@@ -67,7 +67,7 @@ _COMING_FORMS = 'Write it like "2027-03-31", "tomorrow 18:00" or "30d".'
 _BEYOND_THE_CALENDAR = (ValueError, OverflowError, OSError)  # what `datetime` raises
 
 
-class _UnclearError(ValueError):
+class _AmbiguousTimeError(ValueError):
     """The text has the form of a time, but does not name exactly one moment. The message continues the quoted text."""
 
 
@@ -92,7 +92,7 @@ def _parse(text: str, now_ms: int, *, is_ahead: bool) -> int:
         moment_ms = _unix_time(text)
         if moment_ms is None:
             moment_ms = _calendar_time(text, now_ms)
-    except _UnclearError as problem:
+    except _AmbiguousTimeError as problem:
         raise ValueError(f"{text!r} {problem}.") from None
     except _BEYOND_THE_CALENDAR:
         raise _not_in_calendar(text, forms) from None
@@ -118,7 +118,7 @@ def format_time(moment_ms: int, timespec: Literal["auto", "seconds"] = "auto") -
         return "-"
     has_fraction = timespec == "auto" and local.microsecond > 0
     clock = local.replace(tzinfo=None).isoformat(" ", "milliseconds" if has_fraction else "seconds")
-    return f"{clock} {local.tzname() if _name_tells_offset(local) else _offset_text(local)}"
+    return f"{clock} {local.tzname() if _name_implies_offset(local) else _offset_text(local)}"
 
 
 def format_timestamp(moment_ms: int) -> str:
@@ -134,7 +134,7 @@ def _local(moment_ms: int) -> datetime:
     return datetime.fromtimestamp(seconds, UTC).astimezone().replace(microsecond=ms * 1000)
 
 
-def _name_tells_offset(local: datetime) -> bool:
+def _name_implies_offset(local: datetime) -> bool:
     """Whether the zone's name is read back rightly. With TZ=UTC+3, for example, the name is "UTC"."""
     name = local.tzname() or ""
     try:
@@ -219,10 +219,10 @@ def _since_midnight(clock: re.Match[str]) -> timedelta:
     hour, minute, second = (int(clock[name] or 0) for name in ("hour", "minute", "second"))
     if half := clock.groupdict().get("half"):
         if not 1 <= hour <= 12:
-            raise _UnclearError(f"is not a time, because {half} follows only the hours 1 to 12")
+            raise _AmbiguousTimeError(f"is not a time, because {half} follows only the hours 1 to 12")
         hour = hour % 12 + (12 if half.lower() == "pm" else 0)
     if minute > 59 or second > 59 or (hour, minute, second) > (24, 0, 0):
-        raise _UnclearError("is not a time that a clock shows")
+        raise _AmbiguousTimeError("is not a time that a clock shows")
     return timedelta(hours=hour, minutes=minute, seconds=second)
 
 
@@ -241,7 +241,9 @@ def _zone(name: str) -> tzinfo | None:
     try:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError):
-        raise _UnclearError("names a zone that this machine does not know. Write one like Europe/Berlin") from None
+        raise _AmbiguousTimeError(
+            "names a zone that this machine does not know. Write one like Europe/Berlin"
+        ) from None
 
 
 def _moment_of(clock: datetime, zone_name: str | None) -> datetime:
@@ -256,10 +258,12 @@ def _moment_of(clock: datetime, zone_name: str | None) -> datetime:
             return named[0] if len(named) == 1 else _only(clock, None)
         if name in map(str.upper, time.tzname):  # People write CET all year, and mean either.
             now_called = _only(clock, None).tzname()
-            raise _UnclearError(f"is unclear, because the local zone is {now_called} then. Write that, or an offset")
+            raise _AmbiguousTimeError(
+                f"is unclear, because the local zone is {now_called} then. Write that, or an offset"
+            )
     zone = _zone(zone_name)
     if zone is None:
-        raise _UnclearError("has a zone that is unknown or has several meanings. Write an offset like +01:00")
+        raise _AmbiguousTimeError("has a zone that is unknown or has several meanings. Write an offset like +01:00")
     return _only(clock, zone)
 
 
@@ -281,6 +285,8 @@ def _only(clock: datetime, zone: tzinfo | None) -> datetime:
     before, after = (f"{_offset_text(moment)} ({moment.tzname()})" for moment in (first, others[0]))
     if _shows(first, clock):
         happened = "happened twice, because the clocks were set back"
-        raise _UnclearError(f"{happened}. Give it the offset {before} for the first time, or {after} for the second")
+        raise _AmbiguousTimeError(
+            f"{happened}. Give it the offset {before} for the first time, or {after} for the second"
+        )
     happened = "never happened, because the clocks were set forward"
-    raise _UnclearError(f"{happened}. Give it the offset {before} of before the change, or {after} of after it")
+    raise _AmbiguousTimeError(f"{happened}. Give it the offset {before} of before the change, or {after} of after it")

@@ -233,14 +233,14 @@ class LocalProcesses(ProcessCluster):
             await self._wait_for_status(node_id, lambda status: bool(status.get("ready")), "was not ready")
 
     async def _wait_for_status(self, node_id: str, holds: Callable[[Status], bool], otherwise: str) -> None:
-        async def says_so(node_id: str) -> bool:
+        async def is_satisfied(node_id: str) -> bool:
             status = await self.status(node_id)
             return status is not None and holds(status)
 
         def too_late() -> NodeFailed:
             return self._failed(f"{node_id} {otherwise} after {READY_WAIT_S:g} s", node_id)
 
-        await self._wait_for([node_id], says_so, READY_WAIT_S, too_late)
+        await self._wait_for([node_id], is_satisfied, READY_WAIT_S, too_late)
 
     async def leader(self, among: Collection[str] = ()) -> str:
         """Wait until a node leads a majority, and return its id. `among` limits which nodes are asked."""

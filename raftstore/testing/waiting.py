@@ -53,7 +53,7 @@ async def until(
     except TimeoutError:
         if not bound.expired():
             raise
-    raise error(_in_vain(what or ask, within_s))
+    raise error(_timeout_message(what or ask, within_s))
 
 
 def wait_until(
@@ -68,10 +68,10 @@ def wait_until(
     deadline = time.monotonic() + within_s
     while not (answer := ask()):
         if time.monotonic() > deadline:
-            raise error(_in_vain(what or ask, within_s))
+            raise error(_timeout_message(what or ask, within_s))
         time.sleep(poll_s)
     return answer
 
 
-def _in_vain(what: object, within_s: float) -> str:
+def _timeout_message(what: object, within_s: float) -> str:
     return f"This did not happen within {within_s:g} s: {what}"

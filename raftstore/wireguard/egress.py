@@ -13,7 +13,7 @@ from ipaddress import ip_address
 
 from raftstore.config import Address, WireguardTable
 from raftstore.errors import Unavailable
-from raftstore.gateway.checks import Check
+from raftstore.gateway.checks import HealthCheck
 from raftstore.gateway_names import ASLEEP, DIALLED, NOWHERE
 from raftstore.types import Session
 from raftstore.wireguard.kernel import next_hops
@@ -41,7 +41,7 @@ class EgressCheck:
         self._get = get
         self._sample: dict[str, kernel.Address] = {}  # by session
         self._unsearched: list[str] = []
-        self.check = Check(fall=2)
+        self.check = HealthCheck(fall=2)
 
     async def poll(self) -> None:
         """Bring `check` up to date."""

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection
 
 from raftstore.config import WireguardTable
-from raftstore.gateway.checks import Check
+from raftstore.gateway.checks import HealthCheck
 from raftstore.store.gateway_api import Fitness
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel.changes import PAUSE_S, ROUTING, CheckSchedule, KernelChanges
@@ -37,7 +37,7 @@ class FirewallWatch:
         )  # Routes decide by which devices packets leave.
         self._refuted: set[Finding] = set()
         self.findings: list[Finding] = []  # without those that packets have refuted
-        self.check = Check(fall=2, rank=Fitness.UNABLE)
+        self.check = HealthCheck(fall=2, rank=Fitness.UNABLE)
 
     def is_due(self) -> bool:
         """Return whether an inspection may find something new. Each probe may refute an alarm, or stop doing so."""

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from functools import partial
 
-from raftstore.gateway.checks import Check
+from raftstore.gateway.checks import HealthCheck
 from raftstore.system.programs import run
 
 PINGS = "pings"  # what they are called in the log
@@ -21,7 +21,7 @@ class HealthAddress:
 
     def __init__(self, address: str) -> None:
         self._address = address
-        self.check = Check(fall=3)
+        self.check = HealthCheck(fall=3)
 
     async def ping(self) -> None:
         """Bring `check` up to date. This takes up to three seconds."""

@@ -20,7 +20,7 @@ from typing import Any
 
 from raftstore.config import WireguardTable
 from raftstore.gate import Gate
-from raftstore.gateway.checks import Check
+from raftstore.gateway.checks import HealthCheck
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.kernel.changes import ROUTING, CheckSchedule, KernelChanges
 from raftstore.wireguard.kernel.data_path import KernelPath, Step
@@ -68,7 +68,7 @@ class Restorer:
         self._unheard: dict[Subject, str] = {}  # as the log has it
         self._changed: list[str] = []  # by the comparison that is under way
         self._errors: list[str] = []  # of that, or else of the last one
-        self.check = Check(fall=2)  # One failure may come from a program that changes the same thing.
+        self.check = HealthCheck(fall=2)  # One failure may come from a program that changes the same thing.
 
     def hurry(self) -> None:
         """Let the next calls compare everything."""

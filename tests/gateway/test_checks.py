@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftstore.gateway.checks import Check, Fault
+from raftstore.gateway.checks import Fault, HealthCheck
 from raftstore.store.gateway_api import Fitness
 
 
@@ -17,7 +17,7 @@ from raftstore.store.gateway_api import Fitness
     ],
 )
 def test_only_consecutive_attempts_count(fall, rise, attempts, results):
-    check = Check(fall=fall, rise=rise)
+    check = HealthCheck(fall=fall, rise=rise)
     found = ""
     for attempt in attempts:
         check.note("lost" if attempt == "x" else None)
@@ -34,7 +34,7 @@ def test_only_consecutive_attempts_count(fall, rise, attempts, results):
     ],
 )
 def test_a_run_ends_as_soon_as_the_result_is_clear(problems, fault, left):
-    check = Check(fall=3, rank=Fitness.UNABLE)
+    check = HealthCheck(fall=3, rank=Fitness.UNABLE)
 
     async def attempt():
         return problems.pop(0)

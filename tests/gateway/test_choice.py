@@ -12,7 +12,7 @@ import pytest
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.health import Trouble
 from raftstore.gateway.modes import choice
-from raftstore.gateway.modes.choice import Backoff, Memory, Situation, choose
+from raftstore.gateway.modes.choice import Memory, MoveBackoff, Situation, choose
 from raftstore.ops import ID_CHARS_MAX, SESSION_VALUE_BYTES_MAX
 from raftstore.store.gateway_api import Fitness
 
@@ -251,7 +251,7 @@ def test_the_address_does_not_return_to_a_home_that_has_just_failed_to_announce_
 
 
 def test_the_largest_memory_fits_into_a_session():
-    name, backoff = "n" * ID_CHARS_MAX, Backoff(999, 2**48)
+    name, backoff = "n" * ID_CHARS_MAX, MoveBackoff(999, 2**48)
     memory = Memory(name, name, (name,) * choice.TRIED_MAX, False, 2**32, 2**48, backoff, backoff)
     assert len(memory.encode()) <= SESSION_VALUE_BYTES_MAX
     assert Memory.decode(memory.encode()) == memory

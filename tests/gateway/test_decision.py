@@ -34,7 +34,7 @@ NEW = Facts(ME, None, ENTRY)
 STEPS = {
     "served": (SERVED, None),
     "must leave, before all else": (
-        SERVED._replace(must_leave=True, entry=None, refuge=OTHER),
+        SERVED._replace(must_leave=True, entry=None, evacuate_to=OTHER),
         NextAction(Action.RELEASE),
     ),
     "new, and our turn": (NEW._replace(creator=ME), NextAction(Action.CREATE, NOWHERE)),
@@ -50,8 +50,8 @@ STEPS = {
     "removed": (ARRIVED._replace(entry=None), NextAction(Action.TERMINATE)),
     "moved here": (NEW._replace(session=FROZEN._replace(target=ME)), NextAction(Action.RESUME, HOME)),
     "moving away": (NEW._replace(session=FROZEN._replace(target=OTHER)), None),
-    "after an outage": (SERVED._replace(is_owned=False, refuge=OTHER), NextAction(Action.BIND_AGAIN, HOME)),
-    "unhealthy": (ARRIVED._replace(may_install=True, refuge=OTHER), NextAction(Action.MIGRATE, to=OTHER)),
+    "after an outage": (SERVED._replace(is_owned=False, evacuate_to=OTHER), NextAction(Action.BIND_AGAIN, HOME)),
+    "unhealthy": (ARRIVED._replace(may_install=True, evacuate_to=OTHER), NextAction(Action.MIGRATE, to=OTHER)),
     "arrived": (ARRIVED._replace(may_install=True), NextAction(Action.INSTALL)),
     "arrived, but not settled": (ARRIVED, None),
     "waits for long": (ARRIVED._replace(renew_before_ms=60_001), NextAction(Action.RENEW)),
@@ -70,11 +70,11 @@ STEPS = {
     "silent for a while": (SILENT._replace(now_ns=1 + ASLEEP_NS), None),
     "silent for long": (SILENT._replace(now_ns=2 + ASLEEP_NS), NextAction(Action.RECORD_ENDPOINT, SLEEPING)),
     "leaves in silence": (
-        SILENT._replace(refuge=OTHER, leaves_in_silence=True),
+        SILENT._replace(evacuate_to=OTHER, leaves_in_silence=True),
         NextAction(Action.MARK_UNANSWERED, MARKED),
     ),
     "leaves with the mark": (
-        WITH_MARK._replace(refuge=OTHER, leaves_in_silence=True),
+        WITH_MARK._replace(evacuate_to=OTHER, leaves_in_silence=True),
         NextAction(Action.MIGRATE, to=OTHER),
     ),
     "falls asleep with the mark": (

@@ -20,15 +20,15 @@ def test_a_look_is_cleared_exactly_when_all_that_it_and_earlier_ones_found_have_
             if random.random() < 0.3 and found_at.pop(client, None) is None:
                 found_at[client] = look
         newest = min(found_at.values(), default=look + 1) - 1
-        assert departures.look(look, found_at) == (newest if newest >= 0 else None)
+        assert departures.check(look, found_at) == (newest if newest >= 0 else None)
 
 
 def test_only_the_clients_that_were_found_first_count_as_progress() -> None:
     departures: Departures[int] = Departures()
     counts = []
     for look, clients in enumerate(["ab", "ab", "ab", "a", "ac", "ad", "d", ""]):
-        departures.look(look, clients)
-        counts.append(departures.looks_without_progress)
+        departures.check(look, clients)
+        counts.append(departures.checks_without_progress)
     assert counts == [0, 1, 2, 0, 1, 2, 0, 0]
 
 
@@ -56,8 +56,8 @@ async def test_the_gate_moves_on_although_some_client_is_always_leaving() -> Non
                 leaving[earlier].set()
             if path.has_given_up or path.wall.opened >= opened + 5:
                 break
-            looks = departures._looks
-            await until(lambda looks=looks: departures._looks > looks or path.has_given_up, "the next look")
+            looks = departures._checks
+            await until(lambda looks=looks: departures._checks > looks or path.has_given_up, "the next look")
         assert path.wall.opened >= opened + 5 and not path.has_given_up and "stays" in path.kernel
         del path.release
         leaving[name].set()

@@ -43,7 +43,7 @@ async def run_round(path):
 async def follows_a_renewal(path, lease):
     """Renew the lease, let the gateway look, and return whether its gate is open until the new end."""
     lease.renew()
-    await path.engine.look()
+    await path.engine.check_gate()
     return path.wall.deadline_ns == lease.lease_until_ns
 
 
@@ -73,7 +73,7 @@ async def assert_alice_holds_the_gate_back(path, lease):
 async def test_the_gate_stays_shut_until_the_data_path_has_been_asked():
     """The process before this one may have left clients there, whom others serve by now."""
     async with restarted() as (path, lease, _):
-        await path.engine.look()
+        await path.engine.check_gate()
         assert path.wall.deadline_ns == 0
         await run_round(path)
         assert await follows_a_renewal(path, lease)
@@ -116,7 +116,7 @@ async def test_a_lease_that_is_renewed_during_a_look_waits_for_the_next_look():
             return read
 
         lease.table = table
-        await path.engine.look()
+        await path.engine.check_gate()
         assert path.wall.deadline_ns == checked_ns < lease.lease_until_ns
 
 
@@ -127,10 +127,10 @@ async def test_an_old_gate_stays_shut_while_the_node_has_no_lease():
         await run_round(path)
         await until(lambda: not path.kernel and path.engine.health.is_reported())
         lease.lease_until_ns = 0
-        await path.engine.look()
+        await path.engine.check_gate()
         assert old.deadline_ns == 0
         lease.renew()
-        await path.engine.look()
+        await path.engine.check_gate()
         assert old.deadline_ns == FOR_GOOD
 
 

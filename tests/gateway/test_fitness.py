@@ -176,7 +176,7 @@ async def test_a_release_that_waits_behind_new_clients_is_not_stuck():
         await until(lambda: "bob" in path.busy)
         await change(path.node, {"client/alice": None})
         departures = path.engine.deadline.departures
-        await until(lambda: path.has_given_up or departures.looks_without_progress > 20)  # more than a lease
+        await until(lambda: path.has_given_up or departures.checks_without_progress > 20)  # more than a lease
         assert not path.has_given_up
 
 

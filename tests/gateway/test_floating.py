@@ -201,7 +201,7 @@ async def test_a_holder_that_nobody_can_relieve_serves_in_case_its_failed_reques
 
 
 async def test_an_announcement_that_hangs_is_cancelled_and_the_address_is_passed_on(monkeypatch, caplog):
-    monkeypatch.setattr(announcement, "USUAL_SCHEDULE", announcement.Schedule(timeout_s=0.2))
+    monkeypatch.setattr(announcement, "USUAL_SCHEDULE", announcement.AnnounceSchedule(timeout_s=0.2))
     async with site() as (cloud, paths):
         first, second, _ = paths
         cloud.hanging.add(second.node.node_id)
@@ -212,7 +212,7 @@ async def test_an_announcement_that_hangs_is_cancelled_and_the_address_is_passed
 
 
 async def test_an_address_that_was_stolen_comes_back_and_a_failed_repetition_only_warns(monkeypatch):
-    monkeypatch.setattr(announcement, "USUAL_SCHEDULE", announcement.Schedule(every_s=0.05))
+    monkeypatch.setattr(announcement, "USUAL_SCHEDULE", announcement.AnnounceSchedule(every_s=0.05))
     async with site() as (cloud, paths):
         first = paths[0]
         epoch = first.node.owned_epoch(ADDRESS)
@@ -228,7 +228,7 @@ async def test_an_address_that_was_stolen_comes_back_and_a_failed_repetition_onl
 
 @pytest.mark.parametrize(("every_s", "pauses_s"), [(600, [5, 10, 15, 600, 600]), (8, [5, 8, 8, 8, 8]), (0, [])])
 def test_the_first_repetitions_come_soon_unless_there_are_none(every_s, pauses_s):
-    assert list(islice(announcement.Schedule(every_s=every_s).pauses_s(), 5)) == pauses_s
+    assert list(islice(announcement.AnnounceSchedule(every_s=every_s).pauses_s(), 5)) == pauses_s
 
 
 async def test_no_attempt_begins_between_the_loss_of_the_address_and_the_cancellation(monkeypatch):
@@ -243,7 +243,7 @@ async def test_no_attempt_begins_between_the_loss_of_the_address_and_the_cancell
         return not attempts
 
     repeating = announcement.Announcement(
-        "vpn-1", 7, announce, announcement.Schedule(every_s=1e-9), is_held, lambda: None
+        "vpn-1", 7, announce, announcement.AnnounceSchedule(every_s=1e-9), is_held, lambda: None
     )
     await until(lambda: len(looks) > 5)
     repeating.cancel()

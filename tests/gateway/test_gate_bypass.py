@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore.gateway.standby import Stage
+from raftstore.gateway.standby import StandbyStage
 from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.testing.waiting import until
 from tests.gateway.test_floating import NAMES
@@ -27,7 +27,7 @@ async def test_a_standby_empties_itself_and_warms_up_again_when_its_gate_is_back
         assert not report_of(second.node, first.node).has_gate
         assert not second.warm_clients and not second.kernel and second.probes_until_ns == 0
         assert any(WHY in warning for warning in second.node.status()["warnings"])
-        await until(lambda: second.engine.standby.stage is Stage.SERVING)
+        await until(lambda: second.engine.standby.stage is StandbyStage.SERVING)
 
         second.wall.why_bypassed, second.cools = None, True
         await until(lambda: second.has_warm(NAMES) and report_of(second.node, first.node).has_gate)

@@ -162,7 +162,7 @@ async def test_an_old_gate_opens_only_when_nobody_counts_on_it() -> None:
         )
         await path.start()
         await until(lambda: "peer x" in path.busy and path.engine.health.is_reported())
-        await path.engine.look()
+        await path.engine.check_gate()
         assert not opened
         path.may_release.set()
         await until(lambda: opened)

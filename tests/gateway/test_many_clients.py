@@ -100,6 +100,6 @@ async def test_the_gate_follows_each_renewal_without_waiting_for_a_look():
     async with gateways(1) as (path,):
         loops = path.engine.loops
         loops.cancel()
-        loops.repeat(engine.GATE, path.engine.look, 600)
+        loops.repeat(engine.GATE, path.engine.check_gate, 600)
         opened = path.wall.opened
         await until(lambda: path.wall.opened >= opened + 3)

@@ -8,7 +8,7 @@ import pytest
 
 from raftstore import local_cluster
 from raftstore.gateway import standby
-from raftstore.gateway.standby import Stage
+from raftstore.gateway.standby import StandbyStage
 from raftstore.members import LEVEL_MAX
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
@@ -148,7 +148,7 @@ async def test_there_is_no_warm_standby_without(lacks, monkeypatch):
         first, second, third = paths
         await move_address(first, second)
         await until(lambda: holder(cloud, paths) is second)
-        assert third.engine.standby.stage is Stage.SERVING and third.engine.deadline.why_shut() is None
+        assert third.engine.standby.stage is StandbyStage.SERVING and third.engine.deadline.why_shut() is None
         assert not third.warm_clients and "warm_clients" not in third.node.status()
 
 

@@ -26,7 +26,7 @@ async def balanced_with_proof():
         clients=lambda: {"alice": b"key"},
         is_installed=lambda session_id: False,
         note_heard=lambda: None,
-        look_at=lambda session_id: None,
+        enqueue=lambda session_id: None,
         repeat=lambda name, work, pause_s: loops.append(work),
     )
     mode = Balanced(context, SimpleNamespace(listen=AsyncMock(return_value=Heard({"alice": AWAY.remote}, ()))))
@@ -61,7 +61,7 @@ async def test_a_drained_gateway_fetches_no_client_that_the_balancer_still_sends
 
 async def test_a_drained_holder_of_the_virtual_ip_fetches_no_client():
     announced = asyncio.Event()
-    context = context_of_healthy_gateway(owned_epoch=lambda session_id: 1, look_at_all=announced.set)
+    context = context_of_healthy_gateway(owned_epoch=lambda session_id: 1, enqueue_all=announced.set)
     mode = Floating(context, announce=AsyncMock())
     mode.carry_own(ADDRESS)
     await announced.wait()

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Self, TypeVar
 
 from raftstore.client.worker.dial import dial
-from raftstore.client.worker.worker import Options, Worker
+from raftstore.client.worker.worker import Options, WorkerClient
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.store.node.callback_threads import CallbackThreads
 from raftstore.store.node.host.handles import BlockingSessionHandle, MakeHandle, SessionHandle
@@ -24,14 +24,14 @@ WORKER_START_MS = 30_000  # how long `WorkerHost.start` waits for its node by de
 WORKER_LAST_CALLBACKS_S = 5.0  # how long a blocking worker that stops waits for its calls, and then for its callbacks
 
 
-def _worker_at(socket: str | os.PathLike[str], make_handle: MakeHandle, options: Options) -> Worker:
+def _worker_at(socket: str | os.PathLike[str], make_handle: MakeHandle, options: Options) -> WorkerClient:
     if not isinstance(socket, (str, os.PathLike)):
         raise InvalidArgument("socket", "must be the path of a node's Unix socket; a Node needs a SessionHost")
     path = os.fspath(socket)
     if not path or path.startswith(("tcp:", "http:", "https:")):
         raise InvalidArgument("socket", 'must be the path of a Unix socket; give the node api = "unix:PATH"')
     path = os.path.abspath(path.removeprefix("unix:"))
-    return Worker(path, partial(dial, path), SystemClock(), make_handle, options)
+    return WorkerClient(path, partial(dial, path), SystemClock(), make_handle, options)
 
 
 class WorkerHost:

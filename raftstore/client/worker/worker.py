@@ -41,11 +41,11 @@ _POLICY = ops.Choice("policy", POLICIES, optional=True)
 _TIMEOUT_MS = ops.Number("timeout_ms", 1, optional=True)
 _VALUE = ops.Value()
 _ENDS_OF_LIFE = ("LOGOUT", "NEW_LOGIN", "TTL_EXPIRED")
-_LOOK_AGAIN_S = 0.01
+_POLL_S = 0.01
 
 Connect = Callable[[asyncio.Protocol], Awaitable[None]]  # gives the protocol a transport to the node, or raises OSError
 
-_WORKERS: WeakSet[Worker] = WeakSet()  # all that this process has, so that a forked child can disable its copies
+_WORKERS: WeakSet[WorkerClient] = WeakSet()  # all that this process has, so that a forked child can disable its copies
 
 
 class Options(NamedTuple):
@@ -57,7 +57,7 @@ class Options(NamedTuple):
     on_release: Callable[[Any], object] | None = None
 
 
-class Worker:
+class WorkerClient:
     """What both forms of `WorkerHost` do. `endpoint` names the node in errors."""
 
     def __init__(
@@ -100,7 +100,7 @@ class Worker:
             except Unavailable:
                 if self._clock.now_ns() >= until_ns or self.why_unusable():
                     raise
-            await asyncio.sleep(_LOOK_AGAIN_S)
+            await asyncio.sleep(_POLL_S)
 
     async def stop(self) -> None:
         """Release all handles, so that their sessions need not wait for the deadline, and disconnect."""
@@ -123,7 +123,7 @@ class Worker:
 
     async def _finish(self, link: NodeLink | None) -> None:
         while self._held.is_releasing:  # noqa: ASYNC110 - The caller bounds it.
-            await asyncio.sleep(_LOOK_AGAIN_S)
+            await asyncio.sleep(_POLL_S)
         if link is not None and link is self._link and self._is_greeted and link.is_connected:
             await _ask(link, {"op": "leave"})  # When this is answered, the node has read all confirmations.
 
@@ -214,8 +214,8 @@ class Worker:
         """Begin a new life of the session, and return its handle."""
         _MAYBE_SESSION_ID.validate(session_id)
         _POLICY.validate(policy)
-        terms = _terms(binding, value, ttl_ms, timeout_ms)
-        return await self._bind({"op": "login", "session_id": session_id, "policy": policy, **terms})
+        fields = _shared_fields(binding, value, ttl_ms, timeout_ms)
+        return await self._bind({"op": "login", "session_id": session_id, "policy": policy, **fields})
 
     async def get(self, session_id: str, timeout_ms: int | None) -> Session:
         """Return the living session."""
@@ -244,7 +244,9 @@ class Worker:
         checked_proof(counter, token)
         life = {"session_id": session_id, "created_at_ms": created_at_ms}
         proof = {"counter": counter, "token": encoded(token)}
-        return await self._bind({"op": "reconnect", **life, **proof, **_terms(binding, value, ttl_ms, timeout_ms)})
+        return await self._bind(
+            {"op": "reconnect", **life, **proof, **_shared_fields(binding, value, ttl_ms, timeout_ms)}
+        )
 
     async def _bind(self, request: Message) -> BaseHandle:
         link = await self._connected()
@@ -363,7 +365,7 @@ def _check_room(link: NodeLink) -> None:
         raise Unavailable(Reason.OVERLOADED, f"this worker has {WORKER_CALLS_MAX} calls under way; try again")
 
 
-def _terms(binding: Binding, value: bytes | None, ttl_ms: int | None, timeout_ms: int | None) -> Message:
+def _shared_fields(binding: Binding, value: bytes | None, ttl_ms: int | None, timeout_ms: int | None) -> Message:
     """Return the checked fields that a login and a reconnect share."""
     BINDING.validate(binding)
     MAYBE_VALUE.validate(value)

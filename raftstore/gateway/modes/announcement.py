@@ -24,7 +24,7 @@ log = logging.getLogger("raftstore.gateway")
 Announce = Callable[[int], Awaitable[None]]
 
 
-class Schedule(NamedTuple):
+class AnnounceSchedule(NamedTuple):
     """How long an announcement may take before it is cancelled and has failed, and how often it is repeated."""
 
     timeout_s: float = 30.0
@@ -36,7 +36,7 @@ class Schedule(NamedTuple):
         return chain(first, repeat(self.every_s)) if self.every_s else ()
 
 
-USUAL_SCHEDULE = Schedule()
+USUAL_SCHEDULE = AnnounceSchedule()
 
 
 class Announcement:
@@ -50,7 +50,7 @@ class Announcement:
         node_id: str,
         epoch: int,
         announce: Announce,
-        schedule: Schedule,
+        schedule: AnnounceSchedule,
         is_held: Callable[[], bool],
         on_success: Callable[[], None],
     ) -> None:
@@ -76,10 +76,10 @@ class Announcement:
         """Return whether the gateways that have failed to announce the address may be asked again."""
         return SystemClock.now_ns() > self.begun_ns + NEW_ROUND_NS
 
-    def continue_from(self, former: Announcement) -> None:
+    def continue_from(self, previous: Announcement) -> None:
         """Count a success from before an outage, if nobody else has held the address since."""
-        if former.epoch == self.epoch and former.has_succeeded:
-            self.announced_at = former.announced_at
+        if previous.epoch == self.epoch and previous.has_succeeded:
+            self.announced_at = previous.announced_at
             self.succeeded_ns = self.begun_ns
             self._on_success()
 

@@ -71,7 +71,7 @@ class Proof(NamedTuple):
     until_ns: int
 
 
-class Call(NamedTuple):
+class Initiation(NamedTuple):
     """The last round of handshake initiations to a client."""
 
     epoch: int
@@ -90,7 +90,7 @@ class Balanced(FetchingMode):
         self._proofs: dict[str, Proof] = {}
         self._endpoints: dict[str, str] = {}  # where each client was last, as far as the cluster knows
         self._clients_at: dict[str, set[str]] = {}  # by endpoint. A NAT may have given the same one to several in turn.
-        self._calls: dict[str, Call] = {}
+        self._calls: dict[str, Initiation] = {}
 
     def steering(self) -> Steering:
         """Let a drain wait until the balancer has sent the clients elsewhere. Those that sleep would never be."""
@@ -116,7 +116,7 @@ class Balanced(FetchingMode):
             if session_id in self._context.clients() and not self._context.is_installed(session_id):
                 self._proofs[session_id] = Proof(remote, until_ns)
                 self._context.note_heard()
-                self._context.look_at(session_id)
+                self._context.enqueue(session_id)
 
     def _proven_at(self, session_id: str) -> str | None:
         proof = self._proofs.get(session_id)
@@ -168,7 +168,7 @@ class Balanced(FetchingMode):
     async def _call(self, session_id: str, remote: str) -> None:
         session = await self._context.get(session_id)
         if session is not None and self._needs_call(session_id) and self._is_call_due(session):
-            self._calls[session_id] = Call(session.epoch, SystemClock.now_ns())
+            self._calls[session_id] = Initiation(session.epoch, SystemClock.now_ns())
             async with self._context.lock(session_id):
                 await self._listener.call(session_id, remote)
 

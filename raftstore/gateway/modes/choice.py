@@ -34,7 +34,7 @@ ROUND_PAUSES_MS = (60_000, 120_000, 240_000, 480_000, 900_000)  # between rounds
 RETURN_PAUSES_MS = (30_000, 60_000, 120_000, 300_000)  # likewise between returns
 
 
-class Backoff(NamedTuple):
+class MoveBackoff(NamedTuple):
     """How often a kind of move has happened lately, and when it did last."""
 
     moves: int = 0
@@ -44,9 +44,9 @@ class Backoff(NamedTuple):
         """Return whether the next move is allowed. The clock of a restored cluster may be behind."""
         return not self.moves or not 0 <= now_ms - self.last_ms < pauses_ms[min(self.moves, len(pauses_ms)) - 1]
 
-    def after_move(self, now_ms: int) -> Backoff:
+    def after_move(self, now_ms: int) -> MoveBackoff:
         """Count a move."""
-        return Backoff(self.moves + 1 if now_ms < self.last_ms + CALM_MS else 1, now_ms)
+        return MoveBackoff(self.moves + 1 if now_ms < self.last_ms + CALM_MS else 1, now_ms)
 
 
 class Memory(NamedTuple):
@@ -58,8 +58,8 @@ class Memory(NamedTuple):
     is_trial: bool = False  # whether the last of them has yet to show what it can do
     checks: int = 0  # a checksum of what the checks said when the address came to rest, or 0
     home_refused_ms: int = 0  # when the home last failed to announce the address, or 0
-    rounds: Backoff = Backoff()
-    returns: Backoff = Backoff()
+    rounds: MoveBackoff = MoveBackoff()
+    returns: MoveBackoff = MoveBackoff()
 
     def encode(self) -> bytes:
         """Return the session's value. A later release may append fields."""
@@ -78,7 +78,7 @@ class Memory(NamedTuple):
                 numbers = numbers[:_NUMBERS]
                 if all(type(name) is str for name in tried) and all(type(number) is int for number in numbers):
                     checks, refused_ms, rounds, round_ms, returns, return_ms = numbers
-                    backoffs = Backoff(rounds, round_ms), Backoff(returns, return_ms)
+                    backoffs = MoveBackoff(rounds, round_ms), MoveBackoff(returns, return_ms)
                     return cls(home, announcer, tuple(tried), is_trial, checks, refused_ms, *backoffs)
         return cls()
 
@@ -106,7 +106,7 @@ class Situation(NamedTuple):
     is_move_costly: bool = False  # whether it hears clients whose connections a move would break, as under NAT
 
 
-class Choice(NamedTuple):
+class NextMove(NamedTuple):
     """What to remember, and where the address goes after that."""
 
     memory: Memory
@@ -114,7 +114,7 @@ class Choice(NamedTuple):
     why: str = ""
 
 
-def choose(situation: Situation, memory: Memory) -> Choice:
+def choose(situation: Situation, memory: Memory) -> NextMove:
     """Return the next step for the address."""
     holder = situation.holder
     memory = memory._replace(announcer=holder, home=memory.home or holder)
@@ -134,7 +134,7 @@ def choose(situation: Situation, memory: Memory) -> Choice:
         if (back := _return_home(situation, memory)) is not None:
             return back
         memory = memory._replace(is_trial=False)
-    return Choice(memory)
+    return NextMove(memory)
 
 
 def _is_starving(situation: Situation) -> bool:
@@ -163,7 +163,7 @@ def _reopen_if_checks_changed(situation: Situation, memory: Memory) -> Memory:
     return memory._replace(checks=checks) if memory.checks in (0, checks) else memory._replace(tried=(), checks=0)
 
 
-def _next_trial(situation: Situation, memory: Memory) -> Choice | None:
+def _next_trial(situation: Situation, memory: Memory) -> NextMove | None:
     tried = memory.tried or (situation.holder,)
     untried = [node_id for node_id in situation.healthy if node_id not in tried and node_id != memory.home]
     if not untried or len(tried) >= TRIED_MAX:
@@ -175,7 +175,7 @@ def _next_trial(situation: Situation, memory: Memory) -> Choice | None:
             return None
         memory = memory._replace(rounds=memory.rounds.after_move(situation.now_ms))
     memory = memory._replace(tried=(*tried, untried[0]), is_trial=True, checks=0)
-    return Choice(memory, untried[0], "clients ask here and get nothing")
+    return NextMove(memory, untried[0], "clients ask here and get nothing")
 
 
 def _may_return(situation: Situation, memory: Memory) -> bool:
@@ -183,7 +183,7 @@ def _may_return(situation: Situation, memory: Memory) -> bool:
     return memory.home in situation.healthy and not has_just_refused
 
 
-def _return_home(situation: Situation, memory: Memory) -> Choice | None:
+def _return_home(situation: Situation, memory: Memory) -> NextMove | None:
     """The back-off protects clients that are served from a home that keeps failing. It holds up nobody who asks."""
     if not _may_return(situation, memory):
         return None
@@ -193,4 +193,4 @@ def _return_home(situation: Situation, memory: Memory) -> Choice | None:
             return None
         memory = memory._replace(returns=memory.returns.after_move(situation.now_ms))
     why = "clients were last served there, and this gateway has not proved that it can serve them"
-    return Choice(memory._replace(is_trial=False, checks=0), memory.home, why)
+    return NextMove(memory._replace(is_trial=False, checks=0), memory.home, why)

@@ -9,7 +9,7 @@ from collections.abc import Collection
 
 from raftstore.errors import RaftstoreError
 from raftstore.gateway.modes.choice import CHOICE_LEVEL, Memory, Situation, choose
-from raftstore.gateway.modes.mode import ModeContext, Standing
+from raftstore.gateway.modes.mode import HealthSummary, ModeContext
 from raftstore.types import Session
 
 ORDER_NOTED_S = 1.0  # how long an operator's move waits for the memory to be stored
@@ -84,7 +84,7 @@ class Chooser:
             with contextlib.suppress(RaftstoreError):
                 await self._store(session, previous)
 
-    def _situation(self, standing: Standing, announced_ns: int, without: Collection[str]) -> Situation | None:
+    def _situation(self, standing: HealthSummary, announced_ns: int, without: Collection[str]) -> Situation | None:
         traffic = standing.traffic
         if traffic is None:
             return None

@@ -32,7 +32,7 @@ from types import MappingProxyType
 
 from raftstore.config.tables import FLOATING
 from raftstore.gateway.loops import GUARD_S
-from raftstore.gateway.modes.announcement import USUAL_SCHEDULE, Announce, Announcement, Schedule
+from raftstore.gateway.modes.announcement import USUAL_SCHEDULE, Announce, Announcement, AnnounceSchedule
 from raftstore.gateway.modes.chooser import Chooser
 from raftstore.gateway.modes.mode import NETWORK_LEAVES_S, FetchingMode, ModeContext
 from raftstore.gateway.sessions import refusers_of
@@ -66,7 +66,7 @@ class Floating(FetchingMode):
         self,
         context: ModeContext,
         announce: Announce,
-        schedule: Schedule = USUAL_SCHEDULE,
+        schedule: AnnounceSchedule = USUAL_SCHEDULE,
         *,
         moves_break_connections: bool = False,
     ) -> None:
@@ -86,7 +86,7 @@ class Floating(FetchingMode):
 
     def start(self) -> None:
         """Begin to look after the address."""
-        self._context.repeat("the virtual IP", self._look_after_address, GUARD_S)
+        self._context.repeat("the virtual IP", self._manage_address, GUARD_S)
 
     def close(self) -> None:
         """Announce the address no more."""
@@ -98,17 +98,17 @@ class Floating(FetchingMode):
         """Return the epoch under which this gateway holds the address at this very moment, or None."""
         return self._context.owned_epoch(ADDRESS) if self._is_carried else None
 
-    def _present_announcement(self) -> Announcement | None:
+    def _current_announcement(self) -> Announcement | None:
         announcement = self._announcement
         return announcement if announcement is not None and announcement.epoch == self.held_epoch() else None
 
     def is_announced(self) -> bool:
         """Return whether an announcement has succeeded under the epoch that this gateway holds now."""
-        announcement = self._present_announcement()
+        announcement = self._current_announcement()
         return announcement is not None and announcement.has_succeeded
 
     def _is_unannounced(self, state: Unannounced) -> bool:
-        return self._unannounced is state and self._present_announcement() is not None
+        return self._unannounced is state and self._current_announcement() is not None
 
     async def note_order(self, session: Session) -> None:
         """Let the next holder become the home of the address."""
@@ -142,25 +142,25 @@ class Floating(FetchingMode):
                 self._announce,
                 self._schedule,
                 is_held=lambda: self.held_epoch() == epoch,
-                on_success=self._context.look_at_all,
+                on_success=self._context.enqueue_all,
             )
             if self._last_announcement is not None:
                 self._announcement.continue_from(self._last_announcement)
             self._last_announcement = self._announcement
 
-    async def _look_after_address(self) -> None:
+    async def _manage_address(self) -> None:
         """Pass the address on if it cannot be announced here, or if `choice.py` says so."""
         self._follow_ownership()
-        announcement = self._present_announcement()
+        announcement = self._current_announcement()
         if announcement is None or (session := await self._context.get(ADDRESS)) is None:
             return
         self._chooser.read(session)
         if announcement.has_succeeded:
-            await self._look_after_announced(announcement, session)
+            await self._manage_announced(announcement, session)
         else:
-            await self._look_after_unannounced(announcement, session)
+            await self._manage_unannounced(announcement, session)
 
-    async def _look_after_announced(self, announcement: Announcement, session: Session) -> None:
+    async def _manage_announced(self, announcement: Announcement, session: Session) -> None:
         context, now_ns = self._context, SystemClock.now_ns()
         refusers = refusers_of(session)
         # A less fit gateway keeps the refusals for a round. Otherwise the address would go straight back.
@@ -170,7 +170,7 @@ class Floating(FetchingMode):
             self._choose_at_ns = now_ns + CHOOSE_EVERY_NS
             await self._chooser.decide(session, announcement.succeeded_ns, without=refusers)
 
-    async def _look_after_unannounced(self, announcement: Announcement, session: Session) -> None:
+    async def _manage_unannounced(self, announcement: Announcement, session: Session) -> None:
         context = self._context
         announcer = self._chooser.announcer()
         if announcer == context.node_id:
@@ -188,7 +188,7 @@ class Floating(FetchingMode):
     def _serve_unannounced(self, state: Unannounced) -> None:
         if self._unannounced is not state:
             self._unannounced = state
-            self._context.look_at_all()
+            self._context.enqueue_all()
 
     # --- the clients --------------------------------------------------------------------------------------------------
     def may_install(self, session_id: str) -> bool:
@@ -212,7 +212,7 @@ class Floating(FetchingMode):
         holder = self._context.owner_of(ADDRESS)
         return holder if holder in able.weights else able.preferred_node(ADDRESS)
 
-    def refuge(self, fitter: Placement, session_id: str) -> str | None:
+    def evacuation_target(self, fitter: Placement, session_id: str) -> str | None:
         """Give only the address away. Its next holder fetches the clients."""
         return fitter.preferred_node(ADDRESS) if session_id == ADDRESS else None
 
@@ -227,21 +227,21 @@ class Floating(FetchingMode):
     # --- what operators are told --------------------------------------------------------------------------------------
     def why_not_serving(self) -> str | None:
         """Tell of an address that is this gateway's, and does not lead here."""
-        announcement = self._present_announcement()
+        announcement = self._current_announcement()
         if announcement is None or self.expects_answers() or announcement.problem is None:
             return super().why_not_serving()
         return f"it holds the virtual IP, and cannot announce it: {announcement.problem}"
 
     def warnings(self) -> Sequence[str]:
         """Tell of a repetition that has failed."""
-        announcement = self._present_announcement()
+        announcement = self._current_announcement()
         if announcement is None or not self.expects_answers() or announcement.problem is None:
             return ()
         return [f"the virtual IP cannot be announced again, so the next move may fail too: {announcement.problem}"]
 
     def status(self) -> GatewayStatus:
         """Add the state of the address, if this gateway holds it."""
-        announcement = self._present_announcement()
+        announcement = self._current_announcement()
         if announcement is None:
             return super().status()
         address = announcement.status()

@@ -34,7 +34,7 @@ MODES_LEVEL = 2  # A gateway that speaks only protocol level 1 would end the ses
 NETWORK_LEAVES_S = 30.0  # how long a drain waits for clients to be fetched
 
 
-class Standing(NamedTuple):
+class HealthSummary(NamedTuple):
     """What the checks, the probes and the clients say about this gateway. `Situation` in `choice.py` explains each."""
 
     has_own_fault: bool
@@ -67,7 +67,7 @@ class ModeContext:
     is_installed: Callable[[str], bool]
     is_heard: Callable[[str], bool]  # whether the client is installed, and has sent something here
     takes_clients: Callable[[], bool]  # whether it is healthy, or none is known to be fitter
-    standing: Callable[[], Standing]
+    standing: Callable[[], HealthSummary]
     has_heard_since: Callable[[int], bool]  # whether any client was heard after that time of `SystemClock`
     is_leaving: Callable[[], bool]  # whether it is drained or stops, so that the network is about to leave it
 
@@ -75,8 +75,8 @@ class ModeContext:
     note_heard: Callable[[], None]  # A real client has reached this gateway.
 
     # Wishes. The last four are ordinary operations, as in `GatewaySessions`.
-    look_at: Callable[[str], None]  # The reconciler asks the mode about this client now, and not in its next round.
-    look_at_all: Callable[[], None]
+    enqueue: Callable[[str], None]  # The reconciler asks the mode about this client now, and not in its next round.
+    enqueue_all: Callable[[], None]
     move: Callable[[Session, str], Awaitable[None]]
     set_value: Callable[[Session, bytes], Awaitable[Session]]
     pass_on: Callable[[Session], Awaitable[bool]]
@@ -159,7 +159,7 @@ class Mode:
         """Return which of these gateways should create the session of a new client."""
         return able.preferred_node(session_id)
 
-    def refuge(self, fitter: Placement, session_id: str) -> str | None:
+    def evacuation_target(self, fitter: Placement, session_id: str) -> str | None:
         """Return which of these gateways gets the client because this one is unhealthy, or None if it stays."""
         return fitter.preferred_node(session_id)
 

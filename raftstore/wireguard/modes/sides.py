@@ -14,7 +14,7 @@ from typing import ClassVar
 from raftstore.config import WireguardTable
 from raftstore.config.tables import BALANCED, FLOATING
 from raftstore.errors import InvalidArgument
-from raftstore.gateway.modes.announcement import USUAL_SCHEDULE, Schedule
+from raftstore.gateway.modes.announcement import USUAL_SCHEDULE, AnnounceSchedule
 from raftstore.gateway.modes.balanced import Balanced, Heard
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.modes.mode import Mode, ModeContext
@@ -68,12 +68,12 @@ class FloatingSide(SharedSide):
         )
         return self._rules
 
-    def _schedule(self) -> Schedule:
+    def _schedule(self) -> AnnounceSchedule:
         """The settings are for a program. ARP and NDP take no time, and nobody limits them."""
         if self._program is None:
             return USUAL_SCHEDULE
         every_ms = self._settings.announce_every_ms and max(self._settings.announce_every_ms, ANNOUNCE_EVERY_MIN_MS)
-        return Schedule(self._settings.announce_timeout_ms / 1_000, every_ms / 1_000)
+        return AnnounceSchedule(self._settings.announce_timeout_ms / 1_000, every_ms / 1_000)
 
     def make_data_path(self, node_id: str, thread: Executor) -> KernelPath:
         """Return a data path that can be a warm standby."""
