@@ -16,7 +16,7 @@ from raftstore.store.admin import audit_files
 from raftstore.store.audit.files import archive_files
 from raftstore.store.audit.read import list_files
 from raftstore.store.ownership.records import ATTACHED
-from tests.cli.test_audit import EVENING_MS, FORGED, HISTORY, event, write
+from tests.cli.audit_rig import EVENING_MS, FORGED, HISTORY, event, write
 from tests.support.fake_cluster import CONFIG, WAIT_S, cli
 
 pytestmark = pytest.mark.slow

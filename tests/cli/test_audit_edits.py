@@ -9,7 +9,7 @@ import pytest
 from raftstore.store.audit import search, verify
 from raftstore.store.audit.read import list_files
 from raftstore.store.ownership.records import ATTACHED
-from tests.cli.test_audit import EVENING_MS, HISTORY, event, write
+from tests.cli.audit_rig import EVENING_MS, HISTORY, event, write
 from tests.support.fake_cluster import cli
 
 LATE_MS = EVENING_MS + 100 * 60_000

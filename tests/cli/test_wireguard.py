@@ -27,31 +27,13 @@ from raftstore.manage.wireguard import listing as wireguard_list
 from raftstore.manage.wireguard import moves as wireguard_move
 from raftstore.types import Binding, Reason, Session, SessionState
 from raftstore.wireguard.clients import keys
-from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry
 from raftstore.wireguard.clients.keys import PresharedKeySeal, check_key, new_key, new_preshared_key, public_key
+from tests.cli.wireguard_rig import OTHER_KEY, SERVER, SERVER_KEY, edit_table, entries, use_level
 from tests.support.fake_cluster import cli
-from tests.support.fake_node import first_map
 
 if TYPE_CHECKING:
     from tests.support.fake_cluster import FakeCluster
-
-SERVER_KEY = new_key()
-SERVER = public_key(SERVER_KEY)
-OTHER_KEY = public_key(new_key())
-
-
-@pytest.fixture
-def gateways(cluster: FakeCluster) -> FakeCluster:
-    """A cluster with room for six clients."""
-    table = '[wireguard]\naddress = "198.51.100.10"\nclients = ["10.0.0.8/29"]\nnetworks = ["10.0.0.0/24"]\n'
-    cluster.path.write_text(cluster.path.read_text() + table)
-    (cluster.path.parent / "server.key").write_text(SERVER_KEY + "\n")
-    cluster.maps.append(first_map())
-    return cluster
-
-
-def entries(cluster: FakeCluster) -> dict[str, ClientEntry]:
-    return clients_in(cluster.nodes["vpn-1"].shared_table.entries)
 
 
 def serve(cluster: FakeCluster, name: str, owner: str = "vpn-1") -> None:
@@ -368,14 +350,6 @@ def test_a_network_is_no_address(gateways):
     result = gateways.run("wireguard", "add", "alice", "--address", "10.0.0.12/30")
     assert "10.0.0.12/30 is a network" in result.stderr
     assert entries(gateways) == {}
-
-
-def edit_table(cluster, more):
-    cluster.path.write_text(cluster.path.read_text() + more + "\n")
-
-
-def use_level(cluster, level):
-    cluster.maps.append(cluster.maps[-1]._replace(level=level))
 
 
 def test_add_says_how_long_a_client_may_wait_if_the_logged_lease_is_long(gateways):

@@ -3,11 +3,8 @@
 import pytest
 
 from raftstore.wireguard.clients.file_settings import FILE_SETTINGS
-from tests.cli.test_wireguard import gateways
-from tests.cli.test_wireguard_set import table, value
+from tests.cli.wireguard_rig import table, value
 from tests.support.fake_cluster import cli
-
-__all__ = ["gateways"]
 
 ALL = ("--endpoint", "203.0.113.7", "--dns", "10.0.0.53, example.org", "--network", "10.0.0.0/25", "--mtu", "1380")
 

@@ -7,10 +7,7 @@ import pytest
 
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.clients.expiry import Expiry, expiring, expiry_of, storing
-from tests.cli.test_wireguard import gateways, use_level
-from tests.cli.test_wireguard_set import alice, change, table
-
-__all__ = ["gateways"]
+from tests.cli.wireguard_rig import alice, change, table, use_level
 
 DAY_S = 86_400
 LONG_AGO = 1_700_000_000

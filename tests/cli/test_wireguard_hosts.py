@@ -9,9 +9,7 @@ import pytest
 
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
 from raftstore.wireguard.clients.keys import new_key, public_key
-from tests.cli.test_wireguard import SERVER, SERVER_KEY, edit_table, entries, gateways, use_level
-
-__all__ = ["gateways"]  # Its range is 10.0.0.8/29.
+from tests.cli.wireguard_rig import SERVER, SERVER_KEY, edit_table, entries, use_level
 
 
 def name_a_node(cluster):

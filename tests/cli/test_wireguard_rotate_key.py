@@ -19,10 +19,8 @@ from raftstore.store.transport.certs import create_ca, issue_node
 from raftstore.types import OpId, Reason, Table
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, all_clients_in
 from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, new_preshared_key, public_key, read_key
-from tests.cli.test_wireguard import SERVER, SERVER_KEY, gateways
+from tests.cli.wireguard_rig import SERVER, SERVER_KEY
 from tests.support.fake_cluster import cli
-
-__all__ = ["gateways"]
 
 SECRETS = {f"client-{number}": new_preshared_key() for number in range(9)}  # They need several operations.
 

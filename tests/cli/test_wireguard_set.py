@@ -1,15 +1,12 @@
 """`raftstore wireguard set` changes a client in one step, and loses nothing that it was not asked to change."""
 
 import json
-import re
 
 import pytest
 
-from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS, all_clients_in
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS
 from raftstore.wireguard.clients.keys import public_key
-from tests.cli.test_wireguard import OTHER_KEY, gateways, use_level
-
-__all__ = ["gateways"]
+from tests.cli.wireguard_rig import OTHER_KEY, alice, change, table, use_level, value
 
 SITE = ("--network", "192.168.7.0/24", "--endpoint", "198.51.100.77:51820", "--keepalive", "25")
 
@@ -20,24 +17,6 @@ def first_file(gateways):
     text = gateways.run("wireguard", "add", "alice", "--label", "old", "--preshared-key", *SITE).stdout
     assert gateways.run("wireguard", "add", "bob", "--public-key", OTHER_KEY).exit_code == 0
     return text
-
-
-def table(gateways):
-    return dict(gateways.nodes["vpn-1"].shared_table.entries)
-
-
-def alice(gateways):
-    return all_clients_in(table(gateways))["alice"]
-
-
-def change(gateways, *options):
-    result = gateways.run("wireguard", "set", "alice", *options)
-    assert result.exit_code == 0, result.output
-    return result.stdout
-
-
-def value(text, name):
-    return re.findall(f"(?m)^{name} = (.*)", text)
 
 
 @pytest.mark.parametrize("label", ["Ålice's phone", ""])

@@ -15,7 +15,7 @@ from raftstore import BlockingNode
 from raftstore.compat.routing import Mapping, map_text
 from raftstore.config import ClusterConfig
 from raftstore.testing.files import free_ports, loopback_nodes, write_config
-from tests.compat.test_routing import VECTORS
+from tests.compat.vectors import VECTORS
 from tests.support.fake_cluster import cli
 from tests.support.fake_node import first_map
 

@@ -5,16 +5,15 @@ from __future__ import annotations
 import json
 import os
 import re
-from pathlib import Path
 
 import pytest
 
 from raftstore import InvalidArgument, routing
 from raftstore.compat.routing import Mapping, MappingNode, is_genuine, map_text, minted_node, moved
 from raftstore.routing import FORMS, Placement, is_minted, mint, minted_prefix
-from tests.routing.test_maps import PLACEMENT, entries
+from tests.compat.vectors import VECTORS
+from tests.routing.rig import PLACEMENT, entries
 
-VECTORS = json.loads(Path(__file__).with_name("vectors_07bbe2d.json").read_text())
 KEYED, UNKEYED = VECTORS["minted"]
 KEY = bytes.fromhex(KEYED["key"])
 NAMES = ["KEY_BYTES_MIN", "NODES_MAX", "Mapping", "MappingNode", "is_genuine", "map_text", "minted_node", "moved"]

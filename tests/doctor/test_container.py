@@ -14,8 +14,7 @@ import pytest
 
 from raftstore.doctor import Verdict, examine, kernel, rights
 from raftstore.system.programs import CommandError, which
-from tests.doctor.test_examine import problems
-from tests.doctor.test_gateway_machine import config, examined, host  # noqa: F401
+from tests.doctor.rig import examined, problems
 from tests.wireguard.conftest import lone  # noqa: F401
 from tests.wireguard.remote import Remote
 
@@ -33,7 +32,7 @@ READ_ONLY_SYSCTLS = "mount --bind /proc/sys /proc/sys; mount -o remount,bind,ro 
     ],
     ids=["sysctls", "no bpffs", "read-only bpffs"],
 )
-def test_a_mount_that_lacks_is_the_one_problem(host, config, lack, detail, remedy):  # noqa: F811
+def test_a_mount_that_lacks_is_the_one_problem(host, config, lack, detail, remedy):
     host.run("sh", "-ec", lack)
     [problem] = problems(examined(host, config))
     assert detail in problem.detail and remedy in problem.remedy
@@ -66,7 +65,7 @@ def test_the_sysctls_of_the_remedy_are_all_that_a_gateway_needs(lone, keys):  # 
     ["mount -t tmpfs tmpfs /dev/net", "mount --bind /dev/net /dev/net; mount -o remount,bind,nodev /dev/net"],
     ids=["missing", "forbidden"],
 )
-def test_wireguard_go_needs_the_tun_device(host, lack, tmp_path, monkeypatch):  # noqa: F811
+def test_wireguard_go_needs_the_tun_device(host, lack, tmp_path, monkeypatch):
     if which("wireguard-go") is None:
         pytest.skip("wireguard-go must be installed")
     monkeypatch.setattr(kernel, "LOADED_MODULES", tmp_path)
@@ -92,7 +91,7 @@ def test_wireguard_go_needs_the_tun_device(host, lack, tmp_path, monkeypatch):  
         ("+chown", [], ["NET_ADMIN", "NET_RAW", "BPF"]),
     ],
 )
-def test_missing_capabilities_are_named(host, config, present, options, missing):  # noqa: F811
+def test_missing_capabilities_are_named(host, config, present, options, missing):
     doctor = [sys.executable, "-m", "raftstore", "doctor", "--config", config.source, "--timeout", "60", "-o", "json"]
     command = [*host.enter, "setpriv", "--bounding-set", f"-all,{present}", *doctor, *options]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -101,7 +100,7 @@ def test_missing_capabilities_are_named(host, config, present, options, missing)
     assert done.returncode == bool(missing), done.stdout
 
 
-def test_a_low_health_port_needs_a_capability(host, config):  # noqa: F811
+def test_a_low_health_port_needs_a_capability(host, config):
     def needs_it(port):
         needed = host.inside(lambda: rights.of_wireguard(replace(config.wireguard, health_port=port), has_gate=True))
         return rights.Capability.NET_BIND_SERVICE in needed
@@ -121,6 +120,6 @@ def forbid_bpf():
     assert ctypes.CDLL(None).prctl(set_seccomp, ctypes.c_ulong(filter_mode), program) == 0
 
 
-def test_a_seccomp_filter_that_denies_bpf_is_named(host, config):  # noqa: F811
+def test_a_seccomp_filter_that_denies_bpf_is_named(host, config):
     [problem] = problems(host.inside(lambda: forbid_bpf() or examine(config, timeout_s=60)))
     assert "seccomp" in problem.detail and "--cap-add SYS_ADMIN" in problem.remedy

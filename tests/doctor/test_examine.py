@@ -29,6 +29,7 @@ from raftstore.store.transport.certs import LEAF_LIFE, Issued, issue_node
 from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports, temporary_directory, write_cluster
 from raftstore.testing.waiting import until
+from tests.doctor.rig import problems, saying
 
 
 @pytest.fixture
@@ -44,16 +45,6 @@ def cluster(directory: Path, **settings) -> ClusterConfig:
         f"vpn-{n}": {"peer": f"127.0.0.1:{next(numbers)}", "api": f"tcp:127.0.0.1:{next(numbers)}"} for n in (1, 2, 3)
     }
     return write_cluster(directory, nodes, **settings)
-
-
-def problems(report: Report) -> list[Check]:
-    return [check for check in report.checks if check.verdict is Verdict.PROBLEM]
-
-
-def saying(report: Report, words: str) -> Check:
-    found = [check for check in report.checks if words in check.detail]
-    assert len(found) == 1, report.checks
-    return found[0]
 
 
 def reissue(config: ClusterConfig, days_left: int) -> None:

@@ -13,8 +13,8 @@ from raftstore.system import programs
 from raftstore.testing.devices import why_no_tunnel
 from raftstore.testing.files import write_cluster
 from raftstore.wireguard.clients.keys import new_key
-from tests.doctor.test_gateway_machine import NETWORK, STATE
-from tests.wireguard.test_firewalls import UFW
+from tests.doctor.rig import NETWORK, STATE
+from tests.wireguard.documented import UFW
 
 pytestmark = pytest.mark.slow
 

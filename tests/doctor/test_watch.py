@@ -14,7 +14,6 @@ from raftstore.doctor.jobs import Job
 from raftstore.doctor.tcp_ports import OTHER_PORT, OWN_PORT
 from raftstore.manage.gateways import about_machines, remarks_on_machines
 from raftstore.testing.waiting import wait_until
-from tests.doctor.test_gateway_machine import config, host  # noqa: F401
 
 # A running gateway leaves these jobs out. Each has a test that shows how the status tells of its fault instead.
 SHOWN_BY = {
@@ -30,7 +29,7 @@ SHOWN_BY = {
 
 
 @pytest.mark.slow
-def test_a_running_gateway_makes_every_check_but_the_listed_ones(host, config, monkeypatch):  # noqa: F811
+def test_a_running_gateway_makes_every_check_but_the_listed_ones(host, config, monkeypatch):
     """Each job objects here. So a new one passes only if the gateway makes it too, or if it gets a place above."""
     made = []
 
@@ -62,7 +61,7 @@ def test_a_running_gateway_makes_every_check_but_the_listed_ones(host, config, m
 
 
 @pytest.mark.slow
-def test_a_running_gateway_finds_faults_that_would_stop_its_next_start(host, config):  # noqa: F811
+def test_a_running_gateway_finds_faults_that_would_stop_its_next_start(host, config):
     def problems():
         found = host.inside(lambda: watch.find_objections(config, "vpn-2", (), has_gate=True))
         return {check.name for check in found if check.verdict is Verdict.PROBLEM}
@@ -76,7 +75,7 @@ def test_a_running_gateway_finds_faults_that_would_stop_its_next_start(host, con
 
 
 @pytest.mark.slow
-def test_a_running_gateway_starts_programs_only_after_a_change(host, config, monkeypatch):  # noqa: F811
+def test_a_running_gateway_starts_programs_only_after_a_change(host, config, monkeypatch):
     kept = watch.NetworkFindings(config.wireguard)
     started = []
     run = subprocess.run

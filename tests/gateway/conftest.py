@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftstore.gateway import engine
+from tests.gateway.gate_rig import site  # noqa: F401
 
 
 @pytest.fixture(autouse=True)

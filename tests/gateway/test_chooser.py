@@ -9,7 +9,7 @@ from raftstore.gateway.modes.choice import Memory
 from raftstore.gateway.traffic import Traffic
 from raftstore.gateway_names import ADDRESS
 from raftstore.testing.waiting import until
-from tests.gateway.test_floating import NAMES, Cloud, holder, move_address
+from tests.gateway.floating_rig import NAMES, Cloud, holder, move_address
 from tests.support.data_path import cut_off, drain, gateways, now, serve, until_session
 
 

@@ -13,15 +13,13 @@ from raftstore import local_cluster
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.modes import announcement, floating
 from raftstore.gateway.modes.choice import Memory
-from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway_names import ADDRESS
 from raftstore.manage.causes import Condition
 from raftstore.manage.remarks import remarks
 from raftstore.manage.verdict import verdict
 from raftstore.testing.waiting import until
+from tests.gateway.floating_rig import NAMES, Cloud, holder, move_address
 from tests.support.data_path import (
-    POLL_S,
-    REFUSALS,
     TIMING,
     DataPath,
     carrier,
@@ -32,34 +30,6 @@ from tests.support.data_path import (
     serve,
     until_session,
 )
-
-NAMES = [f"c{i}" for i in range(8)]
-
-
-class Cloud:
-    """Moves the address when a gateway asks for it, unless that gateway's requests fail or hang."""
-
-    def __init__(self):
-        self.at = None
-        self.asked = []
-        self.failing = set()
-        self.hanging = set()
-        self.cancelled = []
-
-    def mode(self, context):
-        async def announce(epoch):
-            node_id = context.node_id
-            self.asked.append(node_id)
-            try:
-                await until(lambda: node_id not in self.hanging)
-            except asyncio.CancelledError:
-                self.cancelled.append(node_id)
-                raise
-            if node_id in self.failing:
-                raise OSError("the cloud refuses")
-            self.at = node_id
-
-        return Floating(context, announce, announcement.USUAL_SCHEDULE)
 
 
 @pytest.fixture(autouse=True)
@@ -78,24 +48,8 @@ async def site():
         yield cloud, sorted(paths, key=lambda path: path.node.node_id != cloud.at)
 
 
-def holder(cloud, paths):
-    """Return the gateway at which the address is, if it serves all clients and nobody else serves one."""
-    found = {carrier(paths, name) for name in NAMES}
-    path = found.pop()
-    return path if not found and path is not None and path.node.node_id == cloud.at else None
-
-
 def views(paths):
     return {path.node.node_id: path.node.status() for path in paths}
-
-
-async def move_address(giver, taker):
-    async def migrated():
-        version = (await giver.node.get(ADDRESS)).state_version
-        return await giver.node.migrate(ADDRESS, expected_version=version, to=taker.node.node_id)
-
-    # A busy machine can cause an election, and the holder may just be storing its memory.
-    await until(migrated, "the address is handed over", poll_s=POLL_S, forgiven=REFUSALS)
 
 
 async def test_the_clients_follow_the_address_as_soon_as_it_is_announced():

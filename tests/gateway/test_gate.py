@@ -9,110 +9,30 @@ from __future__ import annotations
 import contextlib
 import os
 import platform
-import select
 import shutil
 import signal
 import socket
 import struct
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from fcntl import ioctl
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from jepsen_like.cluster.namespaces import why_no_namespaces
 from raftstore.errors import InvalidArgument
 from raftstore.gate import FOR_GOOD, OPEN_MAX_NS, Gate, GateError
 from raftstore.gate_links import pinned_links
 from raftstore.system.clock import SystemClock
-from raftstore.system.programs import CommandError, which
+from raftstore.system.programs import CommandError
 from raftstore.testing.child import python_environment
-from raftstore.testing.namespace import Namespace
+from tests.gateway.gate_rig import AGENT, FAR, NEAR, OTHER_PORT, PORT, Site, family, is_empty
 
-ARRIVES_S = 10.0  # how long a packet that must arrive may take
 SOON_S = 0.01
-LEASE_NS = 300 * 10**6
 MINUTE_NS = 60 * 10**9
-PORT, OTHER_PORT = 51820, 51821
-NEAR, FAR = ("10.0.0.1", "fd00::1"), ("10.0.0.2", "fd00::2")
 now = SystemClock.now_ns
-
-# Each line that this program reads stands for a renewal of the lease.
-AGENT = f"""
-import sys
-from raftstore.gate import Gate
-from raftstore.system.clock import SystemClock
-gate = Gate.open("vpn", bpffs=sys.argv[1])
-gate.attach_tunnel("cable")
-for line in sys.stdin:
-    gate.open_until(SystemClock.now_ns() + {LEASE_NS})
-    print("renewed", flush=True)
-"""
-
-
-class Site:
-    """A gateway, `near`, and a host, `far`. Both call the cable between them `cable`."""
-
-    def __init__(self) -> None:
-        self.near, self.far = Namespace(), Namespace()
-        self.bpffs = f"/proc/{self.near.pid}/root/sys/fs/bpf"
-        self._sockets: list[socket.socket] = []
-        self.connect()
-        self.gate = Gate.open("vpn", bpffs=self.bpffs, watch=True)
-
-    def connect(self) -> None:
-        """Make the cable. The hardware addresses are known, so that the hosts need not ask for them."""
-        self.near.run("sh", "-c", "ip link del cable 2>/dev/null; ip link set lo up")
-        peer = ("type", "veth", "peer", "name", "cable", "address", "02:00:00:00:00:02", "netns", str(self.far.pid))
-        self.near.run("ip", "link", "add", "cable", "address", "02:00:00:00:00:01", *peer)
-        for namespace, own, other, number in ((self.near, NEAR, FAR, 2), (self.far, FAR, NEAR, 1)):
-            lines = ["link set cable up", f"addr add {own[0]}/24 dev cable", f"addr add {own[1]}/64 dev cable nodad"]
-            lines += [f"neigh add {host} lladdr 02:00:00:00:00:0{number} nud permanent dev cable" for host in other]
-            namespace.run("ip", "-batch", "-", text="\n".join(lines))
-
-    def socket(self, namespace: Namespace, *arguments: Any, bind: Any = None) -> socket.socket:
-        made = namespace.inside(lambda: socket.socket(*arguments))
-        self._sockets.append(made)
-        made.settimeout(ARRIVES_S)
-        if bind is not None:
-            made.bind(bind)
-        return made
-
-    def udp(self, namespace: Namespace, host: str, port: int = 0) -> socket.socket:
-        return self.socket(namespace, family(host), socket.SOCK_DGRAM, bind=(host, port))
-
-    def attach(self, attach: Callable[..., None], *arguments: Any) -> None:
-        self.near.inside(lambda: attach(*arguments))
-
-    def close(self) -> None:
-        for made in self._sockets:
-            made.close()
-        for namespace in (self.near, self.far):
-            namespace.kill()
-
-
-def family(host: str) -> socket.AddressFamily:
-    return socket.AF_INET6 if ":" in host else socket.AF_INET
-
-
-@pytest.fixture
-def site() -> Iterator[Site]:
-    if why := why_no_namespaces():
-        pytest.skip(why)
-    if not which("tc"):
-        pytest.skip("not installed: tc (Debian: iproute2)")
-    made = Site()
-    yield made
-    made.close()
-
-
-def is_empty(receiver: socket.socket) -> bool:
-    """Whether nothing has arrived."""
-    return select.select([receiver], [], [], 0)[0] == []
 
 
 # --- the deadline ----------------------------------------------------------------------------------------------------

@@ -5,9 +5,9 @@ import pytest
 from raftstore.gateway.standby import StandbyStage
 from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.testing.waiting import until
-from tests.gateway.test_floating import NAMES
-from tests.gateway.test_standby import site
-from tests.hook import test_hook
+from tests.gateway.floating_rig import NAMES
+from tests.gateway.standby_rig import site
+from tests.hook import rig as hook_rig
 from tests.support.data_path import carrier, cut_off, gateways, live, order_failover, serve
 
 WHY = "the tcx program with id 7 runs before the gate on wg0 (ingress)"
@@ -78,8 +78,8 @@ async def test_a_holder_that_cannot_report_releases_its_clients():
 
 async def test_a_hook_reports_it_and_keeps_no_client_during_an_outage(tmp_path, monkeypatch):
     monkeypatch.setattr("raftstore.gateway.hook.KEEP_S", 3_600)
-    async with test_hook.gateways(tmp_path) as (first, second, third):
-        await first.node.create("alice", binding=test_hook.PHONE)
+    async with hook_rig.gateways(tmp_path) as (first, second, third):
+        await first.node.create("alice", binding=hook_rig.PHONE)
         first.wall.why_bypassed = WHY
         await until(lambda: not report_of(first.node, second.node).has_gate)
         assert any(WHY in warning for warning in first.node.status()["warnings"])

@@ -15,10 +15,8 @@ from raftstore.gate_links import pinned_links
 from raftstore.gate_order import DISPLACEMENT_WINDOW_NS, DISPLACEMENTS_MAX, Displacements
 from raftstore.system import bpf
 from raftstore.testing.child import python_environment
-from tests.gateway.test_gate import AGENT, FAR, NEAR, OTHER_PORT, PORT, is_empty, site  # noqa: F401  It is a fixture.
+from tests.gateway.gate_rig import AGENT, FAR, NEAR, PORT, passes
 from tests.support.foreign_programs import DROP, add_tc_filter, add_tcx_program, need_tcx
-
-# ruff: noqa: F811  Tests take the imported fixture.
 
 
 @pytest.fixture(params=["tcx", "tc", "tc without tcx"])
@@ -27,19 +25,6 @@ def add_foreign(request, site, monkeypatch):
     if request.param == "tc without tcx":
         monkeypatch.setattr(bpf, "query_tcx", lambda number, direction: None)
     return lambda: (add_tcx_program if request.param == "tcx" else add_tc_filter)(site.near, "cable")
-
-
-def passes(site, port=PORT):
-    """Return in which directions a packet of this port passes. Only `OTHER_PORT` is sure to."""
-    far = site.udp(site.far, FAR[0])
-    with site.udp(site.near, NEAR[0], port) as gated, site.udp(site.near, NEAR[0], OTHER_PORT) as other:
-        far.sendto(b"in", gated.getsockname())
-        far.sendto(b"last", other.getsockname())
-        other.recv(100)
-        found = set() if is_empty(gated) else {"in"}
-        gated.sendto(b"out", far.getsockname())
-        other.sendto(b"last", far.getsockname())
-        return found | ({"out"} if far.recv(100) == b"out" else set())
 
 
 def is_attached(site, gate=None):

@@ -12,7 +12,7 @@ from raftstore.manage.verdict import verdict
 from raftstore.manage.views import Unanswered
 from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.testing.waiting import until
-from tests.hook.test_hook import PHONE, Vpn
+from tests.hook.rig import PHONE, Vpn
 from tests.support.data_path import end, gateways, order_failover, serve, write_reserved
 
 PATIENCE_MS = 20_000

@@ -3,93 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import json
-from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import Any, cast
 
 import pytest
 import uvloop
 
-from raftstore import Binding, Node, RaftstoreError, Reason, Rejected, SessionState, Unavailable, local_cluster
-from raftstore.gate import Gate
+from raftstore import RaftstoreError, Reason, Rejected, SessionState, Unavailable, local_cluster
 from raftstore.gateway import hook
-from raftstore.hook import GatedPlace, Hook, HookError
+from raftstore.hook import Hook, HookError
 from raftstore.store import gateway_api
 from raftstore.store.node import dispatch
 from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.testing.waiting import until
-from tests.support.data_path import TIMING, FakeGate, end, now, remove_member, write_reserved
-
-PHONE = Binding("t1", "udp", "198.51.100.7:1194")
-SCRIPT = """#!/bin/sh
-read -r session
-echo "begin $1 $session" >> "$0.calls"
-while [ -e "$0.$1-waits" ]; do sleep 0.01; done
-[ ! -e "$0.$1-fails" ] || exit 3
-echo "end $1 $session" >> "$0.calls"
-"""
+from tests.hook.rig import PHONE, SCRIPT, Vpn, gateways
+from tests.support.data_path import TIMING, end, now, remove_member, write_reserved
 
 pytestmark = pytest.mark.usefixtures("without_tls")
-
-
-class TestGate(FakeGate):
-    """A gate that needs no kernel."""
-
-    __test__ = False
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.places: list[tuple[Any, ...]] = []
-
-    def attach_tunnel(self, device: str) -> None:
-        self.places.append((device,))
-        self.attached = True
-
-    def attach_port(self, device: str, port: int, protocol: str) -> None:
-        self.places.append((device, port, protocol))
-        self.attached = True
-
-
-class Vpn:
-    """A node with its hook and its script."""
-
-    def __init__(self, node: Node, directory: Path, *, has_gate: bool = True, script: str = SCRIPT) -> None:
-        self.node, self.wall = node, TestGate()
-        self.script = directory / node.node_id
-        self.script.write_text(script)
-        self.script.chmod(0o755)
-        places = [GatedPlace("tun0"), GatedPlace("eth0", 1194)] if has_gate else []
-        self.hook = Hook(node, str(self.script), places, cast(Callable[[str], Gate], lambda name: self.wall))
-
-    def calls(self, step: str = "end") -> list[str]:
-        """Return the calls that have begun or ended well, such as "release alice"."""
-        notes = Path(f"{self.script}.calls")
-        lines = [line.split(" ", 2) for line in notes.read_text().splitlines()] if notes.exists() else []
-        return [
-            f"{what} {json.loads(text)['session_id'] if text else ''}".strip() for s, what, text in lines if s == step
-        ]
-
-    @contextlib.contextmanager
-    def when(self, what: str) -> Any:
-        """Let the script wait or fail, as in "release-waits"."""
-        sign = Path(f"{self.script}.{what}")
-        sign.touch()
-        try:
-            yield
-        finally:
-            sign.unlink()
-
-
-@contextlib.asynccontextmanager
-async def gateways(directory: Path, size: int = 3, **settings: Any) -> AsyncIterator[list[Vpn]]:
-    async with local_cluster(size, **{"timing": TIMING, **settings}) as nodes:
-        found = [Vpn(node, directory) for node in nodes.values()]
-        await asyncio.gather(*(vpn.hook.start() for vpn in found))
-        yield found
-        for vpn in found:
-            await vpn.hook.stop()
 
 
 async def test_a_session_moves_only_after_its_release(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from raftstore.hook import PROGRAMS_AT_ONCE, GatedPlace, Hook
 from raftstore.store import gateway_api
 from raftstore.store.node import dispatch
 from raftstore.testing.waiting import until
-from tests.hook.test_hook import PHONE, TestGate
+from tests.hook.rig import PHONE, TestGate
 from tests.support.data_path import cut_off, end, fill_disk, now, order_failover
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_tls")]

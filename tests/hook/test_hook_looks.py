@@ -7,7 +7,7 @@ import pytest
 
 from raftstore.store.gateway_api import LEASE_LAPSED
 from raftstore.testing.waiting import until
-from tests.hook.test_hook import PHONE, gateways
+from tests.hook.rig import PHONE, gateways
 from tests.support.data_path import GivenLease, end
 
 pytestmark = pytest.mark.usefixtures("without_tls")

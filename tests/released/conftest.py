@@ -4,6 +4,7 @@ import functools
 
 import pytest
 
+from tests.gateway.gate_rig import site  # noqa: F401
 from tests.released import trees
 
 TEST_TIMEOUT_S = 900  # Each test starts many processes one after the other, which is slow on a busy machine.

@@ -6,13 +6,10 @@ import subprocess
 import pytest
 
 from raftstore.gate_links import pinned_links
-from tests.gateway.test_gate import PORT, site  # noqa: F401  It is a fixture.
-from tests.gateway.test_gate_order import passes
+from tests.gateway.gate_rig import PORT, passes
 from tests.released import trees
 from tests.released.releases import RELEASES
 from tests.support.foreign_programs import add_tcx_program, need_tcx
-
-# ruff: noqa: F811  Tests take the imported fixture.
 
 BOTH = {"in", "out"}
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.released.cluster import Cluster
 from tests.released.releases import Release
-from tests.released.test_certificates import ALL, NODE, api_for, rights
+from tests.released.roles import ALL, NODE, api_for, rights
 from tests.released.trees import PRESENT
 
 FORMAT_1 = Release("07bbe2d", needs_upgrade=True)

@@ -9,17 +9,7 @@ import pytest
 
 from raftstore.errors import InvalidArgument
 from raftstore.routing import FORMS, Placement, mint
-
-PLACEMENT = Placement({"vpn-1": 1, "vpn-2": 3, "vpn-3": 0})
-
-
-def entries(form: str) -> list[tuple[str, str]]:
-    """The pattern and the node of every line, read like the load balancer does it."""
-    lines = FORMS[form](PLACEMENT).splitlines()
-    if form == "haproxy":
-        return [(line.split()[0], line.split()[1]) for line in lines if not line.startswith("#")]
-    found = [re.fullmatch(r'    "~(.*)" (\S+);', line) for line in lines]
-    return [(match[1], match[2]) for match in found if match]
+from tests.routing.rig import PLACEMENT, entries
 
 
 @pytest.mark.parametrize("form", ["nginx", "haproxy"])

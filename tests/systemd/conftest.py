@@ -3,6 +3,7 @@ import os
 import pytest
 
 from tests.systemd.machines import Network
+from tests.systemd.old_vpn import office  # noqa: F401
 
 JOURNAL_LINES = 60
 

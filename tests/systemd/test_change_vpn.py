@@ -5,18 +5,15 @@ import re
 from raftstore.wireguard.clients.keys import public_key
 from tests.systemd.machines import until
 from tests.systemd.office import GUIDE, NODES, OFFICE_NAT, OLD_ADDRESS, PUBLIC, ROUTER, Guide
-from tests.systemd.test_move_in import (
+from tests.systemd.old_vpn import (
     KEYS,
     PRESHARED,
     clients_dial_again,
     make_the_new_address_last,
-    office,
     questions_get_answers,
     start_old_vpn,
     wait_for_gateways,
 )
-
-__all__ = ["office"]
 
 PAGE = GUIDE.with_name("change-vpn.md")
 CLIENTS_FILE = "/etc/wireguard/wg0.conf"

@@ -17,8 +17,8 @@ from raftstore.wireguard.clients.entry import ClientEntry
 from raftstore.wireguard.kernel import changes, masquerade, notifications, routes
 from raftstore.wireguard.kernel.changes import PAUSE_S
 from tests.support.foreign_programs import add_tcx_program
+from tests.wireguard.host_checks import STATE
 from tests.wireguard.remote import some_key
-from tests.wireguard.test_restoring import STATE
 
 pytestmark = pytest.mark.slow
 

@@ -11,9 +11,9 @@ from raftstore.testing.network import SHARED, Site
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients import entry as clients
 from tests.support.effort import BUSY_TIMING
+from tests.wireguard.polling import PATIENCE_S, until_told
 from tests.wireguard.remote import Remote
 from tests.wireguard.rig import sh
-from tests.wireguard.test_gateway import PATIENCE_S, until_told
 
 pytestmark = pytest.mark.slow
 

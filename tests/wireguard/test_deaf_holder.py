@@ -13,7 +13,7 @@ from raftstore.gateway_names import ADDRESS
 from raftstore.testing.network import GatewayNetwork
 from raftstore.testing.waiting import until
 from tests.support.effort import BUSY_TIMING
-from tests.wireguard.test_gateway import PATIENCE_S
+from tests.wireguard.polling import PATIENCE_S
 
 pytestmark = pytest.mark.slow
 

@@ -15,9 +15,9 @@ from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.entry import ClientEntry
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel.removal import removal_steps
+from tests.wireguard.documented import rules_of_the_page
 from tests.wireguard.remote import Remote, some_key, talk
 from tests.wireguard.rig import sh
-from tests.wireguard.test_firewalls import rules_of_the_page
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,6 @@ import re
 import socket
 from dataclasses import replace
 from ipaddress import ip_network
-from pathlib import Path
 
 import pytest
 
@@ -19,12 +18,10 @@ from raftstore.wireguard.kernel.findings import Severity
 from raftstore.wireguard.kernel.firewall.checks import findings_in
 from raftstore.wireguard.kernel.firewall.iptables import parse_table
 from raftstore.wireguard.kernel.firewall.model import Packet
+from tests.wireguard.documented import UFW, rules_of_the_page
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[2] / "docs" / "firewalls.md"
-# Each host has its own mounts, so ufw works on a copy of its files.
-UFW = "cp -a /etc/ufw /run/wireguard/ufw; mount --bind /run/wireguard/ufw /etc/ufw; ufw --force enable"
 DOCKER = """
     echo 1 > /proc/sys/net/ipv4/ip_forward
     iptables -P FORWARD DROP; iptables -N DOCKER-USER; iptables -A DOCKER-USER -j RETURN
@@ -56,12 +53,6 @@ def switch_on(gateway, firewall):
 def inspect(gateway):
     gateway.run(gateway.path._inspect())
     return gateway.problem(), gateway.path.warnings()
-
-
-def rules_of_the_page(firewall):
-    section = PAGE.read_text().split(f"\n## {firewall}\n")[1]
-    rules = re.search(r"```text\n(.*?)```", section, re.DOTALL)[1].replace("eth0", "outer").replace("eth1", "inner")
-    return f"nft -f - <<'END'\n{rules}END" if rules.startswith("table") else rules
 
 
 def test_packets_that_go_on_passing_overrule_what_is_read(lone):

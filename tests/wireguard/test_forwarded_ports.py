@@ -8,9 +8,8 @@ import pytest
 
 from jepsen_like.tunnel.user import ARRIVES_S, why_no_laboratory
 from raftstore.system.programs import which
+from tests.wireguard.documented import FIREWALLS_PAGE, blocks, move, start
 from tests.wireguard.example_network import CLIENT, SERVERS, VIRTUAL_IP, ExampleNetwork
-from tests.wireguard.test_firewalls import PAGE
-from tests.wireguard.test_networks import blocks, move, start
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +44,7 @@ def mss_at_the_client(net, listener):
 
 
 def test_a_forwarded_port_and_the_clamped_mss_follow_the_client(net):
-    [rules] = blocks("Forwarded ports and the MSS", "text", PAGE)
+    [rules] = blocks("Forwarded ports and the MSS", "text", FIREWALLS_PAGE)
     start(net, "floating", "NAT")
     move(net, net.gateways[0])
     with net.client.inside(lambda: socket.create_server((CLIENT[0], 80))) as listener:

@@ -5,35 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 
 from jepsen_like.tunnel.traffic import Traffic
 from jepsen_like.tunnel.user import User, why_no_laboratory
-from raftstore import RaftstoreError
-from raftstore.client import Client
 from raftstore.manage.wireguard.clients import change_table
 from raftstore.testing.network import PORT, SHARED, Site
-from raftstore.testing.waiting import until
 from raftstore.wireguard.clients import entry as clients
 from tests.support.effort import BUSY_TIMING
+from tests.wireguard.polling import PATIENCE_S, until_told
 
-PATIENCE_S = 60.0
 # With this drift, more than a second lies between the end of a gateway and the next one.
 TIMING = BUSY_TIMING | {"max_clock_drift_ppm": 200_000}
 LOST_IN_A_ROW = 10  # A small part of what even a busy machine sends in that time.
-
-
-async def until_told(api: Client, condition: Callable[[Any], object], *, session: str = "") -> Any:
-    """Wait until the condition holds for the session, or without one for the status of the node."""
-
-    async def fitting_answer() -> Any:
-        found = await (api.get(session) if session else api.status())
-        return found if condition(found) else None
-
-    return await until(fitting_answer, poll_s=0.02, forgiven=(RaftstoreError,))
 
 
 async def test_a_client_survives_the_death_of_its_gateway(monkeypatch: pytest.MonkeyPatch) -> None:

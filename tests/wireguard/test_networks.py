@@ -4,7 +4,6 @@ import contextlib
 import re
 import shlex
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -13,29 +12,20 @@ from jepsen_like.tunnel.user import received, udp, why_no_laboratory
 from raftstore.system.programs import which
 from raftstore.testing.child import ChildProcess
 from raftstore.testing.waiting import wait_until
+from tests.wireguard.documented import NETWORKS_PAGE, ROOT, blocks, move, start
 from tests.wireguard.example_network import CLIENT, SERVERS, SITE_HOST, VIRTUAL_IP, ExampleNetwork
 from tests.wireguard.rig import sh
 from tests.wireguard.running_network import RunningNetwork
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "networks.md"
 CONNTRACKD_UNIT = Path("/lib/systemd/system/conntrackd.service")
-
-
-def blocks(heading, language, page=PAGE):
-    """Return the examples in this language that stand directly under a heading."""
-    section = re.split(r"^#+ ", re.split(rf"^#+ {re.escape(heading)}\n", page.read_text(), flags=re.M)[1], flags=re.M)[
-        0
-    ]
-    return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)
 
 
 def promises():
     """Return what survives, for each return path and each mode that it is for."""
-    [modes] = re.findall(r"^\| the return path \| needs \| (.*) \|$", PAGE.read_text(), re.M)
-    rows = re.findall(r"^\| \[(.*?)\]\(#.*?\) \|.*?\|(.*)\|$", PAGE.read_text(), re.M)
+    [modes] = re.findall(r"^\| the return path \| needs \| (.*) \|$", NETWORKS_PAGE.read_text(), re.M)
+    rows = re.findall(r"^\| \[(.*?)\]\(#.*?\) \|.*?\|(.*)\|$", NETWORKS_PAGE.read_text(), re.M)
     cells = ((way, zip(re.findall(r"\w+", modes), row.split("|"), strict=True)) for way, row in rows)
     return {(way, mode): cell.strip() for way, row in cells for mode, cell in row if cell.strip()}
 
@@ -47,21 +37,6 @@ def network(tmp_path):
         pytest.skip(why)
     with contextlib.ExitStack() as stack:
         yield lambda gateways, kind=ExampleNetwork: kind(stack, tmp_path, gateways)
-
-
-def start(net, mode, *headings):
-    """Start the gateways with the keys that the page shows at its top, and under these headings."""
-    examples = [example for name in ("Which network do you have?", *headings) for example in blocks(name, "toml")]
-    keys = {}
-    for example in examples:
-        table = tomllib.loads(example)
-        keys |= table.get("wireguard", table)
-    net.start(**keys | {"mode": mode, "clients": tuple(keys["clients"])})
-
-
-def move(net, gateway):
-    net.attract(gateway)
-    net.serve_at(gateway)
 
 
 # --- the recipes. Each returns the function that brings the client to a gateway. --------------------------------------
@@ -82,7 +57,7 @@ def nat_with_conntrackd(net, mode, is_in_cloud=False):
     start(net, mode, "NAT")
     [recipe] = blocks("NAT with conntrackd", "sh")
     if is_in_cloud:
-        [variables] = re.findall(r"`(device=vx0 .*?)`", PAGE.read_text())
+        [variables] = re.findall(r"`(device=vx0 .*?)`", NETWORKS_PAGE.read_text())
         recipe = re.sub("device=.*", variables, recipe)
         make_vxlan(net)
     for gateway in net.gateways:

@@ -1,7 +1,6 @@
 """A gateway touches only what is its own, opens no way between its networks, and tells no key."""
 
 import os
-import socket
 
 import pytest
 
@@ -12,11 +11,11 @@ from raftstore.testing.network import INSIDE, PORT, SERVER_KEY, SHARED
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel import inspection
+from tests.wireguard.host_checks import NEAR, is_answered
 from tests.wireguard.rig import sh
 
 pytestmark = pytest.mark.slow
 
-NEAR = ("203.0.113.201", "fd01::201")
 PEER = public_key(new_key())
 STATE = """
     ip -oneline link | cut -d '\\' -f 1,3- | sed 's/ state [A-Z]*//'; ip -brief address | sed 's/ fe80[^ ]*//'
@@ -253,13 +252,6 @@ def test_clients_get_answers_from_the_outer_network(lone, masquerade):
         sh(lone.net.near, f"ip route add {far} dev wg0")
         with udp(lone.net.near, own) as client, udp(web, far) as server:
             wait_until(lambda client=client, server=server: is_answered(client, server))
-
-
-def is_answered(client: socket.socket, server: socket.socket):
-    client.sendto(b"?", server.getsockname())
-    for said, sender in received(server):
-        server.sendto(said, sender)
-    return bool(received(client))
 
 
 def test_a_client_from_a_former_range_is_served(lone):

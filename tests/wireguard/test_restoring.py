@@ -11,17 +11,11 @@ from raftstore.testing.network import INSIDE, PORT, SHARED
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel.return_path import UNANSWERED_POLLS
+from tests.wireguard.host_checks import STATE
 from tests.wireguard.rig import sh
 
 pytestmark = pytest.mark.slow
 
-STATE = """
-    ip -oneline link show wg0 | sed 's/ state [A-Z]*//'; ip -brief address show lo; ip maddress | grep 03:bf
-    ip route show table all | grep -v 'fe80\\|ff00\\|^anycast' | sort; ip rule | sort; ip -6 rule | sort
-    ip neigh show proxy | sort; wg show wg0 public-key; wg show wg0 listen-port; wg show wg0 allowed-ips
-    cd /proc/sys/net; grep . ipv[46]/conf/*/forwarding ipv4/conf/*/arp_* ipv6/conf/*/proxy_ndp
-    grep . ipv[46]/neigh/*/proxy_delay
-"""
 DAMAGE = [
     "cd /proc/sys/net; for v in 1 0; do echo $v | tee ipv4/ip_forward ipv6/conf/all/forwarding; done",
     "cd /proc/sys/net; echo 0 | tee ipv6/conf/*/proxy_ndp ipv4/conf/all/arp_ignore ipv4/conf/all/arp_announce",

@@ -18,9 +18,9 @@ from raftstore.wireguard.kernel import routes
 from raftstore.wireguard.kernel.absent_clients import AbsencePlan
 from raftstore.wireguard.kernel.neighbours import ANSWERS, ARP, ARP_LAYOUT, ASKS, BROADCAST, arp
 from tests.support.effort import BUSY_TIMING
+from tests.wireguard.host_checks import NEAR, is_answered
+from tests.wireguard.polling import PATIENCE_S
 from tests.wireguard.rig import sh
-from tests.wireguard.test_gateway import PATIENCE_S
-from tests.wireguard.test_no_harm import NEAR, is_answered
 
 pytestmark = pytest.mark.slow
 

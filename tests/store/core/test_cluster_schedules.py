@@ -8,30 +8,18 @@ old. At the end the test compares what callers were told with the trail. The par
 
 from __future__ import annotations
 
-from collections import Counter
 from random import Random
-from typing import NamedTuple
 
 import pytest
 
 from raftstore.store.core.proposals import Request
-from raftstore.store.ownership.events import EVENT_NAMES, FIELDS
+from tests.store.core.judging import Told, judge
 from tests.support.effort import some_of
-from tests.support.virtual_cluster import BINDING, Caller, VirtualNode, World, requests_of
+from tests.support.virtual_cluster import BINDING, VirtualNode, World, requests_of
 
 SESSIONS = [f"s{i}" for i in range(4)]
 RUN_MS = 25_000
 SEEDS = some_of(range(1, 13))
-
-
-class Told(NamedTuple):
-    """An operation, and the caller that waits for its answer."""
-
-    node_id: str
-    incarnation: int
-    request: Request
-    caller: Caller
-    deadline_ms: int
 
 
 class Load:
@@ -180,47 +168,6 @@ def check_beliefs(world: World) -> None:
     for node in world.nodes.values():
         if node.core is not None and node.core.stopped is None:
             assert node.believed == dict(node.core.owned.held()), f"{node.node_id} misled its embedder"
-
-
-def judge(world: World, told: list[Told]) -> None:
-    """Compare what callers were told with the one history on which all nodes agree."""
-    at = {name: FIELDS.index(name) for name in FIELDS}
-    history = [world.history[number] for number in sorted(world.history)]
-    assert [e[at["number"]] for e in history] == list(range(1, len(history) + 1))
-    by_op = {}
-    versions: Counter[str] = Counter()
-    for event in history:
-        op_id = (event[at["node"]], event[at["incarnation"]], event[at["seq"]])
-        name, session_id = EVENT_NAMES[event[at["event"]]], event[at["session_id"]]
-        if name == "Refused":
-            # A repeated operation that was answered before is refused, so only the first event counts.
-            by_op.setdefault(op_id, event)
-            continue
-        if session_id is not None:
-            versions[session_id] += 1
-            assert event[at["state_version"]] == versions[session_id], f"{session_id} skipped a version: {event}"
-            assert op_id not in by_op or name in ("Expired", "Terminated", "Thawed", "Detached"), f"twice: {event}"
-        by_op[op_id] = event
-    for item in told:
-        event = by_op.get((item.node_id, item.incarnation, item.caller.seq))
-        judge_one(item, None if event is None else (EVENT_NAMES[event[at["event"]]], event, at))
-
-
-def judge_one(item: Told, found: tuple[str, tuple[object, ...], dict[str, int]] | None) -> None:
-    answer = item.caller.answer
-    if item.caller.refused is not None:
-        assert item.caller.seq == 0  # The operation never got a number, so it can be nowhere.
-    elif answer is None:
-        pass  # The process died before it could answer.
-    elif not answer.decided:
-        if found is not None and found[0] != "Refused":
-            assert found[1][found[2]["at_ms"]] <= item.deadline_ms, f"revived after its deadline: {found}"
-    elif answer.reason is None:
-        assert found is not None and found[0] != "Refused", f"acknowledged and not in the trail: {item}"
-    elif answer.log_index:
-        assert found is not None and found[0] == "Refused", f"rejected, but the trail says {found}: {item}"
-    else:
-        assert found is None or found[0] == "Refused", f"told that it never happens, but: {found}"
 
 
 @pytest.mark.parametrize("seed", SEEDS)

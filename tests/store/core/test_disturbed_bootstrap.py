@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from tests.store.core.test_cluster_schedules import Told, judge
+from tests.store.core.judging import Told, judge
 from tests.support.effort import some_of
 from tests.support.virtual_cluster import BINDING, MS, VirtualNode, World, requests_of
 

@@ -15,7 +15,7 @@ from raftstore.store.core import core
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.node.hand_over import hand_over
 from raftstore.testing.waiting import until
-from tests.hook import test_hook
+from tests.hook import rig as hook_rig
 from tests.support import data_path
 
 HOME, AWAY = Binding("t1", "udp", "198.51.100.7:51820"), Binding("t2", "udp", "203.0.113.9:4500")
@@ -278,7 +278,7 @@ async def test_a_move_leaves_no_refusal_although_the_node_resumes_sessions_itsel
             await data_path.serve(paths, "s")
             nodes = [path.node for path in paths]
         elif resumer == "hook":
-            nodes = [vpn.node for vpn in await stack.enter_async_context(test_hook.gateways(tmp_path))]
+            nodes = [vpn.node for vpn in await stack.enter_async_context(hook_rig.gateways(tmp_path))]
         else:
             nodes = list((await stack.enter_async_context(local_cluster(3))).values())
             tasks = await stack.enter_async_context(asyncio.TaskGroup())

@@ -5,18 +5,13 @@ from __future__ import annotations
 import pytest
 
 from raftstore import ops
-from raftstore.members import MapEntry, Member, pack_map_entry, read_map_entry
+from raftstore.members import MapEntry, Member, pack_map_entry
 from raftstore.store.ownership.events import EVENT_NAMES, chain_next
 from raftstore.store.ownership.recovery import begin_again
+from tests.store.ownership.recovery_rig import MEMBERS, WALL_MS, map_with
 from tests.support.machines import check_state, encode_map
 
 B1 = ("t1", "udp", "198.51.100.7:51820")
-WALL_MS = 1_700_000_000_000
-MEMBERS = [Member(node, f"{node}:1") for node in "abc"]
-
-
-def map_with(**settings):
-    return read_map_entry(encode_map(1, MEMBERS, settings)).cluster_map
 
 
 def restored(driver, **settings):

@@ -14,7 +14,7 @@ from raftstore.store.ownership.events import event_as_dict
 from raftstore.store.ownership.recovery import begin_again
 from raftstore.store.ownership.snapshot import FrozenState, restore, state_sum
 from raftstore.types import Table
-from tests.store.ownership.test_recovery import WALL_MS, map_with
+from tests.store.ownership.recovery_rig import WALL_MS, map_with
 from tests.support.machines import encode_batch, encode_map, pack, state_digest
 
 CREATES = ("a", 101, 0, [pack(ops.create, 99, 2**50, "s", ("t1", "udp", "198.51.100.7:51820"), 600_000)])
