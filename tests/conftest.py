@@ -41,29 +41,31 @@ PROCESSES_MAX = 12  # More would not help, because the slowest file then decides
 # that only compute. If all processes waited at the same time, the processors would have nothing to do.
 FIRST = (
     "gateway/test_clients.py",
-    "jepsen_like/test_sim_mutants.py",
-    "jepsen_like/test_runner_real.py",
+    "jepsen_like/sim/test_mutants.py",
+    "jepsen_like/runner/test_real.py",
     "store/admin/test_openapi.py",
-    "jepsen_like/test_check_fixture.py",
-    "jepsen_like/test_sim_faults.py",
-    "jepsen_like/test_check_nodes.py",
-    "jepsen_like/test_check_nodes_wrong.py",
-    "session_vpn",
+    "jepsen_like/check/test_fixture.py",
+    "jepsen_like/sim/test_faults.py",
+    "jepsen_like/check/nodes/test_command.py",
+    "jepsen_like/check/nodes/test_wrong.py",
+    "examples/session_vpn",
     "gateway",
     "store/core",
-    "jepsen_like/test_sim_runs.py",
+    "jepsen_like/sim/test_runs.py",
     "store/properties",
     "wireguard",
     "jepsen_like",
     "hook",
     "store/node",
     "cli",
+    "page",
+    "examples",
     "integration",
 )
 # The tests in these folders never wait, and each of their files is done quickly.
 QUICK = {"codec", "config", "ownership", "raft", "routing", "storage"}
 # The tests of one file run in one process, because they may share fixtures. Those of these files are dealt out singly.
-DEALT_OUT = ("test_sim_pinned_seeds.py",)
+DEALT_OUT = ("sim/test_pinned_seeds.py",)
 SLOW_AS_A_WHOLE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftstore.testing.child import python_environment
 
-EXAMPLES = Path(__file__).parents[1] / "examples"
+EXAMPLES = Path(__file__).parents[2] / "examples"
 SAID = {  # Each is a regular expression.
     # Either gateway may begin. None serves the client before the last one has released it.
     "gateway.py": r"""(vpn-\d) serves alice at 10.0.0.7, epoch \d+

@@ -1,4 +1,4 @@
-"""When and where the gateway dials a site, on virtual time. `test_peers.py` does it with real packets."""
+"""When and where the gateway dials a site, on virtual time. `kernel/test_peers.py` does it with real packets."""
 
 import socket
 from dataclasses import replace

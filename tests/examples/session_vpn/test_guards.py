@@ -8,7 +8,7 @@ import pytest
 from examples.session_vpn import cookies
 from examples.session_vpn.protocol import BadPacket, Bound, Hello, Login, Reconnect, Refused, encode, prove, sign
 from raftstore.testing.waiting import until
-from tests.session_vpn.rig import ALICE, STEADY, last, of_kind, three_servers, watched_client
+from tests.examples.session_vpn.rig import ALICE, STEADY, last, of_kind, three_servers, watched_client
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 

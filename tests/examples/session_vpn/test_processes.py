@@ -14,7 +14,7 @@ from raftstore import SessionState
 from raftstore.testing.child import python_environment
 from raftstore.testing.files import loopback_nodes, write_cluster
 from raftstore.testing.waiting import until
-from tests.session_vpn.rig import WatchedClient
+from tests.examples.session_vpn.rig import WatchedClient
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ import pytest
 from examples.session_vpn.protocol import Bound, Data, Login, Reconnect, Refused, Welcome, encode, sign
 from raftstore import SessionState
 from raftstore.testing.waiting import until
-from tests.session_vpn.rig import ALICE, STEADY, last, of_kind, three_servers
+from tests.examples.session_vpn.rig import ALICE, STEADY, last, of_kind, three_servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 

@@ -15,7 +15,7 @@ from jepsen_like.check import schedule
 from jepsen_like.cli import main
 from raftstore.testing.child import python_environment
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "gateway.py"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "gateway.py"
 USERS = Path(__file__).with_name("checked_gateways.py")
 MINE = """\
 from raftstore import Gateway

@@ -12,7 +12,7 @@ import pytest
 
 from jepsen_like.check import Convicted, CouldNotCheck
 from jepsen_like.check.fixture import check_gateway  # noqa: F401 - a fixture
-from tests.jepsen_like import checked_gateways as users
+from tests.jepsen_like.check import checked_gateways as users
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from jepsen_like.checkers import acknowledged, trail
 from jepsen_like.checkers.compose import check_all
 from jepsen_like.checkers.verdict import worst
 from tests.jepsen_like import reference
-from tests.jepsen_like.damage import answers, copied, everywhere, gapped, is_change, place_of
+from tests.jepsen_like.checkers.damage import answers, copied, everywhere, gapped, is_change, place_of
 from tests.jepsen_like.reference import NODES, TEST, Run
 
 Event = dict[str, Any]

@@ -6,8 +6,8 @@ from typing import Any
 
 from jepsen_like.checkers import availability
 from jepsen_like.history import Event
+from tests.jepsen_like.checkers.short_histories import at, numbered, op
 from tests.jepsen_like.reference import MS, TEST
-from tests.jepsen_like.short_histories import at, numbered, op
 
 
 def fault(ms: int, f: str = "fault", kind: str | None = "partition", **more: Any) -> Event:

@@ -7,8 +7,8 @@ from typing import Any
 from jepsen_like.checkers.compose import CHECKERS, check_all
 from jepsen_like.checkers.verdict import Valid, Verdict, worst
 from tests.jepsen_like import reference
+from tests.jepsen_like.checkers.short_histories import at, numbered
 from tests.jepsen_like.reference import TEST
-from tests.jepsen_like.short_histories import at, numbered
 
 
 def test_the_worst_verdict_wins() -> None:

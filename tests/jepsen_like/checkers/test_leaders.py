@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from jepsen_like.checkers import leaders
 from jepsen_like.history import Event
+from tests.jepsen_like.checkers.short_histories import at, numbered
 from tests.jepsen_like.reference import TEST
-from tests.jepsen_like.short_histories import at, numbered
 
 
 def leads(ms: int, node: str, term: int, role: str = "leader") -> Event:

@@ -3,7 +3,7 @@
 import pytest
 
 from jepsen_like.checkers import linearizable, lost_owners
-from tests.jepsen_like.short_histories import at, numbered, op
+from tests.jepsen_like.checkers.short_histories import at, numbered, op
 
 TEST = {"records_losses": True, "nodes": ["n1", "n2"]}
 

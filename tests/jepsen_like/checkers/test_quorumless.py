@@ -8,8 +8,8 @@ import pytest
 
 from jepsen_like.checkers import quorumless
 from jepsen_like.history import Event
+from tests.jepsen_like.checkers.short_histories import at, numbered, op
 from tests.jepsen_like.reference import MS, TEST
-from tests.jepsen_like.short_histories import at, numbered, op
 
 
 def lost(ms: int, node: str = "n1") -> Event:

@@ -14,7 +14,7 @@ from raftstore import ops
 from raftstore.store.audit.layouts import LEVEL_1, LEVEL_2
 from raftstore.store.ownership import events, records
 from tests.jepsen_like import reference
-from tests.jepsen_like.damage import answers, copied, everywhere, gapped, is_change, place_of
+from tests.jepsen_like.checkers.damage import answers, copied, everywhere, gapped, is_change, place_of
 from tests.jepsen_like.reference import TEST, Run
 
 Event = dict[str, Any]

@@ -18,7 +18,7 @@ from jepsen_like.commands import FAIL, UNKNOWN, show
 from jepsen_like.history import pair
 from jepsen_like.report import write_report
 from tests.jepsen_like import reference
-from tests.jepsen_like.damage import answers, copied
+from tests.jepsen_like.checkers.damage import answers, copied
 from tests.jepsen_like.reference import TEST, Run
 from tests.jepsen_like.runs_on_disk import history, write_run
 

@@ -22,7 +22,7 @@ from tests.support.effort import some_of
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 SHORT = Options(time_limit_s=12)
 
 

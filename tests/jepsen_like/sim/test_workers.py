@@ -1,4 +1,4 @@
-"""Tests of the simulator's workers. `test_sim_mutants.py` shows that each schedule passes without its defect."""
+"""Tests of the simulator's workers. `test_mutants.py` shows that each schedule passes without its defect."""
 
 import pytest
 

@@ -23,7 +23,7 @@ from raftstore.wireguard.modes.sides import FloatingSide
 from tests.wireguard.conftest import made_site
 from tests.wireguard.rig import sh
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "announce-route"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "announce-route"
 
 
 @pytest.mark.parametrize("address", SHARED)

@@ -12,7 +12,7 @@ PYTHON = shlex.quote(sys.executable)
 WRONG_NODES = shlex.quote(str(Path(__file__).with_name("wrong_nodes.py")))
 ARGUMENTS = "node {config} {node} nodes.keys"
 NODE = f"{PYTHON} -m examples.session_vpn {ARGUMENTS}"
-WITH_WORKERS = shlex.quote(str(Path(__file__).parents[2] / "examples" / "session_vpn" / "with-workers"))
+WITH_WORKERS = shlex.quote(str(Path(__file__).parents[4] / "examples" / "session_vpn" / "with-workers"))
 NODE_WITH_WORKERS = f"env PYTHON={PYTHON} {WITH_WORKERS} {{config}} {{node}} nodes.keys {{directory}}"
 PROBE = f"{PYTHON} -m examples.session_vpn probe {{client}}.user"
 

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from jepsen_like.check.nodes.schedule import KINDS
 from jepsen_like.cli import main
-from tests.jepsen_like.node_checks import NODE_WITH_WORKERS, PROBE, check
+from tests.jepsen_like.check.nodes.node_checks import NODE_WITH_WORKERS, PROBE, check
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from jepsen_like.check.nodes.probe import Probe
 from jepsen_like.check.nodes.story import Broken, Look, Sight, Story
 from jepsen_like.check.user_code import CouldNotCheck
 from raftstore import Session, SessionState
-from tests.jepsen_like.node_checks import check
+from tests.jepsen_like.check.nodes.node_checks import check
 
 LEASE_MS = 1_000
 ENDED = SessionState.TERMINATED

@@ -7,7 +7,7 @@ import pytest
 
 from jepsen_like.check.faults import DRAIN
 from jepsen_like.check.nodes.schedule import plan
-from tests.jepsen_like.node_checks import PROBE, check, wrong
+from tests.jepsen_like.check.nodes.node_checks import PROBE, check, wrong
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ from raftstore import (
 )
 from raftstore.store.node import dispatch
 from raftstore.testing.waiting import until, wait_until
-from tests.store.host.rig import (
+from tests.store.node.host.rig import (
     CALM,
     PATIENCE_MS,
     SHORT_LEASE,

@@ -7,7 +7,16 @@ import pytest
 from raftstore import InvalidArgument, Node, Reason, SessionHost, SessionState, Unavailable, local_cluster
 from raftstore.local import LocalNode
 from raftstore.testing.waiting import until
-from tests.store.host.rig import PATIENCE_MS, SHORT_LEASE, Server, address, both_hosts, cut_off, refusal_of, servers
+from tests.store.node.host.rig import (
+    PATIENCE_MS,
+    SHORT_LEASE,
+    Server,
+    address,
+    both_hosts,
+    cut_off,
+    refusal_of,
+    servers,
+)
 from tests.store.node.one_node import config_in
 
 pytestmark = pytest.mark.usefixtures("without_tls")

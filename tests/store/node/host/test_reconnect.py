@@ -9,7 +9,7 @@ from raftstore import Reason, Rejected, SessionHandle, ops
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.node.hand_over import hand_over
 from raftstore.store.node.host.arguments import checked_proof
-from tests.store.host.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, refusal_of, servers
+from tests.store.node.host.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, refusal_of, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 

@@ -26,7 +26,7 @@ from raftstore.store.node import dispatch
 from raftstore.store.node.workers import link, wire
 from raftstore.store.node.workers.wire import WORKER_LINE_BYTES_MAX
 from raftstore.testing.waiting import until
-from tests.store.host.rig import PATIENCE_MS, Server, address, serve_api, servers, socket_of
+from tests.store.node.host.rig import PATIENCE_MS, Server, address, serve_api, servers, socket_of
 from tests.store.node.one_node import blocking_node, config_in
 
 pytestmark = pytest.mark.usefixtures("without_tls")
