@@ -154,7 +154,7 @@ def init(
         progress=print_progress,
     )
     click.echo(f"{directory / CONFIG_NAME}: {counted(nodes, 'node')}, cluster {cluster}, strategy {strategy}")
-    _say_what_next(directory, made, old_file)
+    _print_next_steps(directory, made, old_file)
 
 
 def _check_gateway_options(wireguard: bool, given: dict[str, Any], key_file: str | None) -> None:
@@ -175,7 +175,7 @@ def _import_command(old_file: str) -> str:
     return f"raftstore wireguard import {_as_typed(old_file)}"
 
 
-def _say_how_to_replace(gateways: WireguardTable, old_file: str, config_option: str) -> None:
+def _print_replacement_steps(gateways: WireguardTable, old_file: str, config_option: str) -> None:
     device = Path(old_file).stem if old_file.endswith(".conf") else "wg0"
     click.echo(f"See which clients will move in, and what is not taken over:\n  {_import_command(old_file)} --dry-run")
     click.echo(
@@ -190,7 +190,7 @@ def _say_how_to_replace(gateways: WireguardTable, old_file: str, config_option: 
         click.echo(f"Take {gateways.address} away from its machine, because the gateways answer for that address.")
 
 
-def _say_what_next(directory: Path, made: NewCluster, old_file: str | None) -> None:
+def _print_next_steps(directory: Path, made: NewCluster, old_file: str | None) -> None:
     config, is_marked = made
     path = directory / CONFIG_NAME
     option = f" --config {quoted(path)}"
@@ -200,7 +200,7 @@ def _say_what_next(directory: Path, made: NewCluster, old_file: str | None) -> N
         if has_bundles:
             click.echo(f"If you edit it, write the bundles anew:\n  raftstore bundle{option}")
         if old_file is not None:
-            _say_how_to_replace(config.wireguard, old_file, option)
+            _print_replacement_steps(config.wireguard, old_file, option)
     if has_bundles:
         click.echo("\nNext, install each bundle on its machine, which needs raftstore. Bundles hold private keys.")
     elif is_on_loopback(config):

@@ -274,8 +274,8 @@ def list_(target: Target, expired: bool) -> None:
     """
     found = asyncio.run(list_wireguard_clients(target, expired=expired))
     parts = [] if target.output == "json" else client_table(found, console().width)
-    told = [client._asdict() | {"expires_at": client.expires_at} for client in found]
-    show(target.output, {"clients": told}, *parts)
+    rows = [client._asdict() | {"expires_at": client.expires_at} for client in found]
+    show(target.output, {"clients": rows}, *parts)
 
 
 @wireguard.command("show")

@@ -175,8 +175,8 @@ class ConfigReader:
     def _with_home(self, key: str, path: str) -> str:
         if not path.startswith("~"):
             return path
-        if former := compat.literal_tilde(key, self.base_dir / path):
-            self.deprecated.append(former)
+        if deprecation := compat.literal_tilde(key, self.base_dir / path):
+            self.deprecated.append(deprecation)
             return path
         if not (whole := expanded(path)).is_absolute():
             problem = f"this machine knows no home directory for {path.partition('/')[0]!r}"

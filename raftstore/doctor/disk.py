@@ -17,7 +17,7 @@ from raftstore.system.disk import OsDisk
 
 MOUNTS = Path("/proc/self/mounts")
 VOLATILE = ("tmpfs", "ramfs")
-SHORT_SOON = 2  # Free space below so many times `disk_free_min_bytes` is worth a warning.
+LOW_SPACE_FACTOR = 2  # Free space below so many times `disk_free_min_bytes` is worth a warning.
 
 
 def check_disk(config: ClusterConfig, node: NodeConfig) -> Iterator[Check]:
@@ -29,27 +29,27 @@ def check_disk(config: ClusterConfig, node: NodeConfig) -> Iterator[Check]:
 
 
 def _check_directory(config: ClusterConfig, directory: Path, key: str) -> Check:
-    there = next(path for path in (directory, *directory.parents) if os.path.exists(path))
-    if not there.is_dir():
-        return Check("disk", Verdict.PROBLEM, f"{there} is no directory", f"Move it away, or change {key}.")
-    about = os.statvfs(there)
-    if about.f_flag & os.ST_RDONLY:
+    existing = next(path for path in (directory, *directory.parents) if os.path.exists(path))
+    if not existing.is_dir():
+        return Check("disk", Verdict.PROBLEM, f"{existing} is no directory", f"Move it away, or change {key}.")
+    info = os.statvfs(existing)
+    if info.f_flag & os.ST_RDONLY:
         remedy = f"Look for disk errors with `dmesg` and mount it again, or change {key}."
         return Check("disk", Verdict.PROBLEM, f"{directory} is on a read-only file system", remedy)
-    free_bytes = about.f_bavail * about.f_frsize
+    free_bytes = info.f_bavail * info.f_frsize
     needed_bytes = config.storage.disk_free_min_bytes
     free = f"{directory} has {free_bytes >> 20:,} MiB free"
-    if free_bytes < SHORT_SOON * needed_bytes:
+    if free_bytes < LOW_SPACE_FACTOR * needed_bytes:
         detail = f"{free}, and the node needs {needed_bytes >> 20:,} MiB (storage.disk_free_min_bytes)"
         verdict = Verdict.PROBLEM if free_bytes < needed_bytes else Verdict.WARNING
         return Check("disk", verdict, detail, f"Free some space, or change {key}.")
-    if about.f_files and not about.f_favail:
+    if info.f_files and not info.f_favail:
         return Check("disk", Verdict.PROBLEM, f"{directory} has no free inodes", f"Delete files, or change {key}.")
-    if (kind := _file_system(there)) in VOLATILE:
+    if (kind := _file_system(existing)) in VOLATILE:
         detail = f"{directory} is on {kind}, so a reboot loses what the node has acknowledged"
         return Check("disk", Verdict.WARNING, detail, f"Set {key} to a directory on a disk.")
-    if not os.access(there, os.W_OK | os.X_OK):
-        detail = f"{free}, but this user may not write to {there}"
+    if not os.access(existing, os.W_OK | os.X_OK):
+        detail = f"{free}, but this user may not write to {existing}"
         return Check("disk", Verdict.UNCHECKED, detail, "Run this as the user who runs the node.")
     return Check("disk", Verdict.OK, free)
 

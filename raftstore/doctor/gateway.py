@@ -45,10 +45,8 @@ def wireguard_jobs(
     """Return the checks of a WireGuard gateway. With `old` they judge the machine as it will be without that server."""
     read_links = old.links_afterwards if old else links_now
 
-    def inspect(
-        name: str, look: Callable[[WireguardTable], list[Finding]], all_is_well: str, shown_by: str = ""
-    ) -> Job:
-        return Job(name, lambda: _checks(name, look(settings), all_is_well), shown_by, notified=True)
+    def inspect(name: str, find: Callable[[WireguardTable], list[Finding]], ok_detail: str, shown_by: str = "") -> Job:
+        return Job(name, lambda: _checks(name, find(settings), ok_detail), shown_by, notified=True)
 
     programs = ["ip", "wg", *(["tc"] if has_gate else []), *(["ping"] if settings.health_address else [])]
     programs += ["nft"] if settings.masquerade else []
@@ -143,19 +141,19 @@ def _is_gateway(port: int) -> bool:
         return False
 
 
-def _check_firewall(settings: WireguardTable, look: Callable[[WireguardTable], list[Finding]]) -> list[Check]:
+def _check_firewall(settings: WireguardTable, find: Callable[[WireguardTable], list[Finding]]) -> list[Check]:
     if which("nft") is None and which("iptables-save") is None:
         detail = "neither nft nor iptables is installed, so the kernel's rules cannot be read"
         return [Check("firewall", Verdict.UNCHECKED, detail, "If this machine has rules, run `apt install nftables`.")]
     verdicts = VERDICTS | {Severity.NOTE: Verdict.UNCHECKED}  # Here a note says that the rules cannot be read.
-    return _checks("firewall", look(settings), "no rule was found that drops the clients' packets", verdicts)
+    return _checks("firewall", find(settings), "no rule was found that drops the clients' packets", verdicts)
 
 
 def _checks(
-    name: str, findings: list[Finding], all_is_well: str, verdicts: Mapping[Severity, Verdict] = VERDICTS
+    name: str, findings: list[Finding], ok_detail: str, verdicts: Mapping[Severity, Verdict] = VERDICTS
 ) -> list[Check]:
     checks = [Check(name, verdicts[found.severity], found.problem, _sentence(found.remedy)) for found in findings]
-    return checks or [Check(name, Verdict.OK, all_is_well)]
+    return checks or [Check(name, Verdict.OK, ok_detail)]
 
 
 def _sentence(remedy: str) -> str:

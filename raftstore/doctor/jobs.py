@@ -25,13 +25,13 @@ class Job:
     """
 
     name: str
-    look: Callable[[], Iterable[Check]]
+    check: Callable[[], Iterable[Check]]
     shown_by: str = ""
     notified: bool = False
 
     def run(self) -> list[Check]:
         """Make the checks. This may block."""
-        return list(self.look())
+        return list(self.check())
 
 
 def run_within(seconds: float, jobs: Sequence[Callable[[], T]]) -> list[Future[T]]:

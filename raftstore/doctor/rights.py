@@ -63,10 +63,10 @@ def may_seccomp_deny(needed: Collection[Capability]) -> bool:
 
 def _missing(needed: Collection[Capability]) -> list[Capability]:
     bits = int(_status()["CapEff"], 16)
-    present = {capability for capability in Capability if bits >> capability & 1}
-    if Capability.SYS_ADMIN in present:  # The kernel takes it for BPF too.
-        present.add(Capability.BPF)
-    return [capability for capability in needed if capability not in present]
+    effective = {capability for capability in Capability if bits >> capability & 1}
+    if Capability.SYS_ADMIN in effective:  # The kernel takes it for BPF too.
+        effective.add(Capability.BPF)
+    return [capability for capability in needed if capability not in effective]
 
 
 def _status() -> dict[str, str]:

@@ -68,7 +68,7 @@ def check_port(cluster: str, port: Port, tls: ssl.SSLContext | None, timeout_s: 
         if tls is None or (port.key == "api" and port.node.api.kind == PLAIN_TCP):
             yield _anonymous(port)
         else:
-            yield from _ask_who(cluster, port, connection, tls)
+            yield from _identify(cluster, port, connection, tls)
 
 
 def _connect(resolved: Sequence[Resolved], timeout_s: float) -> socket.socket:
@@ -106,7 +106,7 @@ def _anonymous(port: Port) -> Check:
     return Check(NAME, Verdict.UNCHECKED, detail, "Look with `ss -ltnp` as root.")
 
 
-def _ask_who(cluster: str, port: Port, connection: socket.socket, tls: ssl.SSLContext) -> Iterator[Check]:
+def _identify(cluster: str, port: Port, connection: socket.socket, tls: ssl.SSLContext) -> Iterator[Check]:
     remedy = f"Stop what uses the port (`ss -ltnp` names it), or change {port.key}."
     if not port.is_own:
         remedy = f"Correct {port.key} or DNS, and run `raftstore doctor` on {port.node.id}."
@@ -137,7 +137,9 @@ def _clock_ahead_s(api: ssl.SSLSocket, address: Address) -> float | None:
         api.sendall(f"GET /livez HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n".encode())
         with HTTPResponse(api) as answer:
             answer.begin()
-            told_s = parsedate_to_datetime(answer.getheader("Date", "")).timestamp()
+            reported_s = parsedate_to_datetime(answer.getheader("Date", "")).timestamp()
     except (OSError, HTTPException, ValueError):
         return None
-    return told_s - min(max(told_s, asked_s), time.time())  # It was told at some moment between question and answer.
+    return reported_s - min(
+        max(reported_s, asked_s), time.time()
+    )  # It was told at some moment between question and answer.

@@ -54,12 +54,12 @@ class NetworkFindings:
                 self._inputs = inputs
                 self._found = {}  # A job that hangs writes into the former one.
         return [
-            replace(job, look=partial(_look_once, job, number, self._found)) if job.notified else job
+            replace(job, check=partial(_run_cached, job, number, self._found)) if job.notified else job
             for number, job in enumerate(jobs)
         ]
 
 
-def _look_once(job: Job, number: int, found: dict[int, list[Check]]) -> list[Check]:
+def _run_cached(job: Job, number: int, found: dict[int, list[Check]]) -> list[Check]:
     """A problem is never kept, because it may come from a program that has failed."""
     checks = found.get(number) or job.run()
     if all(check.verdict in (Verdict.OK, Verdict.WARNING) for check in checks):
@@ -91,10 +91,10 @@ def find_objections(
     return [check for check in checks if check.verdict in (Verdict.PROBLEM, Verdict.WARNING)]
 
 
-async def watch(find: Callable[[], list[Check]], tell: Callable[[list[Objection]], object]) -> None:
-    """Call `find` in a thread again and again, and `tell` what it has found twice in a row, until this is cancelled."""
+async def watch(find: Callable[[], list[Check]], report: Callable[[list[Objection]], object]) -> None:
+    """Call `find` periodically in a thread, and `report` what it finds twice in a row. Runs until canceled."""
     suspected: set[tuple[str, Verdict]] = set()  # A detail may change from round to round, as free space does.
-    told: list[Check] = []
+    reported: list[Check] = []
     pause_s = EVERY_S
     while True:
         await asyncio.sleep(pause_s)
@@ -106,20 +106,20 @@ async def watch(find: Callable[[], list[Check]], tell: Callable[[list[Objection]
             found = [Check("node", Verdict.WARNING, f"the machine cannot be examined: {problem!r}")]
         confirmed = [check for check in found if (check.name, check.verdict) in suspected]
         suspected = {(check.name, check.verdict) for check in found}
-        _log_new_problems(confirmed, told)
-        told = confirmed
-        tell([Objection(name=c.name, verdict=c.verdict.value, detail=c.detail, remedy=c.remedy) for c in told])
+        _log_new_problems(confirmed, reported)
+        reported = confirmed
+        report([Objection(name=c.name, verdict=c.verdict.value, detail=c.detail, remedy=c.remedy) for c in reported])
         if confirmed != found:
             pause_s = CONFIRM_AFTER_S
         else:
-            pause_s = WHILE_PROBLEM_S if _problem_names(told) else EVERY_S
+            pause_s = WHILE_PROBLEM_S if _problem_names(reported) else EVERY_S
 
 
 def _problem_names(checks: Sequence[Check]) -> set[str]:
     return {check.name for check in checks if check.verdict is Verdict.PROBLEM}
 
 
-def _log_new_problems(checks: Sequence[Check], former: Sequence[Check]) -> None:
+def _log_new_problems(checks: Sequence[Check], previous: Sequence[Check]) -> None:
     for check in checks:
-        if check.verdict is Verdict.PROBLEM and check.name not in _problem_names(former):
+        if check.verdict is Verdict.PROBLEM and check.name not in _problem_names(previous):
             log.warning("this machine has a problem: %s. %s", check.detail, check.remedy)

@@ -73,19 +73,19 @@ def steps_for(file: WantedFile, machine: Machine) -> Iterator[PlannedStep]:
     """Yield what it takes to make a file what it should be. A stricter mode is the operator's choice, and stays."""
     path = file.path
     try:
-        present = content_of(path)
+        existing = content_of(path)
     except PermissionError:
         yield PlannedStep(f"write {path}, unless it is the same (only root can tell)", file.write)
         return
-    if present is None:
+    if existing is None:
         yield PlannedStep(f"write {path}", file.write)
-    elif present != file.data:
+    elif existing != file.data:
         if path.is_symlink():
             raise InstallError(f"{path} is a link, so something else looks after it. Remove it, or update its target.")
         yield PlannedStep(f"replace {path}", file.write)
     elif not path.is_symlink():
-        about = path.stat()
-        if about.st_uid != machine.owner or stat.S_IMODE(about.st_mode) & ~file.mode:
+        info = path.stat()
+        if info.st_uid != machine.owner or stat.S_IMODE(info.st_mode) & ~file.mode:
             yield PlannedStep(f"give {path} to root, with the mode {file.mode:o}", file.write)
 
 
@@ -96,10 +96,10 @@ def directory_steps(directories: list[Path]) -> Iterator[PlannedStep]:
             yield PlannedStep(f"make the directory {path}", partial(make_directory, path, 0o700))
 
 
-def credentials(bundle: Bundle, config: ClusterConfig, former_key: Path | None) -> Iterator[WantedFile]:
+def credentials(bundle: Bundle, config: ClusterConfig, installed_key: Path | None) -> Iterator[WantedFile]:
     """Yield the authority, the certificate and the key. A running node needs the new authority first.
 
-    `former_key` is where the machine's cluster.conf has the node's key. No other file is replaced by a key.
+    `installed_key` is where the machine's cluster.conf has the node's key. No other file is replaced by a key.
     """
     node = config.node(bundle.node_id)
     files = bundle.files
@@ -107,7 +107,7 @@ def credentials(bundle: Bundle, config: ClusterConfig, former_key: Path | None) 
     if node.cert == node.key:
         yield WantedFile(node.key, files[CERTIFICATE] + files[KEY], PRIVATE)
         return
-    if not (node.key == former_key and node.cert.exists()) and content_of(node.key) not in (None, files[KEY]):
+    if not (node.key == installed_key and node.cert.exists()) and content_of(node.key) not in (None, files[KEY]):
         raise InstallError(f"{node.key} exists, and nothing shows that it is the key of {node.id}. Move it away.")
     yield WantedFile(node.cert, files[CERTIFICATE])
     yield WantedFile(node.key, files[KEY], PRIVATE)
@@ -116,12 +116,12 @@ def credentials(bundle: Bundle, config: ClusterConfig, former_key: Path | None) 
 def revoked_file(bundle: Bundle, config: ClusterConfig) -> WantedFile | None:
     """Return the machine's list with the lines that only the bundle has, or None if neither has a list."""
     path = file_places(config, config.node(bundle.node_id))[REVOKED]
-    present = content_of(path)
-    brought = decode(bundle.files.get(REVOKED, b""), f"the bundle's {REVOKED}").splitlines()
-    known = set(with_lines(config.ca_path, []).decode().splitlines()) if brought else set()
-    missing = [line for line in brought if line.strip() and line not in known]
+    existing = content_of(path)
+    bundled = decode(bundle.files.get(REVOKED, b""), f"the bundle's {REVOKED}").splitlines()
+    known = set(with_lines(config.ca_path, []).decode().splitlines()) if bundled else set()
+    missing = [line for line in bundled if line.strip() and line not in known]
     if not missing:
-        return None if present is None else WantedFile(path, present)
+        return None if existing is None else WantedFile(path, existing)
     merged = with_lines(config.ca_path, missing)
     if len(merged) > REVOKED_BYTES_MAX:
         raise InstallError(f"{path} would have more than {REVOKED_BYTES_MAX:,} bytes. Delete the lines that are old.")
@@ -131,22 +131,22 @@ def revoked_file(bundle: Bundle, config: ClusterConfig) -> WantedFile | None:
 def server_key_file(bundle: Bundle, config: ClusterConfig, record: InstallRecord) -> WantedFile | None:
     """Return the gateways' key, or None if the node needs none. A key that no bundle has brought is never replaced."""
     path = file_places(config, config.node(bundle.node_id)).get(SERVER_KEY)
-    brought = bundle.files.get(SERVER_KEY)
-    if path is None or brought is None:
+    bundled = bundle.files.get(SERVER_KEY)
+    if path is None or bundled is None:
         return None
     with suppress(PermissionError):  # in a dry run
-        present = content_of(path)
-        if present is not None and not record.has_brought(SERVER_KEY, present):
-            if read_key(path) != brought.decode().strip():
+        existing = content_of(path)
+        if existing is not None and not record.is_from_bundle(SERVER_KEY, existing):
+            if read_key(path) != bundled.decode().strip():
                 raise InstallError(f"{path} is another key than the bundle's. If no client needs it, move it away.")
-            return WantedFile(path, present, PRIVATE)
-    return WantedFile(path, brought, PRIVATE)
+            return WantedFile(path, existing, PRIVATE)
+    return WantedFile(path, bundled, PRIVATE)
 
 
 def replaced_key_file(server_key: WantedFile | None) -> WantedFile | None:
     """Return the file that keeps the gateways' key that `server_key` replaces, or None. It may be the last copy."""
     with suppress(PermissionError):  # in a dry run
         if server_key is not None and content_of(server_key.path) not in (None, server_key.data):
-            present = read_key(server_key.path)
-            return WantedFile(KeyFiles(server_key.path).path_of_former(present), f"{present}\n".encode(), PRIVATE)
+            existing = read_key(server_key.path)
+            return WantedFile(KeyFiles(server_key.path).path_of_previous(existing), f"{existing}\n".encode(), PRIVATE)
     return None

@@ -31,7 +31,7 @@ from raftstore.system.shell import shell_command
 from raftstore.system.steps import PlannedStep, take_steps
 from raftstore.wireguard.kernel.removal import current_sysctls
 
-_OF_THE_BUNDLE = ("certificate", "key")  # the checks whose problems would also harm a node that runs
+_BUNDLE_CHECKS = ("certificate", "key")  # the checks whose problems would also harm a node that runs
 
 
 @dataclass(frozen=True)
@@ -98,17 +98,17 @@ class _Plan:
         self._service = Service(machine, bundle.node_id)
         self._state = self._service.state()
 
-        brought = config_in(bundle, machine)
-        self._present_text = content_of(machine.config_path)
-        present = None if self._present_text is None else ClusterConfig.load(machine.config_path)
+        bundled = config_in(bundle, machine)
+        self._installed_text = content_of(machine.config_path)
+        installed = None if self._installed_text is None else ClusterConfig.load(machine.config_path)
         record = read_record(machine)
-        occupant.check_names(bundle, machine, record, present)
-        self._former = record or InstallRecord(bundle.cluster, bundle.node_id)
-        self._options = self._former.options if options is None else options
-        self._allowed = sorted({*self._former.allowed, *(str(path.absolute()) for path in allowed)})
-        self._check_paths(brought, present)
+        occupant.check_names(bundle, machine, record, installed)
+        self._previous = record or InstallRecord(bundle.cluster, bundle.node_id)
+        self._options = self._previous.options if options is None else options
+        self._allowed = sorted({*self._previous.allowed, *(str(path.absolute()) for path in allowed)})
+        self._check_paths(bundled, installed)
 
-        self._config = present if present is not None and self._is_config_edited() else brought
+        self._config = installed if installed is not None and self._is_config_edited() else bundled
         self._needs_link = data_link.is_needed(self._config.node(bundle.node_id), machine)
         if self._needs_link:  # The paths must be usable both as they are written and where the link leads.
             places.check_usable(self._config, self._config.node(bundle.node_id), machine)
@@ -116,25 +116,27 @@ class _Plan:
         self._node = self._config.node(bundle.node_id)
         places.check_usable(self._config, self._node, machine)
         occupant.check_files(bundle, machine, self._config)
-        self._former_key: Path | None = None
-        if present is not None and bundle.node_id in present.node_ids:
-            self._former_key = present.node(bundle.node_id).key
-            occupant.check_files(bundle, machine, present)  # The bundle may name other places for the same files.
-            occupant.check_data_stays(present.node(bundle.node_id), self._node)
+        self._installed_key: Path | None = None
+        if installed is not None and bundle.node_id in installed.node_ids:
+            self._installed_key = installed.node(bundle.node_id).key
+            occupant.check_files(bundle, machine, installed)  # The bundle may name other places for the same files.
+            occupant.check_data_stays(installed.node(bundle.node_id), self._node)
         if mistake := self._options.mistake(self._config, self._node):
             raise ConfigError(mistake)
 
     def _is_config_edited(self) -> bool:
-        text = self._present_text
-        return text is not None and text != self._bundle.files[CONFIG] and not self._former.has_brought(CONFIG, text)
+        text = self._installed_text
+        return (
+            text is not None and text != self._bundle.files[CONFIG] and not self._previous.is_from_bundle(CONFIG, text)
+        )
 
-    def _check_paths(self, brought: ClusterConfig, present: ClusterConfig | None) -> None:
+    def _check_paths(self, bundled: ClusterConfig, installed: ClusterConfig | None) -> None:
         """The paths in the machine's own cluster.conf are allowed, because root has put them there."""
         node_id = self._bundle.node_id
         allowed = [Path(path) for path in self._allowed]
-        if present is not None and node_id in present.node_ids:
-            allowed += places.paths_of(present, present.node(node_id)).values()
-        places.check_allowed(brought, brought.node(node_id), self._machine, allowed)
+        if installed is not None and node_id in installed.node_ids:
+            allowed += places.paths_of(installed, installed.node(node_id)).values()
+        places.check_allowed(bundled, bundled.node(node_id), self._machine, allowed)
         directory = self._machine.directory
         if directory.exists() and directory.stat().st_uid != self._machine.owner:
             remedy = shell_command("chown -R root", directory)
@@ -142,7 +144,7 @@ class _Plan:
 
     def check_is_not_older(self) -> None:
         """Raise InstallError if the bundle would undo a newer one."""
-        if why := occupant.why_older(self._bundle, self._config, self._former):
+        if why := occupant.why_older(self._bundle, self._config, self._previous):
             raise InstallError(
                 f"The bundle is older than what is installed: {why}. Make a new one with `raftstore bundle`. To go "
                 "back on purpose, add --allow-older."
@@ -150,7 +152,7 @@ class _Plan:
 
     def check_key_is_expected(self) -> None:
         """Raise InstallError if the bundle would replace the gateways' key with one that the cluster knows as stale."""
-        server_key = files.server_key_file(self._bundle, self._config, self._former)
+        server_key = files.server_key_file(self._bundle, self._config, self._previous)
         if server_key is None or files.replaced_key_file(server_key) is None:
             return
         if is_unexpected(server_key.data.decode().strip(), self._cluster()):
@@ -166,17 +168,17 @@ class _Plan:
         bundle, config, machine = self._bundle, self._config, self._machine
         writable = places.directories_outside(config, self._node, machine)
         unit_file = self._unit_file(writable)
-        server_key = files.server_key_file(bundle, config, self._former)
+        server_key = files.server_key_file(bundle, config, self._previous)
         config_file = WantedFile(machine.config_path, self._kept_config() or bundle.files[CONFIG])
         read_at_start = list(filter(None, (server_key, config_file, unit_file)))
-        read_at_any_time = (files.revoked_file(bundle, config), *files.credentials(bundle, config, self._former_key))
+        read_at_any_time = (files.revoked_file(bundle, config), *files.credentials(bundle, config, self._installed_key))
         wanted = filter(None, (files.replaced_key_file(server_key), *read_at_any_time, *read_at_start))
         changes = [step for file in wanted for step in steps_for(file, machine)]
 
         has_new_key = server_key is not None and _is_changed(server_key)
         record = self._new_record(has_new_settings=any(map(_is_changed, read_at_start)), has_new_key=has_new_key)
-        former = self._former.checksums
-        both = {name: sorted({*sums, *former.get(name, ())}) for name, sums in record.checksums.items()}
+        previous = self._previous.checksums
+        both = {name: sorted({*sums, *previous.get(name, ())}) for name, sums in record.checksums.items()}
         yield from self._offer_config()  # before the record knows the new cluster.conf, which ends the offer
         yield from steps_for(self._record_file(replace(record, checksums=both)), machine)
         yield from files.directory_steps(writable)
@@ -198,21 +200,21 @@ class _Plan:
         yield data_link.step(self._machine)
 
     def _kept_config(self) -> bytes | None:
-        return self._present_text if self._is_config_edited() else None
+        return self._installed_text if self._is_config_edited() else None
 
     def _offer_config(self) -> Iterator[PlannedStep]:
         """Leave the bundle's cluster.conf beside an edited one, if it has news."""
         if not self._is_config_edited():
             return
-        brought = self._bundle.files[CONFIG]
+        bundled = self._bundle.files[CONFIG]
         offered = places.offered_path(self._machine)
-        is_new = not self._former.has_brought(CONFIG, brought)
+        is_new = not self._previous.is_from_bundle(CONFIG, bundled)
         note = f"{self._machine.config_path} was edited on this machine, so it stays."
         if is_new or offered.exists():
             note += f" That of the bundle is {offered}. Take from it what you need, and delete it."
         self.notes.append(note)
         if is_new:
-            yield from steps_for(WantedFile(offered, brought), self._machine)
+            yield from steps_for(WantedFile(offered, bundled), self._machine)
 
     def _unit_file(self, writable: list[Path]) -> WantedFile:
         path = self._machine.unit_path
@@ -221,18 +223,18 @@ class _Plan:
         own = path.with_name(f"{self._service.name}.service")  # systemd prefers it to the template.
         if os.path.lexists(own):
             raise _foreign_unit(own)
-        present = content_of(path)
-        if present is None or is_replaceable(present):
+        installed = content_of(path)
+        if installed is None or is_replaceable(installed):
             return wanted
-        if not is_written_by_install(present) or self._has_new_options:
+        if not is_written_by_install(installed) or self._has_new_options:
             raise _foreign_unit(path)
         self.notes.append(f"{path} was edited on this machine, so it stays.")
-        return WantedFile(path, present)
+        return WantedFile(path, installed)
 
     def _new_record(self, *, has_new_settings: bool, has_new_key: bool) -> InstallRecord:
         bundle = self._bundle
         state = self._state
-        is_outdated = state.is_running and (has_new_settings or self._former.outdated_run == state.run_id != "")
+        is_outdated = state.is_running and (has_new_settings or self._previous.outdated_run == state.run_id != "")
         if is_outdated and has_new_key:  # After a rotation `status` finds something wrong until this restart.
             self.notes.append(
                 f"{bundle.node_id} still runs with its former server.key. Restart it now: systemctl restart "
@@ -244,12 +246,12 @@ class _Plan:
                 f"status` finds nothing wrong: systemctl restart {self._service.name}"
             )
         return replace(
-            self._former,
+            self._previous,
             made_ms=bundle.made_ms,
             checksums={name: [checksum(bundle.files[name])] for name in (CONFIG, SERVER_KEY) if name in bundle.files},
             options=self._options,
             allowed=tuple(self._allowed),
-            outdated_run=state.run_id if is_outdated else self._former.outdated_run,
+            outdated_run=state.run_id if is_outdated else self._previous.outdated_run,
             sysctls=self._sysctls(),
         )
 
@@ -257,8 +259,8 @@ class _Plan:
         """Return what `uninstall` will put back. The first value counts, because later ones may be the gateway's."""
         gateways = self._config.wireguard
         if gateways is None or self._node.role == WITNESS or self._state.is_running:
-            return self._former.sysctls
-        return dict(sorted((current_sysctls(gateways) | self._former.sysctls).items()))
+            return self._previous.sysctls
+        return dict(sorted((current_sysctls(gateways) | self._previous.sysctls).items()))
 
     def _record_file(self, record: InstallRecord) -> WantedFile:
         return WantedFile(record_path(self._machine), record.as_bytes())
@@ -274,7 +276,7 @@ class _Plan:
         """Raise InstallError if there is a problem. A node that runs must get its new certificate all the same."""
         problems = [check for check in report.checks if check.verdict is Verdict.PROBLEM]
         if self._state.is_running:
-            problems = [check for check in problems if check.name in _OF_THE_BUNDLE]
+            problems = [check for check in problems if check.name in _BUNDLE_CHECKS]
         elif self._state.is_down:
             with no_node_running(self._node):
                 pass

@@ -36,10 +36,10 @@ def installed_node(config: ClusterConfig, node_id: str | None = None) -> Install
         record = read_record(machine)
         if record is None or record.cluster != config.cluster or node_id not in (None, record.node_id):
             return None
-        present = ClusterConfig.load(machine.config_path)
-        if not share_authority(present, config):
+        installed = ClusterConfig.load(machine.config_path)
+        if not share_authority(installed, config):
             return None
         service = f"raftstore@{record.node_id}" if machine.unit_path.exists() else None
-        return InstalledNode(record.node_id, machine.config_path, present.node(record.node_id).data_dir, service)
+        return InstalledNode(record.node_id, machine.config_path, installed.node(record.node_id).data_dir, service)
     except (OSError, RaftstoreError):
         return None

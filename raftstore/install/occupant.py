@@ -21,12 +21,14 @@ from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.system.disk import OsDisk
 
 
-def check_names(bundle: Bundle, machine: Machine, record: InstallRecord | None, present: ClusterConfig | None) -> None:
+def check_names(
+    bundle: Bundle, machine: Machine, record: InstallRecord | None, installed: ClusterConfig | None
+) -> None:
     """Raise InstallError if the record, the machine's cluster.conf or systemd names another cluster or node."""
     if record is not None and (record.cluster, record.node_id) != (bundle.cluster, bundle.node_id):
         raise _taken(bundle, machine, f"This machine is {record.node_id} of the cluster {record.cluster}")
-    if present is not None and present.cluster != bundle.cluster:
-        raise _taken(bundle, machine, f"{present.source} is that of the cluster {present.cluster}")
+    if installed is not None and installed.cluster != bundle.cluster:
+        raise _taken(bundle, machine, f"{installed.source} is that of the cluster {installed.cluster}")
     for link in machine.unit_path.parent.glob("*.wants/raftstore@*.service"):
         if link.stem != f"raftstore@{bundle.node_id}":
             raise _taken(bundle, machine, f"This machine has the service {link.stem}")
@@ -66,12 +68,12 @@ def _check_data(bundle: Bundle, directory: Path) -> None:
             )
 
 
-def check_data_stays(present: NodeConfig, wanted: NodeConfig) -> None:
+def check_data_stays(installed: NodeConfig, wanted: NodeConfig) -> None:
     """Raise InstallError if the node would leave its data behind, and begin again with an empty directory."""
-    if os.path.exists(present.data_dir / FILE_NAME) and not os.path.exists(wanted.data_dir / FILE_NAME):
+    if os.path.exists(installed.data_dir / FILE_NAME) and not os.path.exists(wanted.data_dir / FILE_NAME):
         raise InstallError(
-            f"The bundle puts data_dir at {wanted.data_dir}, but the data of {present.id} is in {present.data_dir}. "
-            "Stop the node, move that directory, and type this again."
+            f"The bundle puts data_dir at {wanted.data_dir}, but the data of {installed.id} is in "
+            f"{installed.data_dir}. Stop the node, move that directory, and type this again."
         )
 
 
@@ -94,10 +96,10 @@ def why_older(bundle: Bundle, config: ClusterConfig, record: InstallRecord) -> s
         return f"{path} is newer than its certificate"
     if config.ca_path.exists():
         trusted = certificates_in(config.ca_path)
-        brought = _in(bundle, AUTHORITY)
-        if any(all(_is_older(ca, dropped) for ca in brought) for dropped in trusted if dropped not in brought):
+        bundled = _in(bundle, AUTHORITY)
+        if any(all(_is_older(ca, dropped) for ca in bundled) for dropped in trusted if dropped not in bundled):
             return f"it lacks the newest authority of {config.ca_path}"
-        if any(all(_is_older(added, ca) for ca in trusted) for added in brought if added not in trusted):
+        if any(all(_is_older(added, ca) for ca in trusted) for added in bundled if added not in trusted):
             return f"it would bring a former authority back into {config.ca_path}"
     return None
 

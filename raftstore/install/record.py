@@ -31,7 +31,7 @@ class InstallRecord:
     outdated_run: str = ""  # systemd's id of the run of the node that began before its settings were changed
     sysctls: dict[str, int] = field(default_factory=dict)  # as they were before the gateway started
 
-    def has_brought(self, name: str, data: bytes) -> bool:
+    def is_from_bundle(self, name: str, data: bytes) -> bool:
         """Return whether a bundle has brought this content for this member."""
         return checksum(data) in self.checksums.get(name, ())
 
@@ -71,13 +71,13 @@ def read_record(machine: Machine) -> InstallRecord | None:
             "allowed": list(allowed),
             "outdated_run": str(outdated_run),
             "sysctls": dict(sysctls),
-        } if NODE_ID.match(node_id) and all(map(_is_texts, (allowed, *checksums.values()))):
+        } if NODE_ID.match(node_id) and all(map(_is_string_list, (allowed, *checksums.values()))):
             if (known := _options(options)) is not None and all(type(value) is int for value in sysctls.values()):
                 return InstallRecord(cluster, node_id, made_ms, checksums, known, tuple(allowed), outdated_run, sysctls)
     raise InstallError(f"{path} is damaged. Delete it, and type `raftstore install` again, with all its options.")
 
 
-def _is_texts(value: object) -> bool:
+def _is_string_list(value: object) -> bool:
     return isinstance(value, list) and all(isinstance(item, str) for item in value)
 
 

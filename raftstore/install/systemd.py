@@ -27,7 +27,7 @@ _PROPERTIES = "ActiveState,SubState,UnitFileState,Job,NRestarts,InvocationID,Nee
 
 _HEADER = "# `raftstore install` has written this file. Put your own settings into: systemctl edit raftstore@\n"
 _PLAIN_WORD = re.compile(r"[\w/.:@+=,-]+", re.ASCII)
-_INSTALL_ANEW = "/usr/bin/python3 -m venv /opt/raftstore && /opt/raftstore/bin/pip install WHEEL"
+_REINSTALL = "/usr/bin/python3 -m venv /opt/raftstore && /opt/raftstore/bin/pip install WHEEL"
 
 
 class ServiceState(NamedTuple):
@@ -61,8 +61,8 @@ class Service:
 
     def state(self) -> ServiceState:
         """Ask systemd. This needs no rights, and no unit."""
-        said = self._run("systemctl", "show", f"--property={_PROPERTIES}", self.name)
-        values = {name: value for name, _, value in (line.partition("=") for line in said.splitlines())}
+        output = self._run("systemctl", "show", f"--property={_PROPERTIES}", self.name)
+        values = {name: value for name, _, value in (line.partition("=") for line in output.splitlines())}
         return ServiceState(
             active=values.get("ActiveState", "inactive"),
             is_restarting=values.get("SubState", "").startswith("auto-restart"),
@@ -96,7 +96,7 @@ class Service:
         first = self.state()
         while (state := self.state()).active != "active":
             if state.is_down or state.is_restarting or (first.is_running and state.restarts != first.restarts):
-                raise InstallError(f"{self.name} has ended{self._last_words()} Mend that, and type this again.")
+                raise InstallError(f"{self.name} has ended{self._last_error()} Mend that, and type this again.")
             if state.is_running and answers():
                 return
             if time.monotonic() > end_s:
@@ -118,7 +118,7 @@ class Service:
         if state.active == "failed":
             self._run("systemctl", "reset-failed", self.name)
 
-    def _last_words(self) -> str:
+    def _last_error(self) -> str:
         """The journal also has the lines of earlier runs. systemd writes "Starting" before each."""
         command = f"journalctl -u {self.name}"
         with suppress(CommandError):
@@ -177,12 +177,12 @@ def _check_programs(machine: Machine, options: RunOptions) -> None:
         if hidden := machine.hidden_part(path):
             raise InstallError(
                 f"This raftstore needs {path}, but the service cannot see {hidden}. Install it elsewhere, with the "
-                f"system's Python: {_INSTALL_ANEW}"
+                f"system's Python: {_REINSTALL}"
             )
     if re.search(r"""["'\\$]""", str(machine.python)):
         raise InstallError(
             f"systemd cannot run {machine.python}, because of a quote, backslash or dollar sign. Install raftstore "
-            f"elsewhere: {_INSTALL_ANEW}"
+            f"elsewhere: {_REINSTALL}"
         )
     for program in filter(None, (options.hook, options.announce)):
         if hidden := machine.hidden_part(Path(program)):

@@ -93,7 +93,7 @@ def clear_kernel(
     config: ClusterConfig,
     node: NodeConfig,
     bpffs: str,
-    former_sysctls: Mapping[str, int],
+    original_sysctls: Mapping[str, int],
     progress: Progress = silent,
     *,
     dry_run: bool = False,
@@ -106,7 +106,7 @@ def clear_kernel(
     if not dry_run:
         gate.shut()
     gateways = None if node.role == WITNESS else config.wireguard
-    steps = () if gateways is None else removal_steps(gateways, node.id, former_sysctls)
+    steps = () if gateways is None else removal_steps(gateways, node.id, original_sysctls)
     taken = take_steps(steps, progress, dry_run=dry_run)
     if not dry_run:
         _wait_until_unneeded(gate, PORT_CLOSES_S if taken else 0)

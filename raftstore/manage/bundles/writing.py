@@ -63,9 +63,9 @@ def write_bundle(config_path: Path, node_id: str) -> Path:
     config = ClusterConfig.load(config_path)
     path = bundle_path(config, node_id)
     bundle = _collect(config, node_id)
-    former = _existing(expanded(path))
-    if bundle != former:
-        made_ms = max(bundle.made_ms, 0 if former is None else former.made_ms + 1)  # The clock may have gone back.
+    previous = _existing(expanded(path))
+    if bundle != previous:
+        made_ms = max(bundle.made_ms, 0 if previous is None else previous.made_ms + 1)  # The clock may have gone back.
         write_atomically(expanded(path), pack(replace(bundle, made_ms=made_ms)), 0o600)
     return path
 

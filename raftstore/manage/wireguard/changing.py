@@ -96,25 +96,25 @@ async def set_wireguard_client(
     given |= {"key": key} if key else {}
     keeps_file = not given and preshared_key is None
     given |= {} if label is None else {"label": label}
-    everybody: dict[str, ClientEntry] = {}
+    all_clients: dict[str, ClientEntry] = {}
 
     def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
-        nonlocal everybody, secret
-        everybody = all_clients_in(entries)
-        if name not in everybody:
+        nonlocal all_clients, secret
+        all_clients = all_clients_in(entries)
+        if name not in all_clients:
             raise unknown_client(name)
-        former = everybody[name]
-        entry = in_usual_form(former._replace(**given))
+        previous = all_clients[name]
+        entry = in_usual_form(previous._replace(**given))
         if preshared_key is None and not keeps_file:
-            secret = stored_preshared_key(gateways, name, former)
-        if preshared_key is not None or entry.key != former.key:
+            secret = stored_preshared_key(gateways, name, previous)
+        if preshared_key is not None or entry.key != previous.key:
             entry = entry._replace(sealed_key=_sealed(gateways, secret, entry))
-        everybody[name] = entry
+        all_clients[name] = entry
         expiry = expiry_of(entries, name)
         is_revived = expires_at is not None and expiry is not None and expiry.has_disabled
         dated = storing(entries, name, _changed_expiry(expiry, entry, expires_at))
-        if entry._replace(label=former.label) == former and not is_revived:
-            return dated | ({} if entry == former else {LABELS + name: pack_label(entry)})
+        if entry._replace(label=previous.label) == previous and not is_revived:
+            return dated | ({} if entry == previous else {LABELS + name: pack_label(entry)})
         place = (CLIENTS if CLIENTS + name in entries or is_revived else DISABLED) + name
         if place == CLIENTS + name:
             check_level(applied, name, entry)
@@ -139,17 +139,17 @@ async def set_wireguard_client(
         progress(about_expiry(name, expires_at))
     if is_interrupted:
         progress(f"The gateways serve {name} again after timing.lease_ttl_ms at most.")
-    entry = everybody.pop(name)
+    entry = all_clients.pop(name)
     if keeps_file:
         return ChangedWireguardClient(name, entry.addresses, entry.key, None)
-    text = client_file(in_file, entry, everybody.values(), endpoints, private_key=private_key, preshared_key=secret)
+    text = client_file(in_file, entry, all_clients.values(), endpoints, private_key=private_key, preshared_key=secret)
     return ChangedWireguardClient(name, entry.addresses, entry.key, text)
 
 
-def _changed_expiry(former: Expiry | None, entry: ClientEntry, expires_at: int | None) -> Expiry | None:
+def _changed_expiry(previous: Expiry | None, entry: ClientEntry, expires_at: int | None) -> Expiry | None:
     """An expiry names the key of its client, so it follows a new one."""
     if expires_at is None:
-        return former and former._replace(key=entry.key)
+        return previous and previous._replace(key=entry.key)
     return Expiry(entry.key, expires_at) if expires_at else None
 
 

@@ -144,14 +144,14 @@ async def show_wireguard_client(cluster: Cluster, name: str) -> str:
     gateways = gateways_of(cluster)
     async with cluster.connect() as client:
         entries = (await client.read_table()).entries
-    everybody = all_clients_in(entries)
-    if name not in everybody:
+    all_clients = all_clients_in(entries)
+    if name not in all_clients:
         raise unknown_client(name)
-    entry = everybody[name]
+    entry = all_clients[name]
     secret = stored_preshared_key(gateways, name, entry)
     in_file = for_files(gateways, entries)
     endpoints = await addresses_of(Address.parse(in_file.public_endpoint))
-    return client_file(in_file, entry, everybody.values(), endpoints, private_key=None, preshared_key=secret)
+    return client_file(in_file, entry, all_clients.values(), endpoints, private_key=None, preshared_key=secret)
 
 
 async def disable_wireguard_client(cluster: Cluster, name: str) -> None:
@@ -236,8 +236,8 @@ async def remove_wireguard_client(cluster: Cluster, name: str, *, progress: Prog
 
 def removing(entries: Mapping[str, bytes], name: str) -> dict[str, bytes | None]:
     """Return the changes after which the table holds nothing of this client."""
-    present = [prefix + name for prefix in (CLIENTS, DISABLED, LABELS) if prefix + name in entries]
-    return dict.fromkeys(present) | storing(entries, name, None)
+    existing = [prefix + name for prefix in (CLIENTS, DISABLED, LABELS) if prefix + name in entries]
+    return dict.fromkeys(existing) | storing(entries, name, None)
 
 
 def _without_label(entries: Mapping[str, bytes], name: str) -> dict[str, bytes | None]:

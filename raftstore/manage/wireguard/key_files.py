@@ -26,43 +26,43 @@ class KeyFiles:
     """`server.key` at this path, and the files beside it."""
 
     def __init__(self, path: Path) -> None:
-        self.present = path
+        self.current = path
         self.new = path.with_name(f"{path.name}.new")
-        self._former_prefix = f"{path.name}.former-"
+        self._previous_prefix = f"{path.name}.former-"
 
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Keep a second rotation out, which could replace a new key with which clients are sealed already."""
-        descriptor = os.open(self.present.parent, os.O_RDONLY)
+        descriptor = os.open(self.current.parent, os.O_RDONLY)
         try:
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                raise RefusedError(f"another command is rotating {self.present}. Wait until it has ended.") from None
+                raise RefusedError(f"another command is rotating {self.current}. Wait until it has ended.") from None
             yield
         finally:
             os.close(descriptor)
 
     def all_keys(self) -> dict[str, str]:
         """Return the private keys of all files by their public keys."""
-        formers = sorted(self.present.parent.glob(f"{glob.escape(self._former_prefix)}*"))
-        paths = (self.present, *formers, *([self.new] if self.new.exists() else []))
+        replaced = sorted(self.current.parent.glob(f"{glob.escape(self._previous_prefix)}*"))
+        paths = (self.current, *replaced, *([self.new] if self.new.exists() else []))
         return {public_key(key): key for key in map(read_key, paths)}
 
     def keep_new(self, key: str) -> None:
         """Store the next key durably. Only then may anything be sealed with it."""
         _write(self.new, key)
 
-    def replace_present(self, key: str) -> None:
+    def replace_current(self, key: str) -> None:
         """Let `server.key` hold this key, after the one that it has is stored as a former one."""
-        former = read_key(self.present)
-        if former != key:
-            _write(self.path_of_former(former), former)
-            _write(self.present.resolve(), key)  # A link stays one.
+        previous = read_key(self.current)
+        if previous != key:
+            _write(self.path_of_previous(previous), previous)
+            _write(self.current.resolve(), key)  # A link stays one.
 
-    def path_of_former(self, key: str) -> Path:
+    def path_of_previous(self, key: str) -> Path:
         """Return the file that keeps this private key once it has been replaced."""
-        return self.present.with_name(self._former_prefix + digest(public_key(key)))
+        return self.current.with_name(self._previous_prefix + digest(public_key(key)))
 
     def forget_new(self) -> None:
         """End the rotation, when `server.key` and the bundles hold the new key."""

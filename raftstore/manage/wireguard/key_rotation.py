@@ -87,12 +87,12 @@ async def rotate_wireguard_key(
         async with cluster.connect() as client:
             table = await client.read_table()
             _check_room(table, await client.cluster_map())
-        rotation = _Rotation(cluster, files, await statuses_in_reach(cluster))
+        rotation = _KeyRotation(cluster, files, await statuses_in_reach(cluster))
         unfinished = rotation.unfinished_key(table)
         key = unfinished or new_key()
         rotation.changes(table, key)  # for its refusals, before anything is changed
         if unfinished is not None:
-            source = files.new if files.new.exists() else files.present
+            source = files.new if files.new.exists() else files.current
             progress(f"This makes no further key, and goes on with that in {source}.")
         if confirm is not None and rotated_key(table) != public_key(key):
             confirm()
@@ -100,7 +100,7 @@ async def rotate_wireguard_key(
         try:
             async with cluster.connect() as client, reporting(progress, "Sealing the preshared keys anew."):
                 table = await rotation.change_clients(client, key)
-            files.replace_present(key)
+            files.replace_current(key)
             lagging = rotation.write_bundles(table, key)
             files.forget_new()
         except BaseException as problem:  # also Ctrl-C
@@ -118,7 +118,7 @@ def _check_room(table: Table, cluster_map: ClusterMap | None) -> None:
         raise RefusedError(f"{about_full_table(table.entries)}. {other_way}. Nothing was changed.")
 
 
-class _Rotation:
+class _KeyRotation:
     """The steps that concern the cluster. `statuses` are those of the nodes that answer."""
 
     def __init__(self, cluster: Cluster, files: KeyFiles, statuses: Mapping[str, Status]) -> None:
@@ -133,12 +133,12 @@ class _Rotation:
         """
         if self._files.new.exists():
             return read_key(self._files.new)
-        key = read_key(self._files.present)
+        key = read_key(self._files.current)
         public = public_key(key)
-        former = self._files.all_keys().keys() - {public}
-        has_former_clients = any(entry.server_key in former for entry in all_clients_in(table.entries).values())
-        has_other_gateways = any(told != digest(public) for told in key_digests(self._statuses, table).values())
-        return key if has_former_clients or (has_other_gateways and rotated_key(table) == public) else None
+        previous = self._files.all_keys().keys() - {public}
+        has_outdated_clients = any(entry.server_key in previous for entry in all_clients_in(table.entries).values())
+        has_other_gateways = any(reported != digest(public) for reported in key_digests(self._statuses, table).values())
+        return key if has_outdated_clients or (has_other_gateways and rotated_key(table) == public) else None
 
     def changes(self, table: Table, key: str) -> dict[str, bytes]:
         """Return the entries that have to change for this private key. Raises RefusedError if that would lose one.
@@ -147,8 +147,8 @@ class _Rotation:
         """
         known = self._files.all_keys()
         if rotated_key(table) not in known:
-            present = public_key(read_key(self._files.present))
-            check_server_key(gateways_of(self._cluster), present, self._statuses, table)
+            current = public_key(read_key(self._files.current))
+            check_server_key(gateways_of(self._cluster), current, self._statuses, table)
         public = public_key(key)
         seal = PresharedKeySeal(key)
         seals = [PresharedKeySeal(each) for each in known.values()]
@@ -169,7 +169,7 @@ class _Rotation:
             with suppress(CommandError):
                 return seal.open(entry.sealed_key, entry.key)
         raise RefusedError(
-            f"the preshared key of {printable(name)} would be lost, because {self._files.present} cannot decrypt it. "
+            f"the preshared key of {printable(name)} would be lost, because {self._files.current} cannot decrypt it. "
             "Use the key file with which the client was added, or remove the client."
         )
 
@@ -200,9 +200,9 @@ class _Rotation:
             if expanded(bundle_path(self._cluster.config, node.id)).exists():
                 write_bundle(config_path, node.id)  # This raises if a bundle with the former key would stay.
             commands[node.id] = offer_bundle(config_path, node.id)
-        told = key_digests(self._statuses, table)
+        reported = key_digests(self._statuses, table)
         wanted = digest(public_key(key))
-        return {node_id: commands.get(node_id) for node_id in (*commands, *told) if told.get(node_id) != wanted}
+        return {node_id: commands.get(node_id) for node_id in (*commands, *reported) if reported.get(node_id) != wanted}
 
 
 def _with_fields(value: bytes, fields: Mapping[str, str]) -> bytes:

@@ -99,31 +99,31 @@ async def list_wireguard_clients(cluster: Cluster, *, expired: bool = False) -> 
     gateways_of(cluster)
     async with cluster.connect() as client:
         entries = (await client.read_table()).entries  # This comes first, because the node catches up for it.
-        living, rows = await asyncio.gather(_living_sessions(client), cluster.ask_all())
+        live, rows = await asyncio.gather(_live_sessions(client), cluster.ask_all())
     statuses = answers(rows)
     found = (
-        _described(name, entry, living.get(name), statuses, entries)
+        _described(name, entry, live.get(name), statuses, entries)
         for name, entry in sorted(all_clients_in(entries).items())
     )
     return [each for each in found if each.state == "expired" or not expired]
 
 
-async def _living_sessions(client: Client) -> dict[str, Session]:
-    living: dict[str, Session] = {}
+async def _live_sessions(client: Client) -> dict[str, Session]:
+    live: dict[str, Session] = {}
     after = None
     while page := await client.list_sessions(limit=PAGE, after=after):
-        living |= {each.session_id: each for each in page if each.state is not SessionState.TERMINATED}
+        live |= {each.session_id: each for each in page if each.state is not SessionState.TERMINATED}
         after = page[-1].session_id
-    return living
+    return live
 
 
 def _described(
     name: str, entry: ClientEntry, session: Session | None, statuses: Mapping[str, Status], entries: Mapping[str, bytes]
 ) -> WireguardClient:
-    told: ClientStatus | None = None
+    reported: ClientStatus | None = None
     if session is not None and session.owner in statuses:
-        told = statuses[session.owner].get("clients", {}).get(name)
-    seen = told or ClientStatus()
+        reported = statuses[session.owner].get("clients", {}).get(name)
+    seen = reported or ClientStatus()
     expiry = expiry_of(entries, name)
     withdrawn: ClientState = "expired" if expiry and expiry.has_disabled else "disabled"
     client = WireguardClient(
@@ -139,7 +139,7 @@ def _described(
         problem=seen.get("problem"),
         received_bytes=seen.get("received_bytes"),
         sent_bytes=seen.get("sent_bytes"),
-        state=_state(session, told) if CLIENTS + name in entries else withdrawn,
+        state=_state(session, reported) if CLIENTS + name in entries else withdrawn,
         label=entry.label,
         networks=entry.networks,
         has_preshared_key=entry.sealed_key is not None,
@@ -149,13 +149,13 @@ def _described(
     return client if expiry is None else _expiring(client, expiry.at_s)
 
 
-def _state(session: Session | None, told: ClientStatus | None) -> ClientState:
+def _state(session: Session | None, reported: ClientStatus | None) -> ClientState:
     if session is None:
         return "waiting"
-    if told is None:
+    if reported is None:
         return "unknown"
-    if "problem" in told:
+    if "problem" in reported:
         return "refused"
-    if last_handshake := told.get("last_handshake"):
+    if last_handshake := reported.get("last_handshake"):
         return "connected" if time.time() - last_handshake < HANDSHAKE_EVERY_S else "idle"
     return "never_seen" if (session.binding or session.last_binding or NOWHERE).remote == NOWHERE.remote else "idle"

@@ -58,8 +58,8 @@ def table_for(server: Server, given: Mapping[str, Any], used: Collection[Host], 
         if key not in given:
             progress(f"{server.source}: {remark}")
     table |= given
-    cards = (table["outer"], table["inner"]) if table["masquerade"] else ()
-    for note in (*changes_for_packets(server), *newly_translated_interfaces(server, cards)):
+    interfaces = (table["outer"], table["inner"]) if table["masquerade"] else ()
+    for note in (*changes_for_packets(server), *newly_translated_interfaces(server, interfaces)):
         progress(f"{server.source}: {note}")
     for peer in server.peers:
         for note in peer.lost_parts:

@@ -90,8 +90,8 @@ def probe_gateway(
     except ProcedureError as problem:
         return ProbeReport([ProbeStep("handshake", str(endpoint), "failed", problem=str(problem)), *skipped])
     with udp:
-        probe = _Probe(udp, initiator, timeout_s / PROBE_TRIES)
-        handshake = probe.shake_hands(endpoint)
+        probe = _ClientProbe(udp, initiator, timeout_s / PROBE_TRIES)
+        handshake = probe.handshake(endpoint)
         others = probe.ping(pings) if handshake.result == "passed" else skipped
     return ProbeReport([handshake, *others], probe.under_load)
 
@@ -144,7 +144,7 @@ def _connect(endpoint: Address) -> socket.socket:
     return udp
 
 
-class _Answers:
+class _PingReplies:
     """What has come back for some pings. A late answer to an earlier try counts too."""
 
     def __init__(self, pings: Sequence[_Ping]) -> None:
@@ -172,7 +172,7 @@ class _Answers:
         return [self._passed.get(ping) or _unanswered(ping, self._errors.get(ping)) for ping in self._pings]
 
 
-class _Probe:
+class _ClientProbe:
     """The exchange with one endpoint. Each of `PROBE_TRIES` tries waits `try_s` for its answer."""
 
     def __init__(self, udp: socket.socket, initiator: Initiator, try_s: float) -> None:
@@ -183,7 +183,7 @@ class _Probe:
         self._try_ends_s = 0.0
         self._socket_error: str | None = None
 
-    def shake_hands(self, endpoint: Address) -> ProbeStep:
+    def handshake(self, endpoint: Address) -> ProbeStep:
         for tries in self._tries():
             if (rtt_ms := self._try_handshake()) is not None:
                 return ProbeStep("handshake", str(endpoint), "passed", tries, rtt_ms)
@@ -195,7 +195,7 @@ class _Probe:
         The session ends if the client moves to another gateway, and in the mode `balanced` the probe itself can cause
         that. An `Initiator` does not answer the new gateway's initiations, so it begins a new session by itself.
         """
-        answers = _Answers(pings)
+        answers = _PingReplies(pings)
         for tries in self._tries():
             if not answers.missing():
                 break
@@ -228,7 +228,7 @@ class _Probe:
                 sent_s = self._send_initiation()
         return None
 
-    def _try_pings(self, answers: _Answers, tries: int) -> None:
+    def _try_pings(self, answers: _PingReplies, tries: int) -> None:
         for ping in answers.missing():
             self._send(self._initiator.seal(answers.new_request(ping, tries)))
         for event in self._events():

@@ -362,14 +362,14 @@ class _Writer:
         self._hosts = hosts
         self._progress = progress
         self._plan: _ImportPlan | None = None
-        self._foreseen: dict[str, bytes] = {}  # the table of the plan, with what has been written since
+        self._expected: dict[str, bytes] = {}  # the table of the plan, with what has been written since
         self._total = 0
         self.added: list[str] = []
 
     async def write(self, server: Server, config: ClusterConfig, private_key: str) -> _ImportPlan:
         """Return the last plan, all of which is done."""
         try:
-            async with reporting(self._progress, self._tell):
+            async with reporting(self._progress, self._progress_line):
                 return await self._write_all(server, config, private_key)
         except Unavailable as refusal:
             if self.added:
@@ -377,7 +377,7 @@ class _Writer:
             raise
         finally:
             if len(self.added) < self._total:
-                self._progress(f"{await self._tell()} To add the rest, import the same file again.")
+                self._progress(f"{await self._progress_line()} To add the rest, import the same file again.")
 
     async def _write_all(self, server: Server, config: ClusterConfig, private_key: str) -> _ImportPlan:
         """Go on after somebody else's change. Once clients have been added, also wait for the end of an election."""
@@ -406,33 +406,33 @@ class _Writer:
                 if new.expiry and (refusal := why_level_too_low(cluster_map, EXPIRY_LEVEL, f"the date of {new.name}")):
                     raise refusal
             self._plan = plan
-            self._foreseen = dict(table.entries)
+            self._expected = dict(table.entries)
             self._total = len(self.added) + len(plan.new)
         await self._write(self._plan, table.version, batch_bounds(config, cluster_map))
         return self._plan
 
     def _fits_plan(self, entries: Mapping[str, bytes]) -> bool:
         """What gateways report decides nothing about a client, and they report most while an import keeps them busy."""
-        if entries.keys() != self._foreseen.keys():  # A new report takes room, too.
+        if entries.keys() != self._expected.keys():  # A new report takes room, too.
             return False
-        return all(value == self._foreseen[place] or place.startswith(GATEWAYS) for place, value in entries.items())
+        return all(value == self._expected[place] or place.startswith(GATEWAYS) for place, value in entries.items())
 
     async def _write(self, plan: _ImportPlan, version: int, bounds: TableChanges) -> None:
         unwritten = [
-            (name, new.adding(self._foreseen)) for name, new in plan.new.items() if new.place not in self._foreseen
+            (name, new.adding(self._expected)) for name, new in plan.new.items() if new.place not in self._expected
         ]
         for names, changes in batches(unwritten, bounds):
             version = await self._client.change_table(version, changes)
             for place, value in changes.items():
                 if value is None:
-                    del self._foreseen[place]
+                    del self._expected[place]
                 else:
-                    self._foreseen[place] = value
+                    self._expected[place] = value
             self.added += names
             if len(self.added) % REPORT_EVERY_CLIENTS < len(names) < len(self.added):
-                self._progress(await self._tell())
+                self._progress(await self._progress_line())
 
-    async def _tell(self) -> str:
+    async def _progress_line(self) -> str:
         return f"{len(self.added)} of {self._total} clients are added." if self._total else "Reading the clients."
 
 
