@@ -89,7 +89,7 @@ def _renew_since(first: Any) -> Any:
     def renew_read_lease(self: Any, now: int) -> None:
         shows_all = self.is_leader_ready and self.last_applied >= self.commit_index
         self.read_lease_until_ns = 0
-        if shows_all and not self._has_set_voters_free:
+        if shows_all and not self._has_sent_timeout_now:
             heard = [p.confirmed_ns for p in self._progress.values() if p.votes and p.match >= first(self)]
             confirmed_ns = quorum_value([now, *heard], self.quorum)
             self.read_lease_until_ns = confirmed_ns and confirmed_ns + self.timing.read_lease_ns
@@ -121,7 +121,7 @@ def _any_directory(original: Any) -> Any:
     """The vote of a member counts, whatever data directory it has. Only the founding goes on as usual."""
 
     def is_seated(self: Any, peer_id: str) -> bool:
-        has_begun = self.journal.last_index > election.FOUNDING_INDEX
+        has_begun = self.journal.last_index > election.BOOTSTRAP_INDEX
         return original(self, peer_id) or (has_begun and peer_id in self.seats)
 
     return is_seated
@@ -235,7 +235,7 @@ MEMBER_MUTANTS: dict[str, Defect] = {
     "revocations-not-kept": Defect(
         "A map that says nothing about revocations takes them all back.",
         "revocation",
-        attribute(cluster_changes, "keeping_unsaid", _keeps_nobody),
+        attribute(cluster_changes, "keeping_unspecified", _keeps_nobody),
     ),
     "majority-revoked": Defect(
         "A leader revokes the certificates of so many nodes that no majority is left.",

@@ -137,7 +137,7 @@ def _waits_for_ever(original: Any) -> Any:
     """A caller whose timeout has passed is told nothing."""
 
     def lose_patience(self: Any, now: int) -> None:
-        self.proposals.out_of_patience(now, self.replica.machine.clock_ms)
+        self.proposals.timed_out(now, self.replica.machine.clock_ms)
 
     return lose_patience
 
@@ -169,7 +169,7 @@ def _strikes_off_last(original: Any) -> Any:
     """Sessions that an entry takes from this node are removed after its answers, one of which may renew the lease."""
 
     def apply(self: Any, index: int, term: int, payload: bytes) -> None:
-        note_change, tell_lost = self._note_change, self._tell_lost
+        note_change, tell_lost = self._note_change, self._report_lost
         changes: list[Any] = []
 
         def note_all() -> None:
@@ -181,11 +181,11 @@ def _strikes_off_last(original: Any) -> Any:
                 self._observer.assigned(record)
 
         self._note_change = lambda record, assigned: changes.append(record)
-        self._tell_lost = note_all
+        self._report_lost = note_all
         try:
             original(self, index, term, payload)
         finally:
-            del self._note_change, self._tell_lost
+            del self._note_change, self._report_lost
 
     return apply
 
@@ -199,9 +199,9 @@ def _reads_lease_last(self: Any, session_id: Any, epoch: Any = None) -> bool:
     return bool(now < self._own_until_ns and now < held >> lease.EPOCH_BITS)
 
 
-def _lose_patience(self: Any, now: int) -> None:
+def _time_out_callers(self: Any, now: int) -> None:
     """A caller whose timeout has passed is told that the operation never happened, although it still may."""
-    for pending, answer in self.proposals.out_of_patience(now, self.replica.machine.clock_ms):
+    for pending, answer in self.proposals.timed_out(now, self.replica.machine.clock_ms):
         self.replica.finish(pending, answer._replace(decided=True, reason=Reason.REQUEST_EXPIRED), now)
 
 
@@ -422,7 +422,7 @@ NODE_MUTANTS: dict[str, Defect] = {
         "liveness",
         several(
             attribute(peer_exchange.PeerExchange, "follow_leader", _never_again),
-            attribute(Core, "_lose_patience", _waits_for_ever),
+            attribute(Core, "_time_out_callers", _waits_for_ever),
         ),
     ),
     "answers-of-former-processes": Defect(
@@ -444,7 +444,7 @@ NODE_MUTANTS: dict[str, Defect] = {
     "unknown-told-as-no": Defect(
         "A caller is told that nothing happened, although nobody knows.",
         "acknowledged",
-        attribute(Core, "_lose_patience", lambda original: _lose_patience),
+        attribute(Core, "_time_out_callers", lambda original: _time_out_callers),
     ),
     "restarted-voter-promised-nothing": Defect(
         "A restarted voter helps a candidate at once.",

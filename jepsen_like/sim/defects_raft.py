@@ -155,7 +155,7 @@ def _transfers_in_silence(original: Any) -> Any:
 
     def tick_transfer(self: Any, now: int) -> None:
         original(self, now)
-        self._has_set_voters_free = False
+        self._has_sent_timeout_now = False
 
     return tick_transfer
 

@@ -97,7 +97,7 @@ RESTORE_MUTANTS: dict[str, Defect] = {
         "Nodes of the former cluster count as nodes of the restored one.",
         "node_failed",
         several(
-            attribute(hello, "_other_founding", lambda _: lambda hello, local, known: None),
+            attribute(hello, "_other_cluster_id", lambda _: lambda hello, local, known: None),
             attribute(HardenedSyncObj, "peer_connected", _all_of_one_cluster),
         ),
     ),

@@ -120,7 +120,7 @@ SHORT_LEASE_MUTANTS: dict[str, Defect] = {
     "promise-without-a-seat": Defect(
         "The promise of a node counts, although it has no seat.",
         "dual_owner",
-        attribute(short_lease, "_said_by_majority", _whoever_speaks),
+        attribute(short_lease, "_majority_value", _whoever_speaks),
     ),
     "withdrawal-during-a-promise": Defect(
         "A voter withdraws when half of its promise has passed.",

@@ -9,7 +9,7 @@ from typing import Any
 from jepsen_like.sim.defects import Defect, attribute, patched, several
 from raftstore.errors import CorruptionError
 from raftstore.store.audit import ending
-from raftstore.store.audit.files import AuditFiles
+from raftstore.store.audit.files import AuditFileWriter
 from raftstore.store.node.persistence import Persistence
 from raftstore.store.ownership import StateMachine
 from raftstore.store.storage import wal, wal_reading
@@ -111,7 +111,7 @@ def _empty_where_damaged(original: Any) -> Any:
 def _never_synced(original: Any) -> Any:
     """Audit events count as durable as soon as they are written."""
 
-    def append(self: AuditFiles, data: bytes, *, is_new: bool) -> None:
+    def append(self: AuditFileWriter, data: bytes, *, is_new: bool) -> None:
         self._file.datasync = lambda: None  # type: ignore[method-assign,union-attr]
         original(self, data, is_new=is_new)
 
@@ -132,7 +132,7 @@ STORAGE_MUTANTS: dict[str, Defect] = {
     "audit-never-synced": Defect(
         "Audit events count as durable before their file is on disk.",
         "audit",
-        attribute(AuditFiles, "_append", _never_synced),
+        attribute(AuditFileWriter, "_append", _never_synced),
     ),
     "audit-goes-on-behind-torn-line": Defect(
         "An audit file that ends with half a line goes on behind it.",

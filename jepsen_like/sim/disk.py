@@ -27,7 +27,7 @@ from jepsen_like.sim.memory_disk import (
     apply_torn,
 )
 from jepsen_like.sim.virtual_time import Scheduler, SimLoop
-from raftstore.store.storage.worker import MARK_AFTER_S, Job, Worker
+from raftstore.store.storage.worker import MARK_AFTER_S, BaseStorageWorker, Job
 
 WAKE_NS = 15_000  # how long a sleeping thread needs to wake up
 PAUSE_NS = 500_000  # between two steps of a snapshot
@@ -245,7 +245,7 @@ class SimDisk(MemoryDisk):
             inode.settle(now)
 
 
-class SimWorker(Worker):
+class SimWorker(BaseStorageWorker):
     """The storage worker of one life of a process. Events take the place of the production worker's two threads.
 
     One thread writes the log: it takes everything that waits, and syncs once. The other writes snapshots, one step at a

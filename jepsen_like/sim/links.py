@@ -27,7 +27,7 @@ from raftstore.store.transport.hello import (
     replaces,
     says_replaced,
 )
-from raftstore.store.transport.interfaces import Endpoint, LinkHandler, LinkLimits, PeerInfo
+from raftstore.store.transport.interfaces import Endpoint, LinkHandler, LinkInfo, LinkLimits
 from raftstore.store.transport.tls import PeerName
 
 
@@ -156,11 +156,11 @@ class SimLinks:
     def connected(self) -> frozenset[str]:
         return frozenset(peer_id for peer_id, end in self._current.items() if end.doomed is None)
 
-    def peer_info(self, peer_id: str) -> PeerInfo | None:
+    def peer_info(self, peer_id: str) -> LinkInfo | None:
         end = self._current.get(peer_id)
         if end is None or end.peer is None:
             return None
-        return PeerInfo(end.peer.incarnation, peer_id, None, end.queued)
+        return LinkInfo(end.peer.incarnation, peer_id, None, end.queued)
 
     def too_old(self, level: int) -> list[str]:
         """The connected peers whose release does not speak this protocol level."""
@@ -199,7 +199,7 @@ class SimLinks:
 
     # --- dialing and accepting -------------------------------------------------------------------------------
     def _dial_first(self, peer: str) -> None:
-        self._dial_in(peer, 0 if dials_first(self.node_id, peer) else self.limits.patience_ms * MS)
+        self._dial_in(peer, 0 if dials_first(self.node_id, peer) else self.limits.dial_delay_ms * MS)
 
     def _dial_in(self, peer: str, delay_ns: int) -> None:
         """Dial at that time and not when it was due before."""

@@ -30,7 +30,7 @@ from raftstore.manage.bundles.writing import bundle_path, stale_bundles
 from raftstore.manage.certificates.issuing import missing_hosts
 from raftstore.manage.cluster_map import change_settings, read_cluster_map, settings_of
 from raftstore.members.revoked_names import beyond, time_text
-from raftstore.store.transport.revocations import read_revocations, revoked_path, told_names
+from raftstore.store.transport.revocations import read_revocations, revoked_path, shown_names
 from raftstore.store.transport.tls import TlsFiles, check_files
 from raftstore.system.shell import shell_command
 from raftstore.system.text_files import QUOTES, with_plain_spaces
@@ -64,7 +64,7 @@ def check(target: Target, file: Path | None) -> None:
     revocations = read_revocations(found.ca_path)
     now = asyncio.run(target.map_if_known())
     in_cluster = {} if now is None else now.revoked
-    _show(found, certificates, revocations.told_names(), told_names(in_cluster), target.output)
+    _show(found, certificates, revocations.shown_names(), shown_names(in_cluster), target.output)
     for deprecated in found.deprecated:
         print_once(*deprecated)
     for name, before in beyond(in_cluster, revocations.before).items():
@@ -89,7 +89,7 @@ def check(target: Target, file: Path | None) -> None:
         remedy = f"Type: {bundling}" if node_id in found.node_ids else "Delete it."
         click.echo(f"{bundle_path(found, node_id)} does not hold the files as they are now. {remedy}", err=True)
     bad = [problem for problem in certificates.values() if problem not in ("good", "not here")]
-    for unclear in revocations.told_problems():
+    for unclear in revocations.shown_problems():
         click.echo(unclear, err=True)
     if revocations.problems:
         bad.append(f"{revoked_path(found.ca_path)} has lines that cannot be understood. Mend them.")

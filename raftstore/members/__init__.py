@@ -203,15 +203,17 @@ def plain_settings(cluster_map: ClusterMap) -> dict[str, Setting]:
     return {name: value for name, value in cluster_map.settings if name != REVOKED and not name.startswith(PIECE)}
 
 
-def keeping_unsaid(wanted: ClusterMap, former: ClusterMap) -> ClusterMap:
-    """Return `wanted` with the revocations and the public addresses of `former`, unless it says itself what they are.
+def keeping_unspecified(wanted: ClusterMap, previous: ClusterMap) -> ClusterMap:
+    """Return `wanted` with the revocations and the public addresses of `previous`, unless it says itself what they are.
 
     The command line of an earlier release says nothing of them. A member that it removes loses its public address.
     """
-    kept = {name: value for name, value in former.settings if name == REVOKED and name not in dict(wanted.settings)}
-    if pieces_in(former.settings) and not pieces_in(wanted.settings):
-        removed = set(former.node_ids) - set(wanted.node_ids)
-        addresses = {node_id: address for node_id, address in former.public_addresses.items() if node_id not in removed}
+    kept = {name: value for name, value in previous.settings if name == REVOKED and name not in dict(wanted.settings)}
+    if pieces_in(previous.settings) and not pieces_in(wanted.settings):
+        removed = set(previous.node_ids) - set(wanted.node_ids)
+        addresses = {
+            node_id: address for node_id, address in previous.public_addresses.items() if node_id not in removed
+        }
         kept |= pack_public_addresses(addresses)
     return wanted.with_settings(kept)._replace(version=wanted.version) if kept else wanted
 
@@ -320,11 +322,11 @@ def difference(before: ClusterMap | None, after: ClusterMap) -> str:
         return f"cluster {after.cluster_id} begins with {', '.join(after.node_ids)}"
     changes = [f"{gone} is removed" for gone in before.node_ids if after.member(gone) is None]
     for member in after.members:
-        former = before.member(member.node_id)
-        if former is None:
+        previous = before.member(member.node_id)
+        if previous is None:
             changes.append(f"{member.node_id} is added as {member.role} at {member.address}")
             continue
-        for name, old, new in zip(Member._fields, former, member, strict=True):
+        for name, old, new in zip(Member._fields, previous, member, strict=True):
             if old != new and name == "store_id":
                 changes.append(f"{member.node_id} {'gets' if new else 'loses'} its seat")
             elif old != new:
@@ -508,8 +510,8 @@ def why_not_change(now: ClusterMap, wanted: ClusterMap, leader: LeaderView) -> s
     if after.get(leader.node_id) != before.get(leader.node_id):
         return f"{leader.node_id} leads; hand the leadership over first"
     for member in wanted.members:
-        former = now.member(member.node_id)
-        if former is not None and former.votes and not member.votes:
+        previous = now.member(member.node_id)
+        if previous is not None and previous.votes and not member.votes:
             return f"{member.node_id} has a vote and cannot lose it while it stays; remove it and add it again"
     if not any(member.votes and member.owns for member in wanted.members):
         return "only witnesses would have a vote, and a witness that leads cannot end sessions whose time is over"

@@ -15,9 +15,9 @@ OWN_DIGITS = 10  # of a cluster id. They stand for the cluster in the ids of its
 PREDECESSORS_MAX = 2
 
 
-def successor_id(former_id: str, random_id: str) -> str:
-    """Return the id of a cluster that replaces the one with `former_id`. `random_id` has 32 random hex digits."""
-    named = random_id[:OWN_DIGITS] + former_id[: PREDECESSORS_MAX * OWN_DIGITS]
+def successor_id(previous_id: str, random_id: str) -> str:
+    """Return the id of a cluster that replaces the one with `previous_id`. `random_id` has 32 random hex digits."""
+    named = random_id[:OWN_DIGITS] + previous_id[: PREDECESSORS_MAX * OWN_DIGITS]
     return named + random_id[len(named) :]
 
 

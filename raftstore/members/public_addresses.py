@@ -43,10 +43,10 @@ def read_public_addresses(settings: Iterable[tuple[str, object]]) -> Mapping[str
     return MappingProxyType(addresses) if is_valid else None
 
 
-def address_changes_in_words(former: Mapping[str, str], addresses: Mapping[str, str]) -> list[str]:
+def address_changes_in_words(previous: Mapping[str, str], addresses: Mapping[str, str]) -> list[str]:
     """Say for the audit trail which public addresses have changed."""
-    changed = [node_id for node_id, address in addresses.items() if former.get(node_id) != address]
+    changed = [node_id for node_id, address in addresses.items() if previous.get(node_id) != address]
     return [
         *(f"public_address of {node_id} is {addresses[node_id]}" for node_id in changed),
-        *(f"{node_id} has no public_address" for node_id in former if node_id not in addresses),
+        *(f"{node_id} has no public_address" for node_id in previous if node_id not in addresses),
     ]

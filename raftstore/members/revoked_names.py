@@ -46,24 +46,24 @@ def time_text(before: float) -> str:
     return f"{datetime.fromtimestamp(before, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def changes_in_words(former: Mapping[str, int], revoked: Mapping[str, int]) -> list[str]:
+def changes_in_words(previous: Mapping[str, int], revoked: Mapping[str, int]) -> list[str]:
     """Say for the audit trail what has changed between two lists."""
-    changed = [name for name, before in revoked.items() if former.get(name) != before]
+    changed = [name for name, before in revoked.items() if previous.get(name) != before]
     return [
         *(f"{name} is revoked before {time_text(revoked[name])}" for name in changed),
-        *(f"the revocation of {name} is forgotten" for name in former if name not in revoked),
+        *(f"the revocation of {name} is forgotten" for name in previous if name not in revoked),
     ]
 
 
-def why_not_listed(former: Mapping[str, int], wanted: Mapping[str, int], asked_by: str, now_s: float) -> str | None:
-    """Return why `asked_by` must not replace the list `former` by `wanted`, or None."""
-    for name, before in beyond(wanted, former).items():
+def why_not_listed(previous: Mapping[str, int], wanted: Mapping[str, int], asked_by: str, now_s: float) -> str | None:
+    """Return why `asked_by` must not replace the list `previous` by `wanted`, or None."""
+    for name, before in beyond(wanted, previous).items():
         if before > now_s + REVOKED_AHEAD_MAX_S:
             return (
                 f"{name} could get no new certificate until {time_text(before)}, and the leader's clock says "
                 f"{time_text(now_s)}; set the clock that is wrong"
             )
-    if asked_by in former and beyond(former, wanted):
+    if asked_by in previous and beyond(previous, wanted):
         # The leader knows only the name. The request may come through a node that has not heard of the revocation yet.
         return (
             f"a certificate of {asked_by} is revoked, so nobody of that name may take a revocation back; use the "

@@ -11,7 +11,7 @@ from raftstore.members import (
     SETTINGS_MAX,
     TEXT_MAX,
     difference,
-    keeping_unsaid,
+    keeping_unspecified,
     map_as_dict,
     map_from_dict,
     plain_settings,
@@ -123,9 +123,9 @@ def test_a_map_that_says_nothing_keeps_those_of_its_members():
     """That is what the command line of an earlier release sends."""
     before = first_map(ADDRESSES)
     shown = map_as_dict(before.without_member("b"))
-    assert keeping_unsaid(map_from_dict(shown | {"public_addresses": {}}), before).public_addresses == {}
+    assert keeping_unspecified(map_from_dict(shown | {"public_addresses": {}}), before).public_addresses == {}
     del shown["public_addresses"]
-    assert keeping_unsaid(map_from_dict(shown), before) == before.without_member("b")
+    assert keeping_unspecified(map_from_dict(shown), before) == before.without_member("b")
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from raftstore.members import (
     LeaderView,
     MapEntry,
     difference,
-    keeping_unsaid,
+    keeping_unspecified,
     map_as_dict,
     map_from_dict,
     pack_map_entry,
@@ -58,8 +58,8 @@ def test_they_are_no_setting():
 
 
 def test_only_a_map_that_names_them_changes_them():
-    assert keeping_unsaid(PLAIN, REVOKING) == REVOKING._replace(version=PLAIN.version)
-    assert keeping_unsaid(REVOKING.with_revoked({}), REVOKING).revoked == {}
+    assert keeping_unspecified(PLAIN, REVOKING) == REVOKING._replace(version=PLAIN.version)
+    assert keeping_unspecified(REVOKING.with_revoked({}), REVOKING).revoked == {}
 
 
 def test_the_leader_refuses_them_at_level_1_and_a_map_without_them():

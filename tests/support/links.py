@@ -33,7 +33,7 @@ QUICK = LinkLimits(
     handshake_timeout_ms=2_000,
     backoff_min_ms=5,
     backoff_max_ms=40,
-    patience_ms=60_000,  # so that one side dials and a test knows which
+    dial_delay_ms=60_000,  # so that one side dials and a test knows which
     relisten_ms=20,
     resolve_again_ms=20,
 )

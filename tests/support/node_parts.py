@@ -97,7 +97,7 @@ class ReplicaRig:
             proposals=self.proposals,
             observer=self.news,
             superseded=self.news.superseded,
-            exchange=SimpleNamespace(tell_sum=lambda _: None),
+            exchange=SimpleNamespace(broadcast_sum=lambda _: None),
             raft=self.raft,
         )
         core.agreement = Agreement(core)
@@ -134,7 +134,7 @@ class ReplicaRig:
         self.proposals.submit(
             told.ticket,
             deadline_ms=self.stamp_ms + timeout_ms,
-            patience_ns=self.clock.ns + timeout_ms * MS,
+            timeout_ns=self.clock.ns + timeout_ms * MS,
             begun_ns=self.clock.ns,
         )
         told.low_seq = self.proposals.low_seq
@@ -166,7 +166,7 @@ class ReplicaRig:
     def tell_unknown(self, told: Told) -> None:
         """Let time pass until the caller is told that the outcome is unknown. The lease is renewed meanwhile."""
         self.clock.pass_ms(3_000)
-        for pending, answer in self.proposals.out_of_patience(self.clock.ns, self.replica.machine.clock_ms):
+        for pending, answer in self.proposals.timed_out(self.clock.ns, self.replica.machine.clock_ms):
             self.replica.finish(pending, answer, self.clock.ns)
         assert [a.decided for a in told.answers] == [False]
         self.owned.extend_lease(self.clock.ns + 3_000 * MS)

@@ -256,7 +256,7 @@ class Cluster:
         self.foundings += 1
         founder.clock.ns = self.now
         cluster_map = ClusterMap(1, f"{self.foundings:032x}", 1, members, ())
-        founder.raft.found_cluster(pack_map_entry(MapEntry(0, 0, "a test", cluster_map)))
+        founder.raft.bootstrap_cluster(pack_map_entry(MapEntry(0, 0, "a test", cluster_map)))
         return True
 
     def add(self, node_id: str) -> Member:

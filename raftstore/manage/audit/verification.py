@@ -96,7 +96,7 @@ def collect_audit_heads(cluster: Cluster, *, through_api: bool | None = None) ->
     `through_api` means the same as for `verify_audit`. A node that is asked signs by itself. Its signature is checked,
     its head is computed again, and the others must have the same head there, as far as they have come.
     """
-    from raftstore.store.audit.heads import SignedHead, contradictions, sign_head, signed_head  # The import is slow.
+    from raftstore.store.audit.heads import VerifiedHead, contradictions, sign_head, signed_head  # The import is slow.
     from raftstore.store.transport.pem import certificates_in
 
     with open_trails(cluster, (), through_api, with_heads=True) as trails:
@@ -106,7 +106,7 @@ def collect_audit_heads(cluster: Cluster, *, through_api: bool | None = None) ->
             return AuditHeads(lines, AuditCheck([], [], [], [], is_sticky(cluster) or False, through_api=False))
 
         authorities = certificates_in(cluster.config.ca_path)
-        heads: dict[str, SignedHead] = {}
+        heads: dict[str, VerifiedHead] = {}
         for name, line in trails.heads.items():
             head = signed_head(line, authorities) if line.isprintable() else None
             if head and (head["cluster"], head["node"]) == (cluster.config.cluster, name):

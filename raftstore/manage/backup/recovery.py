@@ -33,7 +33,7 @@ from raftstore.manage.backup.files import BackupFile
 from raftstore.manage.backup.saving import DISK, SavedState, load_backup, stopped_node
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.progress import Progress, silent
-from raftstore.members import CLIENT_ADDRESSES, ClusterMap, Member, addressed, keeping_unsaid
+from raftstore.members import CLIENT_ADDRESSES, ClusterMap, Member, addressed, keeping_unspecified
 from raftstore.members.lineage import successor_id
 from raftstore.ops import NUMBER_MAX
 from raftstore.store.audit.read import read_events
@@ -214,7 +214,7 @@ def make_directory(
     if is_converted(found.cluster_map.cluster_id):
         cluster_id = as_converted(cluster_id)
     seatless = _keeping_privacy(config, found).first_map(cluster_id, found.cluster_map.level, dict.fromkeys(members, 0))
-    seatless = _keeping_public_addresses(config, keeping_unsaid(seatless, found.cluster_map), found.cluster_map)
+    seatless = _keeping_public_addresses(config, keeping_unspecified(seatless, found.cluster_map), found.cluster_map)
     machine = begin_again(found.machine, seatless, wall_ms=wall_ms, above=above, end_sessions=end_sessions)
     source = f"entry {machine.index} with chain head {machine.head.hex()} of cluster {found.cluster_map.cluster_id}"
     index, term = found.end

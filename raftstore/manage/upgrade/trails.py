@@ -13,7 +13,7 @@ from pathlib import Path
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.manage.upgrade.exchange import give_to_owner
 from raftstore.ops import NUMBER_MAX
-from raftstore.store.audit.files import AuditFiles
+from raftstore.store.audit.files import AuditFileWriter
 from raftstore.store.audit.layouts import DATA_FORMAT_1
 from raftstore.store.audit.lines import GAP_EVENT, Stretch, event_line, gap_line
 from raftstore.store.audit.read import list_files, read_events
@@ -29,7 +29,7 @@ def complete_audit(
     """Append the events that a crash has kept from the audit files, and then those that only the founder has."""
     bounds = replace(config.audit, files_max=NUMBER_MAX)  # The conversion deletes no file.
     names = {"cluster": config.cluster, "node_id": node.id}
-    files = AuditFiles(node.audit_dir, bounds=bounds, disk=disk, layout=DATA_FORMAT_1, **names)
+    files = AuditFileWriter(node.audit_dir, bounds=bounds, disk=disk, layout=DATA_FORMAT_1, **names)
     try:
         (number, _, head), _ = files.open(may_follow_format_1=True)
         stretches = _own_stretches(unaudited, number)

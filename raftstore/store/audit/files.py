@@ -43,7 +43,7 @@ Trouble = tuple[str, str]
 _TROUBLES = {Rest.UNFINISHED: "AUDIT_TORN_LINE", Rest.HOLED: "AUDIT_TORN_LINE", Rest.DAMAGED: "AUDIT_DAMAGED"}
 
 
-class _Mend(Enum):
+class _Repair(Enum):
     """What the newest file needs before it, or its successor, may be written."""
 
     NOTHING = 0
@@ -51,7 +51,7 @@ class _Mend(Enum):
     CUT_AND_LEAVE = 2  # A sync failed. Cut the file back to its durable length, and begin a new one.
 
 
-class AuditFiles:
+class AuditFileWriter:
     """The files of one node. What `store` was given is durable when it returns. If it raises, nothing of it counts."""
 
     def __init__(
@@ -66,7 +66,7 @@ class AuditFiles:
         self._path: Path | None = None  # the newest file, or None if the next batch begins a new one
         self._file: File | None = None
         self._durable_bytes = 0
-        self._mend = _Mend.NOTHING
+        self._repair = _Repair.NOTHING
 
     def open(self, *, may_follow_format_1: bool = False) -> tuple[Position, list[Trouble]]:
         """Find where the trail goes on, and cut off what a crash left unfinished.
@@ -90,7 +90,7 @@ class AuditFiles:
 
         `prev_head` is the chain head before the first of them. After an OSError, call this again with the same ones.
         """
-        self._put_right()
+        self._repair_after_failure()
         layout = self._layout_of(stretches[0])
         is_full = self._durable_bytes + len(stretches[0].data) > self._bounds.file_bytes_max
         if is_full or layout is not self._layout:  # All lines of a file have the columns that its header names.
@@ -140,18 +140,18 @@ class AuditFiles:
 
     def _append(self, data: bytes, *, is_new: bool) -> None:
         assert self._file is not None
-        self._mend = _Mend.CUT
+        self._repair = _Repair.CUT
         self._file.pwrite(data, self._durable_bytes)
-        self._mend = _Mend.CUT_AND_LEAVE
+        self._repair = _Repair.CUT_AND_LEAVE
         self._file.datasync()
         if is_new:
             self._disk.sync_dir(str(self.directory))
-        self._mend = _Mend.NOTHING
+        self._repair = _Repair.NOTHING
         self._durable_bytes += len(data)
 
-    def _put_right(self) -> None:
+    def _repair_after_failure(self) -> None:
         """Undo what a failed `store` has left. Afterwards the files hold what is durable, and nothing else."""
-        if self._mend is _Mend.NOTHING or self._path is None:
+        if self._repair is _Repair.NOTHING or self._path is None:
             return
         if self._durable_bytes == 0:  # the file never became durable, so it begins anew under the same name
             with contextlib.suppress(FileNotFoundError):  # somebody may have removed it to make room on the disk
@@ -165,9 +165,9 @@ class AuditFiles:
             self._file = self._disk.open(str(self._path))
             self._file.truncate(self._durable_bytes)
             self._file.datasync()  # else a crash could bring back the lines that are written again
-            if self._mend is _Mend.CUT_AND_LEAVE:
+            if self._repair is _Repair.CUT_AND_LEAVE:
                 self.close()
-        self._mend = _Mend.NOTHING
+        self._repair = _Repair.NOTHING
 
     def _remove_oldest(self) -> None:
         with contextlib.suppress(OSError):  # the next new file tries again
@@ -199,7 +199,7 @@ class AuditFiles:
             if ending.layout is DATA_FORMAT_1 and not may_follow_format_1:
                 raise FormatError(str(path), 1, NOT_CONVERTED)
             if ending.position is None:
-                troubles += self._take_away(path, ending)
+                troubles += self._set_aside_or_remove(path, ending)
                 continue
             troubles += self._keep_rest(path, ending)
             self._resume(path, ending.offset)
@@ -211,7 +211,7 @@ class AuditFiles:
         self._disk.sync_dir(str(self.directory))
         return Position(0, 0, GENESIS_HEAD), troubles
 
-    def _take_away(self, path: Path, ending: Ending) -> list[Trouble]:
+    def _set_aside_or_remove(self, path: Path, ending: Ending) -> list[Trouble]:
         """Make room for a file without a whole batch. It is deleted only if all of it is understood."""
         if ending.rest in (Rest.NOTHING, Rest.UNFINISHED):
             self._disk.unlink(str(path))

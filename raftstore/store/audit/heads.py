@@ -34,7 +34,7 @@ _COMMENTS = ("#", "//", "```")  # The last stands around heads that were kept in
 _STRING_OR_BRACKET = re.compile(r'"(?:[^"\\]+|\\.)*+"?|[][{}]')
 
 
-class SignedHead(TypedDict):
+class VerifiedHead(TypedDict):
     """A line that `sign_head` has made, without its signature."""
 
     cluster: str
@@ -58,7 +58,7 @@ def sign_head(report: VerifyReport, node: NodeConfig) -> str:
     raise foreign_key(node.key, node.cert)
 
 
-def signed_head(line: str, authorities: Sequence[x509.Certificate]) -> SignedHead | None:
+def signed_head(line: str, authorities: Sequence[x509.Certificate]) -> VerifiedHead | None:
     """Return the head in a line, or None unless the node that it names has signed it, with a certificate of these."""
     if len(line) > HEAD_CHARS_MAX:
         return None
@@ -69,14 +69,14 @@ def signed_head(line: str, authorities: Sequence[x509.Certificate]) -> SignedHea
         return None
 
 
-def read_heads(path: Path, *ca_paths: Path) -> list[SignedHead]:
+def read_heads(path: Path, *ca_paths: Path) -> list[VerifiedHead]:
     """Return the heads in a file. Raises StorageError if a line was not signed by the node that it names.
 
     One of the authorities in `ca_paths` must vouch for its certificate, which may have expired since.
     """
     authorities = [ca for ca_path in ca_paths for ca in certificates_in(ca_path)]
     signers = _Signers(authorities, " or ".join(map(str, ca_paths)))
-    heads: list[SignedHead] = []
+    heads: list[VerifiedHead] = []
     for place, line in _lines_of(path):
         if not heads and (mistaken := other_kind(line, str(path), SIGNED_HEADS)):
             raise StorageError(mistaken)
@@ -86,7 +86,7 @@ def read_heads(path: Path, *ca_paths: Path) -> list[SignedHead]:
     return heads
 
 
-def contradictions(heads: Sequence[SignedHead], reports: Sequence[VerifyReport], are_separate: bool) -> list[str]:
+def contradictions(heads: Sequence[VerifiedHead], reports: Sequence[VerifyReport], are_separate: bool) -> list[str]:
     """Return a sentence for each signed head that the trails do not confirm.
 
     If nodes have separate trails, only that of the node which has signed counts.
@@ -96,9 +96,9 @@ def contradictions(heads: Sequence[SignedHead], reports: Sequence[VerifyReport],
     sentences = []
     for head in heads:
         trails = (trail for node, trail in found.items() if node == head["node"] or not are_separate)
-        told = {trail.get(head["number"]) for trail in trails} - {None}
-        if told != {head["head"]}:
-            problem = "history was rewritten since" if told else "that event is not in these files"
+        reported = {trail.get(head["number"]) for trail in trails} - {None}
+        if reported != {head["head"]}:
+            problem = "history was rewritten since" if reported else "that event is not in these files"
             sentences.append(f"{head['node']} signed after event {head['number']}, at {head['time']}: {problem}")
     return sentences
 
@@ -111,7 +111,7 @@ class _Signers:
         self._source = source  # where they come from, for messages
         self._known: dict[str, tuple[str, x509.Certificate]] = {}
 
-    def verified(self, fields: Mapping[str, Any], place: str) -> SignedHead:
+    def verified(self, fields: Mapping[str, Any], place: str) -> VerifiedHead:
         head = {name: fields[name] for name in _FIELDS}
         text = head["certificate"]
         try:
@@ -125,7 +125,7 @@ class _Signers:
             raise _unsigned(place, "the line was changed after it was signed")
         if uris_in(cert) != [node_uri(head["cluster"], head["node"])]:
             raise _unsigned(place, "its certificate is not that of the node which it names")
-        return cast(SignedHead, head)
+        return cast(VerifiedHead, head)
 
     def _vouched_for(self, text: str, place: str) -> x509.Certificate:
         chain = chain_to(self._authorities, x509.load_pem_x509_certificates(text.encode()))

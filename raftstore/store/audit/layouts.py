@@ -102,19 +102,19 @@ VERSIONS = sorted({layout.version for layout in LAYOUTS})
 BY_FIELD_COUNT = {len(layout.fields): layout for layout in LAYOUTS}  # the oldest layout with so many fields
 
 
-def layout_of_batch(events: Sequence[Event], present: Layout) -> Layout:
-    """Return the layout of the file for a batch, if the newest file has the layout `present`.
+def layout_of_batch(events: Sequence[Event], current: Layout) -> Layout:
+    """Return the layout of the file for a batch, if the newest file has the layout `current`.
 
     From protocol level 2 on, events have the same fields. So only the first event that needs a later layout begins it.
     It then stays, because otherwise each change between two layouts would begin a file.
     """
-    layout = BY_FIELD_COUNT.get(len(events[0]), present)
+    layout = BY_FIELD_COUNT.get(len(events[0]), current)
     if layout is not LEVEL_2:
         return layout
     level = max(map(_level_of, events))
-    if present is LEVEL_4 or level >= 4:
+    if current is LEVEL_4 or level >= 4:
         return LEVEL_4
-    return LEVEL_3 if present is LEVEL_3 or level == 3 else LEVEL_2
+    return LEVEL_3 if current is LEVEL_3 or level == 3 else LEVEL_2
 
 
 def _level_of(event: Event) -> int:

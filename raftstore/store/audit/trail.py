@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstore.config.tables import AuditTable
-from raftstore.store.audit.files import AuditFiles, Trouble
+from raftstore.store.audit.files import AuditFileWriter, Trouble
 from raftstore.store.audit.lines import RENDER_SLICE_EVENTS, Line, Stretch, batch_lines, gap_line
 from raftstore.store.audit.read import OS_DISK, read_events
 from raftstore.store.ownership.events import GENESIS_HEAD, Event
@@ -69,7 +69,7 @@ class AuditTrail:
     ) -> None:
         self._directory = directory
         self._disk = disk
-        self._files = AuditFiles(directory, cluster=cluster, node_id=node_id, bounds=bounds, disk=disk)
+        self._files = AuditFileWriter(directory, cluster=cluster, node_id=node_id, bounds=bounds, disk=disk)
         self._backlog_events_max = bounds.backlog_events_max
         self._group_events = min(GROUP_EVENTS, bounds.backlog_events_max // 2)
         self._on_trouble = on_trouble
@@ -106,7 +106,7 @@ class AuditTrail:
         self._last_index = self.durable_index = position.log_index
         self._last_head = self._durable_head = position.head
         self._closing = False
-        self._tell(troubles)
+        self._report(troubles)
         if start_writer:
             self._thread = NodeThread("raftstore-audit", self._run)
             self._thread.start()
@@ -135,7 +135,7 @@ class AuditTrail:
             else:
                 self._leave_out(index, last, head)
         if troubles:
-            self._tell(troubles)
+            self._report(troubles)
 
     def skip_to(self, number: int, index: int, head: bytes) -> None:
         """Go on after event `number` and log index `index`, because the node has installed a snapshot of that moment.
@@ -218,7 +218,7 @@ class AuditTrail:
             self._is_woken = True
             self._changed.notify_all()
 
-    def _tell(self, troubles: list[Trouble]) -> None:
+    def _report(self, troubles: list[Trouble]) -> None:
         for kind, detail in troubles:
             self._on_trouble(kind, detail)
 
@@ -240,7 +240,7 @@ class AuditTrail:
         except OSError as error:
             return self._failed(error)
         self._stored(count)
-        self._judge_speed(self._monotonic() - began)
+        self._check_speed(self._monotonic() - began)
         return 0.0 if self._rendered else None
 
     def _run(self) -> None:
@@ -324,7 +324,7 @@ class AuditTrail:
         doublings = min(self._failures - 1, 16)
         return min(self._pace.retry_first_s * (1 << doublings), self._pace.retry_last_s)
 
-    def _judge_speed(self, took_s: float) -> None:
+    def _check_speed(self, took_s: float) -> None:
         is_slow = took_s > SLOW_WRITE_S
         if is_slow and not self._was_slow:
             self._on_trouble("AUDIT_SLOW", f"{self._directory}: a group took {took_s * 1000:.0f} ms")

@@ -50,7 +50,7 @@ class Agreement:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._told: dict[int, dict[str, tuple[int, StateSum]]] = {}  # by entry and node: its data directory, its sum
+        self._sums: dict[int, dict[str, tuple[int, StateSum]]] = {}  # by entry and node: its data directory, its sum
         self._agreed = 0  # the newest entry after which a majority had the state of this node
         self._needed = 0  # After this entry or a later one a majority must have it, so that this node may act.
         self._differing: set[str] = set()  # seats with other states, while no majority has decided who is wrong
@@ -74,21 +74,21 @@ class Agreement:
         machine = self._machine
         self.newest = StateSum(machine.index, state_sum(machine), machine.origin)
         self.note(self._core.node_id, self._core.store_id, self.newest)
-        self._core.exchange.tell_sum(self.newest)
+        self._core.exchange.broadcast_sum(self.newest)
 
     def note(self, node_id: str, store_id: int, its_sum: StateSum) -> None:
         """Take a sum of a node. Raises ReplicaDiverged if the state of this node is wrong."""
         index = its_sum.index
-        told = self._told.setdefault(index, {})
-        told[node_id] = store_id, its_sum
+        reported = self._sums.setdefault(index, {})
+        reported[node_id] = store_id, its_sum
         self._directories[node_id] = store_id
-        if len(self._told) > SUMS_KEPT:
-            del self._told[min(self._told)]
-        if self._core.node_id not in told:
+        if len(self._sums) > SUMS_KEPT:
+            del self._sums[min(self._sums)]
+        if self._core.node_id not in reported:
             return  # This node has not applied the entry yet, or has loaded a snapshot that covers it.
-        own = told[self._core.node_id][1].total
+        own = reported[self._core.node_id][1].total
         seats = self._core.raft.seats
-        votes = {node: vote for node, (store, vote) in told.items() if seats.get(node) == store}
+        votes = {node: vote for node, (store, vote) in reported.items() if seats.get(node) == store}
         nodes = Counter(vote.total for vote in votes.values())
         origins = Counter(total for _, total, _ in set(votes.values()))
         right = [total for total in nodes if 2 * origins[total] > len(seats) or nodes[total] == len(seats)]
@@ -104,7 +104,7 @@ class Agreement:
             self._note_differing(index, {node for node, vote in votes.items() if vote.total != own}, votes.keys())
         if 2 * nodes[own] > len(seats) and not self._differing and index >= self._agreed:
             self._agreed = index
-            self.agreeing = {(node, store) for node, (store, vote) in told.items() if vote.total == own}
+            self.agreeing = {(node, store) for node, (store, vote) in reported.items() if vote.total == own}
 
     def _note_differing(self, index: int, differing: Set[str], heard: Set[str]) -> None:
         """Who has once differed does so until a newer sum says something else, even if it is down by now."""

@@ -60,7 +60,7 @@ log = logging.getLogger("raftstore.node")
 TICK_NS = 100_000_000  # the longest time between two rounds of house-keeping
 # House-keeping may come so much too early if a step runs anyway. Waking the process up costs more than the work.
 TICK_EARLY_NS = 55_000_000
-PATIENCE_GRACE_MS = 150  # A caller waits so long after the deadline, because the entry that decides may still arrive.
+TIMEOUT_GRACE_MS = 150  # A caller waits so long after the deadline, because the entry that decides may still arrive.
 STAYS_MS = 5_000  # so long a session stays at a new owner if only the place of its client speaks for another one
 INCARNATION_BITS = 62
 FIRST_MAP_VERSION_MAX = 2  # of the map with which a cluster begins
@@ -83,7 +83,7 @@ class Core:
     """Everything that one node decides.
 
     Only the node's event loop uses it, with four exceptions. Any thread may call `owned.owns` and `may_read_now`, and
-    may read `known_refusal` and `last_pulse_ns`.
+    may read `known_refusal` and `last_tick_ns`.
     """
 
     def __init__(
@@ -150,14 +150,14 @@ class Core:
         self.membership = Membership(self)
         self.removed_by = self.membership.removed_by
         self._followed: ClusterMap | None = None  # the cluster map whose members the links connect to
-        self._told_cluster_id = self.known_map().cluster_id  # what this node says in its hellos
+        self._announced_cluster_id = self.known_map().cluster_id  # what this node says in its hellos
         self._step_asked = False
         self._timer = StepTimer(loop, clock, self._step)
         self._tick_due_ns = clock.now_ns()
         self._takes_ops = False  # whether `why_not_taken` has found since the last step that operations are taken
         self.known_refusal: tuple[Reason, str] | None = None  # why every operation is refused until the next step
         self._seen = deque([(clock.now_ns(), 0)])  # when this node had applied how much, in the last STAYS_MS
-        self.last_pulse_ns = clock.now_ns()  # when the event loop last did the house-keeping
+        self.last_tick_ns = clock.now_ns()  # when the event loop last did the house-keeping
 
     # --- inputs ----------------------------------------------------------------------------------------------
     def start(self) -> None:
@@ -213,10 +213,10 @@ class Core:
         self.raft.on_durable(job)
         self.outbox.on_durable(job)
         self._links.flush()
-        if not self._told_cluster_id:
+        if not self._announced_cluster_id:
             # Greet all others anew as soon as this node belongs to a cluster, because its former hellos named none.
-            self._told_cluster_id = self.known_map().cluster_id
-            if self._told_cluster_id:
+            self._announced_cluster_id = self.known_map().cluster_id
+            if self._announced_cluster_id:
                 self._links.greet_again()
         if self.raft.last_applied < self.raft.commit_index:  # A majority lacked only this node's own disk.
             self.ask_step()
@@ -331,7 +331,7 @@ class Core:
         self.exchange.forward()
         self.exchange.ask_reads()
         self._send_out()
-        self._lose_patience(now)
+        self._time_out_callers(now)
         self._set_timer(now)
 
     def _propose(self) -> bool:
@@ -382,14 +382,14 @@ class Core:
             due = min(due, self.lease.next_renewal_ns() or due)
         if self.leader.gathers_until_ns > now:
             due = min(due, self.leader.gathers_until_ns)
-        self._timer.set(min(due, self.proposals.next_patience_ns() or due, self.exchange.resend_at_ns or due))
+        self._timer.set(min(due, self.proposals.next_timeout_ns() or due, self.exchange.resend_at_ns or due))
 
     def _tick(self, now: int) -> None:
         # The application must hear at once when the lease ends, and the cluster when that of another node does. So the
         # next round comes at that time at the latest.
         lapses = [self.owned.lease_until_ns, *self.leader.lapses_ns(now)]
         self._tick_due_ns = min([now + TICK_NS, *(lapse for lapse in lapses if lapse > now)])
-        self.last_pulse_ns = now
+        self.last_tick_ns = now
         raft = self.raft
         stuck = raft.last_applied == self._seen[-1][1] and raft.commit_index > raft.last_applied
         self._seen.append((now, raft.last_applied))
@@ -407,9 +407,9 @@ class Core:
         for ticket in self.proposals.decide_unknown(self.replica.machine.clock_ms):
             self.replica.finish(ticket, Answer(True, Reason.REQUEST_EXPIRED), now, waits=False)
 
-    def _lose_patience(self, now: int) -> None:
+    def _time_out_callers(self, now: int) -> None:
         """Answer the callers that have waited long enough."""
-        for ticket, answer in self.proposals.out_of_patience(now, self.replica.machine.clock_ms):
+        for ticket, answer in self.proposals.timed_out(now, self.replica.machine.clock_ms):
             self.replica.finish(ticket, answer, now)
 
     # --- callers -------------------------------------------------------------------------------------------------
@@ -461,7 +461,7 @@ class Core:
         self.proposals.submit(
             ticket,
             deadline_ms=deadline_ms if request.deadline_ms is None else min(deadline_ms, request.deadline_ms),
-            patience_ns=now + (timeout + PATIENCE_GRACE_MS) * 1_000_000,
+            timeout_ns=now + (timeout + TIMEOUT_GRACE_MS) * 1_000_000,
             begun_ns=now,
         )
         self.ask_step()

@@ -42,7 +42,7 @@ BACKOFF_MIN_NS = 10 * SECOND_NS
 BACKOFF_MAX_NS = 320 * SECOND_NS
 
 
-class Backoff:
+class TransferBackoff:
     """Doubles the pause after each attempt. It starts over when no attempt was needed for the longest pause."""
 
     def __init__(self, now_ns: int) -> None:
@@ -69,8 +69,8 @@ class Leadership:
         self._holding: tuple[str, int] | None = None  # the holder, and the epoch of the virtual IP
         self._has_settled = False  # whether the holder has bound the virtual IP, and owns all sessions
         self._follow_at_ns = now_ns
-        self._follow_backoff = Backoff(now_ns)
-        self._yield_backoff = Backoff(now_ns)
+        self._follow_backoff = TransferBackoff(now_ns)
+        self._yield_backoff = TransferBackoff(now_ns)
         self._withdrawn_since_ns: int | None = None  # since when this node has withdrawn from the holder's lease
         self._rescue_due_ns = now_ns
 
@@ -84,7 +84,7 @@ class Leadership:
         if cluster_map is None or not core.raft.takes_proposals:
             return
         if core.is_witness:
-            self._hand_over(self._heirs_of_witness(cluster_map, holder, now_ns))
+            self._hand_over(self._targets_for_witness(cluster_map, holder, now_ns))
         elif core.lease.why_withheld is not None:
             self._hand_over(owner for owner in self._ready_owners(cluster_map) if self._lease_left_ms(owner))
         elif holder is None:
@@ -132,7 +132,7 @@ class Leadership:
         self._follow_at_ns = settled_ns if is_new_holder else max(self._follow_at_ns, settled_ns)
 
     # --- the rules ---------------------------------------------------------------------------------------------
-    def _heirs_of_witness(self, cluster_map: ClusterMap, holder: NodeRecord | None, now_ns: int) -> list[str]:
+    def _targets_for_witness(self, cluster_map: ClusterMap, holder: NodeRecord | None, now_ns: int) -> list[str]:
         """Return who should lead in place of this witness, the best first. It is nobody while the best catches up.
 
         The previous leader comes last, because it has either failed or wanted to hand over.
@@ -149,9 +149,9 @@ class Leadership:
             for owner in (*self._fitter_voters(cluster_map, than=holder.node_id), holder.node_id)
             if owner != self._previous_leader and core.raft.is_connected(owner)
         ]
-        heirs = [owner for owner in preferred if owner in ready]
+        targets = [owner for owner in preferred if owner in ready]
         is_waiting = bool(preferred) and now_ns < self._term_since_ns + WITNESS_WAIT_NS
-        return heirs if is_waiting else heirs + ready
+        return targets if is_waiting else targets + ready
 
     def _follow(self, holder: NodeRecord, now_ns: int) -> None:
         core = self._core
@@ -178,13 +178,13 @@ class Leadership:
         if len(hearing) <= len(seats) // 2:
             return  # Without a majority the holder has no short lease, whoever leads.
         caught_up = self._caught_up()
-        if heir := self._hand_over(voter for voter in hearing if voter in caught_up):
+        if target := self._hand_over(voter for voter in hearing if voter in caught_up):
             log.warning(
                 "%s cannot reach %s, which holds the virtual IP and still has a majority, so it hands the leadership "
                 "to %s; check the network between the two",
                 core.node_id,
                 holder.node_id,
-                heir,
+                target,
             )
             self._rescue_due_ns = now_ns + 2 * timing.election_timeout_max_ns
 
@@ -196,19 +196,19 @@ class Leadership:
         caught_up = self._caught_up()
         if not fitter or caught_up.intersection(fitter) or not self._outlasts_transfer(core.node_id):
             return
-        if heir := self._hand_over(voter for voter in cluster_map.seats if voter in caught_up):
+        if target := self._hand_over(voter for voter in cluster_map.seats if voter in caught_up):
             log.warning(
                 "%s holds the virtual IP and cannot reach %s, which was fitter, so it hands the leadership to %s",
                 core.node_id,
                 " or ".join(fitter),
-                heir,
+                target,
             )
             self._yield_backoff.note_attempt(now_ns)
 
     # --- helpers -----------------------------------------------------------------------------------------------
-    def _hand_over(self, heirs: Iterable[str]) -> str | None:
+    def _hand_over(self, targets: Iterable[str]) -> str | None:
         """Start a transfer to the first of these nodes that can take over. Returns that node, or None."""
-        return next((heir for heir in heirs if self._core.raft.transfer_leadership(heir)), None)
+        return next((target for target in targets if self._core.raft.transfer_leadership(target)), None)
 
     def _caught_up(self) -> set[str]:
         """Return the nodes that could take over at once. Nothing commits during a transfer, so no other is asked."""

@@ -68,7 +68,7 @@ class Membership:
         self._named_in = 0  # the newest map that names this node, as far as other nodes have shown
 
     # --- the beginning ---------------------------------------------------------------------------------------
-    def why_not_begun(self) -> str:
+    def why_not_bootstrapped(self) -> str:
         """Say what a node waits for that does not belong to a running cluster yet."""
         problem = self.why_no_bootstrap()
         if problem is None:
@@ -136,7 +136,7 @@ class Membership:
         if self.begins_as_converted:
             cluster_id = as_converted(cluster_id)
         cluster_map = config.first_map(cluster_id, level, self.founder_stores())
-        core.raft.found_cluster(pack_map_entry(MapEntry(0, core.clock.wall_ms(), asked_by, cluster_map)))
+        core.raft.bootstrap_cluster(pack_map_entry(MapEntry(0, core.clock.wall_ms(), asked_by, cluster_map)))
         core.ask_step()
 
     # --- the leader ------------------------------------------------------------------------------------------
@@ -159,13 +159,13 @@ class Membership:
     def _warn_of_back_off(self) -> None:
         """Say once in a term that this node leads only because it waits longer than the cluster map allows."""
         raft = self._core.raft
-        if raft.patience_ns > raft.timing.election_timeout_min_ns and self._warned_in != raft.term:
+        if raft.effective_timeout_ns > raft.timing.election_timeout_min_ns and self._warned_in != raft.term:
             self._warned_in = raft.term
             log.warning(
                 "%s has won only after several failed elections, and waits %d ms for answers now; if that happens "
                 "without an outage, raise the election timeouts with 'raftstore config set'",
                 self._core.node_id,
-                raft.patience_ns // 1_000_000,
+                raft.effective_timeout_ns // 1_000_000,
             )
 
     def _warn_of_level(self, now: ClusterMap) -> None:

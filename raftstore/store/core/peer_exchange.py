@@ -282,7 +282,7 @@ class PeerExchange:
             self._asked_of = leader
             self._reads.leader_changed()
             if self._agreement.newest is not None:
-                self.tell_sum(self._agreement.newest)
+                self.broadcast_sum(self._agreement.newest)
         elif not refused:
             return
         self.resend_at_ns = None
@@ -386,8 +386,8 @@ class PeerExchange:
             if link == self._peers.get(peer_id):  # Otherwise another process may run there, with questions of its own.
                 reason = refusal.reason.encode()
                 detail = refusal.detail.encode()[:DETAIL_BYTES_MAX]
-                told = {"reason": reason, "detail": detail, "retry_after_ms": refusal.retry_after_ms}
-                self.send(peer_id, {"type": "hand_over_response", "number": message["number"], **told})
+                reported = {"reason": reason, "detail": detail, "retry_after_ms": refusal.retry_after_ms}
+                self.send(peer_id, {"type": "hand_over_response", "number": message["number"], **reported})
 
         request = HandOverRequest(
             session_id=bytes(message["session_id"]).decode("ascii", "replace"),
@@ -407,11 +407,11 @@ class PeerExchange:
             deliver(HandOverAnswer(reason, detail, message["retry_after_ms"]))
 
     # --- sums ------------------------------------------------------------------------------------------------
-    def tell_sum(self, state_sum: StateSum) -> None:
+    def broadcast_sum(self, state_sum: StateSum) -> None:
         """Send a sum over this node's state to all other nodes."""
-        self.tell_all({"type": "state_sum", **state_sum._asdict()})
+        self.broadcast({"type": "state_sum", **state_sum._asdict()})
 
-    def tell_all(self, message: Mapping[str, object]) -> None:
+    def broadcast(self, message: Mapping[str, object]) -> None:
         """Send a message of this module to all other nodes."""
         for peer in self._raft.peer_ids:
             self.send(peer, message)

@@ -158,20 +158,20 @@ class Request:
 class Requests:
     """Makes the requests of one node.
 
-    `present_map` returns the cluster map that the node has applied, or None. `asked_by` is who wants the requests, or
+    `current_map` returns the cluster map that the node has applied, or None. `asked_by` is who wants the requests, or
     None if it is the node itself or the program that embeds it.
     """
 
     def __init__(
         self,
         config: ClusterConfig,
-        present_map: Callable[[], ClusterMap | None] = lambda: None,
+        current_map: Callable[[], ClusterMap | None] = lambda: None,
         asked_by: str | None = None,
     ) -> None:
         self.asked_by = asked_by
         self.is_upkeep = False
         self._config = config
-        self._present_map = present_map
+        self._current_map = current_map
         # The bounds of a time to live, and the cluster map from which they are. Any thread may replace both at once.
         first = ops.Number("ttl_ms", 1, config.sessions.ttl_max_ms)
         self._ttl_ms: tuple[ClusterMap | None, ops.Number] = None, first
@@ -179,7 +179,7 @@ class Requests:
 
     def for_upkeep(self) -> Requests:
         """Return a maker of the same requests, which an overloaded node takes all the same."""
-        requests = Requests(self._config, self._present_map, self.asked_by)
+        requests = Requests(self._config, self._current_map, self.asked_by)
         requests.is_upkeep = True
         return requests
 
@@ -212,13 +212,13 @@ class Requests:
         Without a cluster map this node has just started. It refuses the operation for that reason, and cluster.conf may
         lack nodes that were added later.
         """
-        now = self._present_map()
+        now = self._current_map()
         if now is not None and node_id not in now.node_ids:
             raise InvalidArgument("to", f"there is no node {node_id!r}. Use one of: {', '.join(now.node_ids)}")
 
     def _with_ttl(self, fields: tuple[Any, ...], at: int) -> tuple[Any, ...]:
         ttl_ms = self._config.sessions.ttl_default_ms if fields[at] is None else fields[at]
-        now = self._present_map()
+        now = self._current_map()
         known_map, allowed = self._ttl_ms
         if now is not None and now is not known_map:
             allowed = ops.Number("ttl_ms", 1, int(dict(now.settings)[TTL_MAX]))
@@ -246,7 +246,7 @@ class Ticket:
         self.deadline_ms = 0
         self.begun_ns = 0  # when the node took it, by its monotonic clock
         self.epoch: int | None = None  # under which this node acted for the session, if it has stopped for this
-        self.group: _Group | None = None
+        self.group: _SentGroup | None = None
         self.proposed = False  # whether it was ever sent. If not, it certainly has no effect.
 
     def answered(self, answer: Answer) -> None:
@@ -256,7 +256,7 @@ class Ticket:
             self.deliver(answer)
 
 
-class _Group:
+class _SentGroup:
     """Operations that were sent together. When all of them are answered, another group may be sent."""
 
     __slots__ = ("left",)
@@ -273,8 +273,8 @@ class Proposals:
         self.next_seq = 1  # the number that the next operation will get
         self._pending: dict[int, Ticket] = {}  # operations with a caller that waits, by number, in order
         self._unsent: deque[Ticket] = deque()  # those of them that must be sent, or sent again
-        # A heap with `patience_ns` and `seq` of each operation in one number, because pairs take longer to compare.
-        self._patience: list[int] = []
+        # A heap with `timeout_ns` and `seq` of each operation in one number, because pairs take longer to compare.
+        self._timeouts: list[int] = []
         self._groups_in_flight = 0
         self._unknown: OrderedDict[int, Ticket] = OrderedDict()  # undecided operations for which nobody waits any more
         self._decided: OrderedDict[int, Answer] = OrderedDict()  # what has become of such operations
@@ -314,7 +314,7 @@ class Proposals:
             return seq
         return self.next_seq
 
-    def submit(self, ticket: Ticket, *, deadline_ms: int, patience_ns: int, begun_ns: int) -> None:
+    def submit(self, ticket: Ticket, *, deadline_ms: int, timeout_ns: int, begun_ns: int) -> None:
         """Take an operation, give it the next number and queue it. The caller has checked `is_full` before."""
         request = ticket.request
         ticket.seq = seq = self.next_seq
@@ -323,11 +323,11 @@ class Proposals:
         ticket.begun_ns = begun_ns
         ticket.op = pack_op(request.op, seq, deadline_ms, request.fields, request.asked_by)
         self._pending[seq] = ticket
-        if _has_time(ticket):
+        if _can_wait(ticket):
             self._unsent.append(ticket)
         else:
             self._unsent.appendleft(ticket)
-        heapq.heappush(self._patience, patience_ns << SEQ_BITS | seq)
+        heapq.heappush(self._timeouts, timeout_ns << SEQ_BITS | seq)
 
     def take(self, ops_max: int, bytes_max: int) -> list[bytes]:
         """Return the next operations to send, packed and in their order, or none if too many are on their way.
@@ -338,12 +338,12 @@ class Proposals:
         if not self._unsent:
             return []
         if self._groups_in_flight >= GROUPS_IN_FLIGHT_MAX:
-            if _has_time(self._unsent[0]) or self._unsent[0].seq not in self._pending:
+            if _can_wait(self._unsent[0]) or self._unsent[0].seq not in self._pending:
                 return []
             ops_max = 1
         packed: list[bytes] = []
         size = 0
-        group = _Group()
+        group = _SentGroup()
         while self._unsent and len(packed) < ops_max:
             ticket = self._unsent[0]
             if ticket.seq not in self._pending:
@@ -372,7 +372,7 @@ class Proposals:
         for ticket in self._pending.values():
             ticket.group = None
         self._groups_in_flight = 0
-        self._unsent = deque(sorted(self._pending.values(), key=_has_time))
+        self._unsent = deque(sorted(self._pending.values(), key=_can_wait))
 
     def settle(self, seq: int, answer: Answer) -> tuple[Ticket | None, bool]:
         """Take note that this replica has applied operation `seq`.
@@ -389,7 +389,7 @@ class Proposals:
             self._remember(seq, answer)
         return late, False
 
-    def out_of_patience(self, now_ns: int, clock_ms: int) -> list[tuple[Ticket, Answer]]:
+    def timed_out(self, now_ns: int, clock_ms: int) -> list[tuple[Ticket, Answer]]:
         """Return the operations whose callers have waited long enough, each with the best answer that is possible now.
 
         `clock_ms` is the time of the newest entry that this replica has applied. There are three cases:
@@ -400,8 +400,8 @@ class Proposals:
         - Otherwise nobody can know yet. The operation is remembered until it is decided.
         """
         answers: list[tuple[Ticket, Answer]] = []
-        while self._patience and self._patience[0] >> SEQ_BITS <= now_ns:
-            seq = heapq.heappop(self._patience) & SEQ_MASK
+        while self._timeouts and self._timeouts[0] >> SEQ_BITS <= now_ns:
+            seq = heapq.heappop(self._timeouts) & SEQ_MASK
             ticket = self._pending.pop(seq, None)
             if ticket is None:
                 continue
@@ -453,18 +453,18 @@ class Proposals:
             self._remember(ticket.seq, Answer(False, Reason.DEADLINE_PASSED, detail=detail))
         return lost
 
-    def next_patience_ns(self) -> int | None:
-        """Return when `out_of_patience` must be called next, by this node's clock, or None if nobody waits."""
-        while self._patience and self._patience[0] & SEQ_MASK not in self._pending:
-            heapq.heappop(self._patience)
-        return self._patience[0] >> SEQ_BITS if self._patience else None
+    def next_timeout_ns(self) -> int | None:
+        """Return when `timed_out` must be called next, by this node's clock, or None if nobody waits."""
+        while self._timeouts and self._timeouts[0] & SEQ_MASK not in self._pending:
+            heapq.heappop(self._timeouts)
+        return self._timeouts[0] >> SEQ_BITS if self._timeouts else None
 
     def abandon(self) -> list[Ticket]:
         """Forget all operations because the node stops, and return those with a caller. Somebody must answer them."""
         waiting = list(self._pending.values())
         self._pending = {}
         self._unsent.clear()
-        self._patience.clear()
+        self._timeouts.clear()
         return waiting
 
     def outcome(self, seq: int) -> Answer | None:
@@ -487,7 +487,7 @@ class Proposals:
                 self._groups_in_flight -= 1
 
 
-def _has_time(ticket: Ticket) -> bool:
+def _can_wait(ticket: Ticket) -> bool:
     """Whether others may go first. The renewal of the lease is always the next, or a busy node would lose its lease."""
     op = ticket.request.op
     return op is not ops.join and op is not ops.renew_lease
@@ -566,8 +566,8 @@ def _out_of_service(core: Core) -> Unavailable:
         return Unavailable(Reason.NODE_STOPPING, f"{node_id} has stopped: {core.stopped}")
     missing = [peer for peer in raft.peer_ids if not raft.is_connected(peer)]
     if not raft.cluster_id:
-        detail = core.membership.why_not_begun()
-    elif missing and raft.is_beginning:
+        detail = core.membership.why_not_bootstrapped()
+    elif missing and raft.is_bootstrapping:
         detail = f"a cluster begins when all of its nodes run, and {node_id} waits for {', '.join(missing)}"
     elif missing:
         detail = f"{node_id} knows no leader and is not connected to {', '.join(missing)}"

@@ -156,7 +156,7 @@ class Replica:
                 self._clock.is_live = True
                 for seq, (reason, record) in results:
                     self._settle(seq, committed_or_rejected(reason, record, index), now_ns)
-        self._tell_lost()
+        self._report_lost()
         self._note_gone(index)
         for transferred in assigned:
             self._observer.assigned(transferred)
@@ -221,7 +221,7 @@ class Replica:
         if waits:
             self._grant(record, now_ns)
         else:
-            self._tell_lost()  # now, because the application may want this binding, and an earlier loss comes first
+            self._report_lost()  # now, because the application may want this binding, and an earlier loss comes first
             if self._owned.strike(record.session_id):  # An earlier binding was valid, and this one has replaced it.
                 self._observer.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
             self._observer.committed_late(ticket.seq, record)
@@ -381,7 +381,7 @@ class Replica:
             reason = (None if record is None else as_swept(self.machine, record).reason) or "OWNER_CHANGED"
         self._lost.setdefault(reason, {})[session_id, epoch] = None
 
-    def _tell_lost(self) -> None:
+    def _report_lost(self) -> None:
         """Tell the application what this node has lost, now that the callers have their answers.
 
         A later operation of the same entry may have bound a session again under the same epoch. Such a session is not
@@ -449,7 +449,7 @@ class Replica:
         self._strike_what_is_lost()
         self._clock.anchor(machine.clock_ms)
         self._settle_from(machine)
-        self._tell_lost()
+        self._report_lost()
         self._note_nodes()
         if self.is_joined:
             self._hand_out()

@@ -66,22 +66,22 @@ def _interval_ns(params: Params) -> int:
     return pulse_interval_ms(int(params["short_lease_ms"])) * _MILLION
 
 
-class Said(NamedTuple):
+class Reported(NamedTuple):
     """The greatest number that a voter has sent: the time of a pulse in a promise, or a lease in a withdrawal."""
 
     store_id: int  # Its word counts only while this data directory has its seat.
     number: int
 
 
-def _note(said: dict[str, Said], voter: str, new: Said) -> None:
-    former = said.get(voter)
-    if former is None or former.store_id != new.store_id or former.number < new.number:
-        said[voter] = new
+def _note(reported: dict[str, Reported], voter: str, new: Reported) -> None:
+    previous = reported.get(voter)
+    if previous is None or previous.store_id != new.store_id or previous.number < new.number:
+        reported[voter] = new
 
 
-def _said_by_majority(said: Mapping[str, Said], seats: Mapping[str, int]) -> int | None:
+def _majority_value(reported: Mapping[str, Reported], seats: Mapping[str, int]) -> int | None:
     """Return the greatest number that a majority of the seats has reached, or None if no majority has spoken."""
-    numbers = sorted((one.number for voter, one in said.items() if seats.get(voter) == one.store_id), reverse=True)
+    numbers = sorted((one.number for voter, one in reported.items() if seats.get(voter) == one.store_id), reverse=True)
     quorum = len(seats) // 2 + 1
     return numbers[quorum - 1] if len(numbers) >= quorum else None
 
@@ -96,7 +96,7 @@ class Pulses:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._answered: dict[str, Said] = {}  # for each voter, when the last pulse left that it has promised for
+        self._answered: dict[str, Reported] = {}  # for each voter, when the last pulse left that it has promised for
         self.due_ns = 0
 
     def until_ns(self) -> int:
@@ -104,7 +104,7 @@ class Pulses:
         length_ns = holder_ns(self._core.replica.machine.params)
         if not length_ns:
             return AFTER_ALL_NS
-        sent_ns = _said_by_majority(self._answered, _applied_seats(self._core))
+        sent_ns = _majority_value(self._answered, _applied_seats(self._core))
         return 0 if sent_ns is None else sent_ns + length_ns
 
     def _lease_index(self) -> int:
@@ -127,18 +127,18 @@ class Pulses:
         for voter in _applied_seats(core):
             if voter != core.node_id:
                 core.exchange.send(voter, pulse)
-        self._take_promise(core.node_id, Said(core.store_id, now_ns))
+        self._take_promise(core.node_id, Reported(core.store_id, now_ns))
 
     def take_answer(self, voter: str, store_id: int, answer: Mapping[str, Any]) -> None:
         """Take a voter's answer to a pulse. One that refuses promises again for a newer lease, so ask for that."""
         if answer["incarnation"] != self._core.incarnation:
             return  # The time in it is that of another process, perhaps on another machine.
         if answer["is_promised"]:
-            self._take_promise(voter, Said(store_id, answer["sent_ns"]))
+            self._take_promise(voter, Reported(store_id, answer["sent_ns"]))
         elif answer["lease"] == self._lease_index():
             self._core.lease.renew_soon()
 
-    def _take_promise(self, voter: str, promise: Said) -> None:
+    def _take_promise(self, voter: str, promise: Reported) -> None:
         _note(self._answered, voter, promise)
         self._core.lease.extend()
 
@@ -156,7 +156,7 @@ class Voter:
         self._promised_ns: dict[str, int] = {}  # when this node has last promised to each holder
         self._withdrawn: dict[str, int] = {}  # the newest lease of each holder from which it has withdrawn
         self._seen: dict[str, int] = {}  # the lease of each holder at the last look
-        self._looked_ns = core.clock.now_ns()
+        self._checked_ns = core.clock.now_ns()
         self._awake_ns = 0  # After a pause of its own, this node reads the pulses that wait for it until then.
 
     def _refuses(self, holder: str, lease: int) -> bool:
@@ -169,13 +169,13 @@ class Voter:
             self._promised_ns[holder] = self._core.clock.now_ns()
         self._core.exchange.send(holder, {**pulse, "type": "pulse_response", "is_promised": int(is_promised)})
 
-    def look(self, now_ns: int) -> int:
+    def check(self, now_ns: int) -> int:
         """Withdraw from the leases whose promises have run out, or say so again. Returns when the next one runs out."""
         core = self._core
         params = core.replica.machine.params
-        if now_ns - self._looked_ns > voter_ns(params) // 2:
+        if now_ns - self._checked_ns > voter_ns(params) // 2:
             self._awake_ns = now_ns + _interval_ns(params)
-        self._looked_ns = now_ns
+        self._checked_ns = now_ns
         next_ns = AFTER_ALL_NS
         for record in self._holders():
             ends_ns = max(self._promise_ends_ns(record, now_ns), self._awake_ns)
@@ -212,8 +212,8 @@ class Voter:
         """Tell all nodes, because the holder may be the leader, and then the next leader should know at once."""
         core = self._core
         self._withdrawn[holder] = max(lease, self._withdrawn.get(holder, self._refused_at_start))
-        core.exchange.tell_all({"type": "withdrawal", "node": holder.encode(), "lease": lease})
-        core.short_lease.early_ends.note(holder, core.node_id, Said(core.store_id, lease))
+        core.exchange.broadcast({"type": "withdrawal", "node": holder.encode(), "lease": lease})
+        core.short_lease.early_ends.note(holder, core.node_id, Reported(core.store_id, lease))
 
 
 class EarlyEnds:
@@ -221,10 +221,10 @@ class EarlyEnds:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self.withdrawals: dict[str, dict[str, Said]] = {}  # by holder and voter. It is empty nearly always.
+        self.withdrawals: dict[str, dict[str, Reported]] = {}  # by holder and voter. It is empty nearly always.
         self._asked: dict[str, Ticket] = {}  # by holder, the last proposal
 
-    def note(self, holder: str, voter: str, withdrawal: Said) -> None:
+    def note(self, holder: str, voter: str, withdrawal: Reported) -> None:
         """Take note that a voter has withdrawn from that lease of the holder, and from all before it."""
         if holder != self._core.node_id and holder in self._core.replica.machine.nodes:
             _note(self.withdrawals.setdefault(holder, {}), voter, withdrawal)
@@ -233,18 +233,18 @@ class EarlyEnds:
         """Propose the ends that are due, and forget the withdrawals from leases that are over or were renewed."""
         core = self._core
         machine = core.replica.machine
-        for holder, said in list(self.withdrawals.items()):
+        for holder, reported in list(self.withdrawals.items()):
             record = machine.nodes.get(holder)
             lease = record.lease_index if record is not None and record.lease_until_ms > machine.clock_ms else 0
-            if record is None or not lease or all(one.number < lease for one in said.values()):
+            if record is None or not lease or all(one.number < lease for one in reported.values()):
                 del self.withdrawals[holder]  # A voter that is ahead of this replica says it again.
                 self._asked.pop(holder, None)
-            elif self._is_withdrawn(said, lease) and self._may_ask(record):
+            elif self._is_withdrawn(reported, lease) and self._may_ask(record):
                 self._asked[holder] = Ticket(Request(ops.end_lease, (holder, lease), OWN_TIMEOUT_MS))
                 core.submit(self._asked[holder])
 
-    def _is_withdrawn(self, said: Mapping[str, Said], lease: int) -> bool:
-        return (_said_by_majority(said, _applied_seats(self._core)) or 0) >= lease
+    def _is_withdrawn(self, reported: Mapping[str, Reported], lease: int) -> bool:
+        return (_majority_value(reported, _applied_seats(self._core)) or 0) >= lease
 
     def _may_ask(self, record: NodeRecord) -> bool:
         """Return whether this node leads and expects no refusal, because each refusal is an audit event."""
@@ -288,7 +288,7 @@ class ShortLease:
         now_ns = core.clock.now_ns()
         if now_ns >= self.pulses.due_ns:
             self.pulses.send(now_ns)
-        next_ns = self.voter.look(now_ns)
+        next_ns = self.voter.check(now_ns)
         self.early_ends.propose()
         self._timer.set(min(next_ns, self.pulses.due_ns))
 
@@ -308,13 +308,13 @@ class ShortLease:
             self.pulses.take_answer(peer_id, peer.store_id, message)
         else:
             holder = message["node"].decode(errors="replace")
-            self.early_ends.note(holder, peer_id, Said(peer.store_id, message["lease"]))
+            self.early_ends.note(holder, peer_id, Reported(peer.store_id, message["lease"]))
 
     def has_withdrawn(self, voter: str, holder: str) -> bool:
         """Return whether this node knows that the voter has withdrawn from the holder's current logged lease."""
         record = self._core.replica.machine.nodes.get(holder)
-        said = self.early_ends.withdrawals.get(holder, {}).get(voter)
-        return record is not None and said is not None and 0 < record.lease_index <= said.number
+        reported = self.early_ends.withdrawals.get(holder, {}).get(voter)
+        return record is not None and reported is not None and 0 < record.lease_index <= reported.number
 
     def delays_join(self, now_ns: int) -> bool:
         """Return whether this process should not join yet, because the lease of the former one is about to end early.
@@ -328,5 +328,5 @@ class ShortLease:
         if core.raft.last_applied < core.journal.last_index:
             return True  # This replica cannot tell yet.
         machine = core.replica.machine
-        former = machine.nodes.get(core.node_id)
-        return former is not None and former.lease_index > 0 and former.lease_until_ms > machine.clock_ms
+        previous = machine.nodes.get(core.node_id)
+        return previous is not None and previous.lease_index > 0 and previous.lease_until_ms > machine.clock_ms

@@ -58,7 +58,7 @@ def raft_timing(config: ClusterConfig, file_config: ClusterConfig | None = None)
         election_timeout_max_ns=timing.election_timeout_max_ms * 1_000_000,
         # Both the leader's clock and a voter's may be wrong, so the drift counts twice.
         read_lease_ns=timing.election_timeout_min_ms * (1_000_000 - 2 * timing.max_clock_drift_ppm),
-        patience_max_ns=max(RaftTiming().patience_max_ns, in_file_ns),
+        backoff_max_ns=max(RaftTiming().backoff_max_ns, in_file_ns),
         heartbeat_interval_ns=timing.heartbeat_interval_ms * 1_000_000,
         append_bytes_max=config.limits.entry_bytes_max,
         inflight_appends_max=config.limits.inflight_entries_max,

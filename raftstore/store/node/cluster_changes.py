@@ -10,7 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from raftstore.errors import ChangeUnknown, Unavailable
-from raftstore.members import ClusterMap, keeping_unsaid
+from raftstore.members import ClusterMap, keeping_unspecified
 from raftstore.store.core.core import Core
 from raftstore.store.core.membership import BUSY
 from raftstore.store.node.waiting import LOOK_AGAIN_S, becomes_true
@@ -42,7 +42,7 @@ async def bootstrap(core: Core, asked_by: str) -> ClusterMap:
             membership.bootstrap(asked_by)
             is_ordered = True
         elif core.journal.map is not None:
-            if is_late and not core.raft.is_beginning:
+            if is_late and not core.raft.is_bootstrapping:
                 return core.journal.map  # The cluster began earlier, and has had no majority since this node started.
         elif not is_ordered and (is_late or (membership.why_never_bootstrap() and not membership.has_begun())):
             raise Unavailable(Reason.CHANGE_REFUSED, f"no cluster can begin here, because {problem}")
@@ -79,7 +79,7 @@ async def change_map(core: Core, wanted: ClusterMap, asked_by: str) -> ClusterMa
     while core.clock.now_ns() < deadline_ns and core.stopped is None:
         now = core.replica.machine.cluster_map
         if now is not None and now.version >= wanted.version - 1:
-            wanted = keeping_unsaid(wanted, now)
+            wanted = keeping_unspecified(wanted, now)
         if now is not None and now.version >= wanted.version:
             if now.as_asked() == wanted.as_asked():
                 return now

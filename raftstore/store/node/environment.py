@@ -47,12 +47,12 @@ class Watchdog:
         *,
         clock: Clock,
         stall_max_ms: int,
-        last_pulse_ns: Callable[[], int],
+        last_tick_ns: Callable[[], int],
         on_stall: Callable[[int], None],
     ) -> None:
         self._clock = clock
         self._stall_max_ns = stall_max_ms * 1_000_000
-        self._last_pulse_ns = last_pulse_ns
+        self._last_tick_ns = last_tick_ns
         self._on_stall = on_stall
         self._stop = threading.Event()
         self._told_for_ns = -1
@@ -72,7 +72,7 @@ class Watchdog:
 
     def look(self) -> None:
         """Compare the time with the loop's last sign of life."""
-        pulse_ns = self._last_pulse_ns()
+        pulse_ns = self._last_tick_ns()
         stalled_ns = self._clock.now_ns() - pulse_ns
         if stalled_ns > self._stall_max_ns and pulse_ns != self._told_for_ns:
             self._told_for_ns = pulse_ns

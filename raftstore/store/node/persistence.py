@@ -41,7 +41,7 @@ from raftstore.store.storage.pinned_disk import PinnedDisk, check_not_copied
 from raftstore.store.storage.replaced_mark import check_not_replaced
 from raftstore.store.storage.store import DirectoryInUseError, Store
 from raftstore.store.storage.values import Entry, HardState, Limits, SnapshotInfo, StoredState
-from raftstore.store.storage.worker import CLOSE_MAX_S, Worker
+from raftstore.store.storage.worker import CLOSE_MAX_S, BaseStorageWorker
 from raftstore.system.descriptors import ADVICE, RESERVE
 from raftstore.system.disk import Disk, OsDisk
 from raftstore.system.wording import counted
@@ -140,7 +140,7 @@ class Persistence:
                 await self._in_thread(self._store.close)
                 self._store = None
             raise
-        self._worker: Worker = self._node.environment.storage_worker(
+        self._worker: BaseStorageWorker = self._node.environment.storage_worker(
             store,
             post=self._node.post,
             on_durable=self._on_durable,
@@ -400,7 +400,9 @@ class Persistence:
 class DiskWatch:
     """Watches the disk of one node. Only the node's event loop uses it."""
 
-    def __init__(self, worker: Worker, directory: str, free_bytes_min: int, report: Callable[[str, str], None]) -> None:
+    def __init__(
+        self, worker: BaseStorageWorker, directory: str, free_bytes_min: int, report: Callable[[str, str], None]
+    ) -> None:
         self._worker = worker
         self._directory = directory
         self._free_bytes_min = free_bytes_min

@@ -185,7 +185,7 @@ class Runtime(Admission):
         self._watchdog = self.environment.watchdog(
             clock=self.clock,
             stall_max_ms=self.core.config.timing.loop_stall_max_ms,
-            last_pulse_ns=lambda: self.core.last_pulse_ns,
+            last_tick_ns=lambda: self.core.last_tick_ns,
             on_stall=self._stalled,
         )
         if not self.config.is_sticky:  # A sticky node has nothing to say to others, so it needs no port.

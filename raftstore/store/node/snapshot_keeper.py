@@ -16,7 +16,7 @@ from raftstore.store.ownership.sweep import DueIndex
 from raftstore.store.storage.snapshot import SnapshotReceiver
 from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import SnapshotInfo
-from raftstore.store.storage.worker import Worker
+from raftstore.store.storage.worker import BaseStorageWorker
 
 Report = Callable[[str, str], None]
 
@@ -27,7 +27,7 @@ class SnapshotKeeper:
     def __init__(
         self,
         store: Store,
-        worker: Worker,
+        worker: BaseStorageWorker,
         on_installed: Callable[[SnapshotInfo, StateMachine, DueIndex], None],
         report: Report,
         failed: Report,

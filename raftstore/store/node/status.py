@@ -23,7 +23,7 @@ from raftstore.store.ownership.records import is_lost, may_act_ms
 from raftstore.store.ownership.sweep import as_swept, ended_with_owner
 from raftstore.store.ownership.ungated import Hold, may_serve
 from raftstore.store.raft.seams import CANDIDATE, LEADER
-from raftstore.store.transport.revocations import Revocations, told_names
+from raftstore.store.transport.revocations import Revocations, shown_names
 from raftstore.system.wording import counted
 from raftstore.types import OpId, Reason, Session
 from raftstore.version import __version__
@@ -167,10 +167,10 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "link_problems": runtime.links.problems(),
         "authority": None if certificates is None else certificates.checked.authority,
         "authorities": None if certificates is None else list(certificates.checked.trusted),
-        "revoked": in_file.told_names(also=in_cluster),
-        "revoked_by_file": in_file.told_names(),
-        "revoked_by_cluster": told_names(in_cluster),
-        "revoked_problems": in_file.told_problems(),
+        "revoked": in_file.shown_names(also=in_cluster),
+        "revoked_by_file": in_file.shown_names(),
+        "revoked_by_cluster": shown_names(in_cluster),
+        "revoked_problems": in_file.shown_problems(),
         "security_events": list(runtime.security_events),
         "last_event_ms": dict(runtime.last_event_ms),
         "last_fenced_ms": runtime.last_fenced_ms,
@@ -370,7 +370,7 @@ def ready(runtime: Runtime, why_not_serving: str | None = None) -> list[tuple[st
 
 def alive(runtime: Runtime) -> list[tuple[str, bool, str]]:
     """Return whether this process works at all, whatever the cluster does: its event loop and its disk answer."""
-    stall_ms = (runtime.clock.now_ns() - runtime.core.last_pulse_ns) // 1_000_000
+    stall_ms = (runtime.clock.now_ns() - runtime.core.last_tick_ns) // 1_000_000
     limit_ms = runtime.core.config.timing.loop_stall_max_ms
     failed = runtime.failed
     disk_ok, disk_detail = runtime.persistence.watch.health()

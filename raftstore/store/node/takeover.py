@@ -132,7 +132,7 @@ class Takeovers:
                     raise  # Otherwise somebody else has changed the table in the meantime.
         sessions = [record.session_id async for record in self._waiting(gone)]
         core.ask_step()  # This sends the message.
-        core.exchange.tell_all({"type": "take_over", "node": gone.encode(), "asked_by": (asked_by or "").encode()})
+        core.exchange.broadcast({"type": "take_over", "node": gone.encode(), "asked_by": (asked_by or "").encode()})
         self._last_problem = None
         task = self.begin(gone, automatic=False, asked_by=asked_by)
         if task is not None:

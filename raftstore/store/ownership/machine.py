@@ -407,7 +407,7 @@ class StateMachine:
         """Answer a process that is not the current one of its node. Only the join of a new process can succeed."""
         # A process that was replaced may not join again, because that would fence its successor.
         if op[NUMBER_AT] != ops.join.number or (node is not None and step.incarnation in node.former):
-            return step.refuse(op, nodes.why_stranger(node, step.incarnation), None, _session_of(op))
+            return step.refuse(op, nodes.why_not_current(node, step.incarnation), None, _session_of(op))
         if op[SEQ_AT] < low_seq or op[DEADLINE_AT] < step.now_ms:
             return step.refuse(op, Reason.REQUEST_EXPIRED)
         assert step.node_id is not None
@@ -438,7 +438,7 @@ class StateMachine:
         record = self.sessions.get(session_id)
         node = self.nodes.get(actor)
         if node is None or node.incarnation != incarnation:
-            return nodes.why_stranger(node, incarnation)
+            return nodes.why_not_current(node, incarnation)
         if node.left or node.lease_until_ms <= now_ms:
             return Reason.NODE_NOT_LIVE
         if record is None:

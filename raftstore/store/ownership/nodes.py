@@ -69,11 +69,11 @@ def join(step: Step, node: NodeRecord | None, node_id: str, incarnation: int, op
     elif node.incarnation == incarnation:
         joined = node._replace(lease_until_ms=max(node.lease_until_ms, until_ms))
     else:
-        former = (*node.former, node.incarnation)[-FORMER_INCARNATIONS_MAX:]
+        previous = (*node.former, node.incarnation)[-FORMER_INCARNATIONS_MAX:]
         # The process that is replaced now may act until its lease ends, and those before it until the fence. If it has
         # left, `leave` has ended its lease, and there is nothing to wait for.
         fence_ms = max(node.fence_until_ms, node.lease_until_ms)
-        joined = NodeRecord(node_id, incarnation, until_ms, fence_ms, False, False, former)
+        joined = NodeRecord(node_id, incarnation, until_ms, fence_ms, False, False, previous)
     _put(step, joined._replace(lease_index=_lease_index(step), lost_index=_lost_index(step, node)))
     step.note("NodeJoined", op[NUMBER_AT], op[SEQ_AT])
     return _OK
@@ -202,16 +202,16 @@ def change_table(step: Step, _actor: NodeRecord, op: Op) -> Result:
     machine = step.machine
     if expected_version != machine.table.version:
         return step.refuse(op, Reason.VERSION_MISMATCH)
-    former = machine.table
+    previous = machine.table
     pairs = [(name, value) for name, value in changes]
-    entries = with_changes(former.entries, pairs)
-    may_use_reserve = has_reserve(machine.cluster_map) and room_needed(former.entries, dict(pairs)) <= 0
+    entries = with_changes(previous.entries, pairs)
+    may_use_reserve = has_reserve(machine.cluster_map) and room_needed(previous.entries, dict(pairs)) <= 0
     if len(entries) > TABLE_ENTRIES_MAX + (TABLE_RESERVE if may_use_reserve else 0):
         return step.refuse(op, Reason.LIMIT_EXCEEDED)
     machine.table = Table(expected_version + 1, entries)
     touched = [name for name, _ in changes]
     machine.table_journal.note(machine.table.version, touched)
-    machine.ungated.follow(former, machine.table, touched)
+    machine.ungated.follow(previous, machine.table, touched)
     names = " ".join(f"{'-' if value is None else '+'}{name}" for name, value in changes)
     step.note("TableChanged", kind, seq, f"version={machine.table.version} {names}")
     return _OK
@@ -238,7 +238,7 @@ def forget_removed(step: Step) -> None:
         step.node_changed = True
 
 
-def why_stranger(node: NodeRecord | None, incarnation: int) -> Reason:
+def why_not_current(node: NodeRecord | None, incarnation: int) -> Reason:
     """Return the reason with which the machine refuses a process that is not the current one of its node."""
     return Reason.NODE_FENCED if node is not None and incarnation in node.former else Reason.NODE_NOT_LIVE
 

@@ -32,38 +32,38 @@ RESTORED = "RESTORED"  # the reason in the record of each session
 
 
 def begin_again(
-    former: StateMachine, cluster_map: ClusterMap, *, wall_ms: int, above: int = 0, end_sessions: bool = False
+    previous: StateMachine, cluster_map: ClusterMap, *, wall_ms: int, above: int = 0, end_sessions: bool = False
 ) -> StateMachine:
-    """Return the state with which a restored cluster begins. `former` must have a cluster map, and does not change.
+    """Return the state with which a restored cluster begins. `previous` must have a cluster map, and does not change.
 
     `cluster_map` is the first map of the new cluster. Every number is greater than `above` and than the wall time in
     microseconds. With `end_sessions` all sessions have ended.
     """
-    assert former.cluster_map is not None
+    assert previous.cluster_map is not None
     machine = StateMachine()
     machine.cluster_map = cluster_map
     machine.params = params_of(cluster_map)
-    machine.index = former.index
-    machine.head = former.head
-    machine.event_seq = former.event_seq
-    machine.sessions.had_values = former.sessions.had_values
-    machine.sessions.had_tokens = former.sessions.had_tokens
+    machine.index = previous.index
+    machine.head = previous.head
+    machine.event_seq = previous.event_seq
+    machine.sessions.had_values = previous.sessions.had_values
+    machine.sessions.had_tokens = previous.sessions.had_tokens
     # Times to live went on while the cluster stood still. The wall clock counts no further than after any other stop.
-    stopped_ms = max(0, wall_ms - former.last_wall_ms) if former.last_wall_ms else 0
-    machine.clock_ms = former.clock_ms + min(stopped_ms, int(former.params["clock_resume_max_ms"]))
-    running_ms = [max(node.lease_until_ms, node.fence_until_ms) - former.clock_ms for node in former.nodes.values()]
-    lease_ms = max(lease_length_ms(former.params), lease_length_ms(machine.params), *running_ms)
-    for node_id in dict.fromkeys((*former.nodes, *former.cluster_map.node_ids)):
-        node = former.nodes.get(node_id)
+    stopped_ms = max(0, wall_ms - previous.last_wall_ms) if previous.last_wall_ms else 0
+    machine.clock_ms = previous.clock_ms + min(stopped_ms, int(previous.params["clock_resume_max_ms"]))
+    running_ms = [max(node.lease_until_ms, node.fence_until_ms) - previous.clock_ms for node in previous.nodes.values()]
+    lease_ms = max(lease_length_ms(previous.params), lease_length_ms(machine.params), *running_ms)
+    for node_id in dict.fromkeys((*previous.nodes, *previous.cluster_map.node_ids)):
+        node = previous.nodes.get(node_id)
         gone = () if node is None else (*node.former, node.incarnation)[-FORMER_INCARNATIONS_MAX:]
         until_ms = machine.clock_ms + lease_ms
         machine.nodes[node_id] = NodeRecord(node_id, FORMER_CLUSTER, until_ms, 0, False, False, gone)
         machine.remembered[node_id] = Remembered()
-    greatest = max((record.state_version for record in former.sessions.values()), default=0)
-    number = machine.floor = max(wall_ms * 1_000, greatest, former.floor, former.table.version, above) + 1
-    machine.table = former.table._replace(version=number)
+    greatest = max((record.state_version for record in previous.sessions.values()), default=0)
+    number = machine.floor = max(wall_ms * 1_000, greatest, previous.floor, previous.table.version, above) + 1
+    machine.table = previous.table._replace(version=number)
     reattach_by_ms = machine.clock_ms + lease_ms + int(machine.params["reattach_window_ms"])
-    for record in former.sessions.values():
+    for record in previous.sessions.values():
         new = _without_owner(record, number, None if end_sessions else reattach_by_ms)
         is_unreleased = record.state != TERMINATED or record.fence_until_ms > 0
         if new.state == TERMINATED and is_unreleased and machine.level >= UNGATED_LEVEL:

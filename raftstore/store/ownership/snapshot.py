@@ -281,13 +281,13 @@ class _Reader:
 
     def _node(self, fields: Any) -> None:
         _check(type(fields) is list and len(fields) in self._node_field_counts, "node")
-        node_id, incarnation, lease_ms, fence_ms, draining, left, former, low_seq, *later = fields
+        node_id, incarnation, lease_ms, fence_ms, draining, left, previous, low_seq, *later = fields
         _check(is_id(node_id) and node_id not in self._machine.nodes, "node id")
-        _check(type(former) is list, "former incarnations")
-        _check(all(is_number(n, 0, INCARNATION_MAX) for n in (incarnation, *former)), "incarnation")
+        _check(type(previous) is list, "former incarnations")
+        _check(all(is_number(n, 0, INCARNATION_MAX) for n in (incarnation, *previous)), "incarnation")
         _check(all(is_number(n, 0, 2 * NUMBER_MAX) for n in (lease_ms, fence_ms, *later)), "lease")
         _check(type(draining) is bool and type(left) is bool and is_number(low_seq, 0, SEQ_MAX), "node")
-        node = NodeRecord(node_id, incarnation, lease_ms, fence_ms, draining, left, tuple(former), *later)
+        node = NodeRecord(node_id, incarnation, lease_ms, fence_ms, draining, left, tuple(previous), *later)
         self._machine.nodes[node_id] = node
         self._machine.remembered[node_id] = Remembered(low_seq)
 

@@ -22,9 +22,9 @@ class TableJournal:
         self._names.append(names)
         self._version = version
 
-    def between(self, former: int, later: int) -> list[str] | None:
+    def between(self, previous: int, later: int) -> list[str] | None:
         """Return each name once in which two versions may differ, or None if that is not known any more."""
-        if not self._version - len(self._names) <= former <= later <= self._version:
+        if not self._version - len(self._names) <= previous <= later <= self._version:
             return None
-        newest_first = list(islice(reversed(self._names), self._version - later, self._version - former))
+        newest_first = list(islice(reversed(self._names), self._version - later, self._version - previous))
         return list(dict.fromkeys(chain.from_iterable(reversed(newest_first))))

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 UNGATED_LEVEL = 2  # the first protocol level at which the machine applies these rules
 # At level 1 a gateway does not report its releases. But one that cannot release a session stops well within this time.
 # Then a session that others have ended may begin at another node.
-RELEASE_PATIENCE_MS = 30_000
+RELEASE_TIMEOUT_MS = 30_000
 
 
 class Hold(NamedTuple):
@@ -63,9 +63,9 @@ class UngatedEntries:
             self._table = table
         return self._found
 
-    def follow(self, former: Table, table: Table, names: Iterable[str]) -> None:
+    def follow(self, previous: Table, table: Table, names: Iterable[str]) -> None:
         """Take note that a change of these names has made a new table. If it concerns no report, all stays true."""
-        if former is self._table and not any(name.startswith(GATEWAYS) for name in names):
+        if previous is self._table and not any(name.startswith(GATEWAYS) for name in names):
             self._table = table
 
 
@@ -123,4 +123,4 @@ def _has_had_time(machine: StateMachine, owner: NodeRecord, report: GatewayRepor
         return False  # Its present process has not looked into the data path yet.
     if ended.reason == REATTACH_WINDOW and not is_lost(owner, machine.clock_ms):
         return True  # The session had no binding for that whole window.
-    return acts_until_ms(owner) - machine.jumped_ms >= ended.fence_until_ms + RELEASE_PATIENCE_MS
+    return acts_until_ms(owner) - machine.jumped_ms >= ended.fence_until_ms + RELEASE_TIMEOUT_MS

@@ -52,7 +52,7 @@ LONG_AGO_NS = -(1 << 62)  # before any time that a clock shows
 ORDINARY_FAILURES = 3  # So many elections may fail by chance. A node backs off after them.
 DOUBLINGS_MAX = 12  # They lead from the shortest timeout that a cluster can have to the longest.
 CALM_NS = 10_000_000_000  # A follower forgets failed elections when it hears a leader so long after the last one.
-FOUNDING_INDEX = FOUNDING_TERM = 1  # where the first cluster map stands in the log, and its term
+BOOTSTRAP_INDEX = BOOTSTRAP_TERM = 1  # where the first cluster map stands in the log, and its term
 
 
 class Elections(Seams, ABC):
@@ -63,7 +63,7 @@ class Elections(Seams, ABC):
         self._cluster_ms = cluster_ms
         self.is_installing = False  # whether the state is being restored from a received snapshot
         self._election_deadline_ns = 0  # when this node campaigns, unless it hears a leader before
-        self._helps_nobody_until_ns = LONG_AGO_NS  # until when it has promised its leader to help no candidate
+        self._refuses_votes_until_ns = LONG_AGO_NS  # until when it has promised its leader to help no candidate
         self._is_campaigning = False  # whether it has asked for votes, and has known no leader since
         self._failures = 0  # how many of its campaigns and leaderships have run out of time lately
         self._failed_ns = LONG_AGO_NS  # when the last one did
@@ -81,13 +81,13 @@ class Elections(Seams, ABC):
 
     # --- timing -----------------------------------------------------------------------------------------
     @property
-    def patience_ns(self) -> int:
+    def effective_timeout_ns(self) -> int:
         """How long this node waits for others at least: the minimum election timeout, or more while elections fail."""
         timeout_ns = self.timing.election_timeout_min_ns
         doublings = min(self._failures - ORDINARY_FAILURES, DOUBLINGS_MAX)
         if doublings <= 0:
             return timeout_ns
-        return max(timeout_ns, min(timeout_ns << doublings, self.timing.patience_max_ns))
+        return max(timeout_ns, min(timeout_ns << doublings, self.timing.backoff_max_ns))
 
     def _note_failure(self, now: int) -> None:
         """Count a campaign or a leadership that has ended because a majority did not answer in time."""
@@ -102,7 +102,7 @@ class Elections(Seams, ABC):
             self._failures = 0
 
     def _reset_election_deadline(self, now: int) -> None:
-        low = self.patience_ns
+        low = self.effective_timeout_ns
         high = self.timing.election_timeout_max_ns
         if self._failures > ORDINARY_FAILURES:
             high = max(high, 2 * low)  # The two timeouts may be so close that the votes are split each time.
@@ -125,13 +125,13 @@ class Elections(Seams, ABC):
         in memory only. When the disk works again, that term would depose a healthy leader.
         """
         is_fit = self.has_seat and not self.is_installing and self.journal.disk < DiskState.STALLED
-        if self.is_beginning:
-            is_fit = is_fit and self.is_founder and self._is_founded()
+        if self.is_bootstrapping:
+            is_fit = is_fit and self.is_founder and self._all_have_first_map()
         return is_fit and self.sees_majority()
 
     # --- the founding -----------------------------------------------------------------------------------
     @property
-    def is_beginning(self) -> bool:
+    def is_bootstrapping(self) -> bool:
         """Whether the log ends with the first cluster map, so that this cluster has never had a leader."""
         journal = self.journal
         is_first = journal.map is not None and journal.map.version == 1
@@ -142,34 +142,34 @@ class Elections(Seams, ABC):
         """Whether this member has founded the cluster, or must finish that. It is the one with the smallest id."""
         return self.has_seat and self.self_id == min(self.seats)
 
-    def _is_founded(self) -> bool:
+    def _all_have_first_map(self) -> bool:
         """Whether all other members are connected and know the cluster, so that the founder may begin to lead."""
         return all(self.is_connected(p) and self.peers[p].cluster_id == self.cluster_id for p in self.peer_ids)
 
-    def found_cluster(self, payload: bytes) -> None:
+    def bootstrap_cluster(self, payload: bytes) -> None:
         """Begin a new cluster with this map entry. The log of this node must be empty, and the map must seat it."""
-        self._store_founding(payload)
+        self._store_first_map(payload)
         for peer in self.peer_ids:
-            self._go_on_founding(peer)
+            self._continue_bootstrap(peer)
         self._election_deadline_ns = self.clock.now_ns()
 
-    def _store_founding(self, payload: bytes) -> None:
+    def _store_first_map(self, payload: bytes) -> None:
         if self.journal.last_index > 0:
             raise InvariantViolation("a cluster would be founded on a log that is not empty")
-        if self.term < FOUNDING_TERM:
-            self._set_term(FOUNDING_TERM, None)
-        self._add(NEW_MAP + payload, FOUNDING_INDEX, FOUNDING_TERM)
+        if self.term < BOOTSTRAP_TERM:
+            self._set_term(BOOTSTRAP_TERM, None)
+        self._add(NEW_MAP + payload, BOOTSTRAP_INDEX, BOOTSTRAP_TERM)
 
-    def _go_on_founding(self, peer: str) -> None:
+    def _continue_bootstrap(self, peer: str) -> None:
         """Send the first cluster map to a member that does not know it yet. If all know it, campaign at once.
 
         The founder calls this at each connection. So an interrupted founding goes on after a restart.
         """
-        if not self.is_beginning or not self.is_founder or not self.is_connected(peer):
+        if not self.is_bootstrapping or not self.is_founder or not self.is_connected(peer):
             return
         if not self.peers[peer].cluster_id:
             self._send(peer, "first_map", entry=self.journal[-1][0][1:])
-        elif self._is_founded():
+        elif self._all_have_first_map():
             self._election_deadline_ns = self.clock.now_ns()
 
     def _on_first_map(self, peer: str, message: Message, now: int) -> None:
@@ -177,27 +177,27 @@ class Elections(Seams, ABC):
         entry = read_map_entry(message["entry"])
         member = None if entry is None else entry.cluster_map.member(self.self_id)
         if self.journal.last_index == 0 and member is not None and member.store_id in (0, self.store_id):
-            self._store_founding(message["entry"])
+            self._store_first_map(message["entry"])
 
     def _promise_to_leader(self, now: int, election_timeout_min_ns: int) -> None:
         """Help no candidate for the minimum election timeout. Every answer to a leader makes this promise.
 
         The leader relies on it when it answers reads without asking anybody.
         """
-        self._helps_nobody_until_ns = max(self._helps_nobody_until_ns, now + election_timeout_min_ns)
+        self._refuses_votes_until_ns = max(self._refuses_votes_until_ns, now + election_timeout_min_ns)
 
     def _may_have_heard_leader(self, now: int) -> None:
         """At the start, keep the promise that the process before this one may have given to a leader just now.
 
         A leader relies only on nodes that have acknowledged an entry of its term, so one without entries owes nothing.
         """
-        if self.journal.last_index and not self.is_beginning:
+        if self.journal.last_index and not self.is_bootstrapping:
             self._promise_to_leader(now, self.timing.election_timeout_min_ns)
 
     def _hears_leader(self, now: int) -> bool:
         """Whether this node must not help a candidate, because a leader relies on it."""
         # A leader never helps. If it has lost its majority, it steps down by itself.
-        return self.role == LEADER or now < self._helps_nobody_until_ns
+        return self.role == LEADER or now < self._refuses_votes_until_ns
 
     # --- campaigning ---------------------------------------------------------------------------------------
     def _start_pre_vote(self, now: int) -> None:

@@ -123,7 +123,7 @@ class HardenedSyncObj(Snapshots):
         peer.cluster_id = cluster_id
         self._SyncObj__onNodeConnected(peer)
         self._restart_probes(peer_id)
-        self._go_on_founding(peer_id)
+        self._continue_bootstrap(peer_id)
 
     def peer_disconnected(self, peer_id: str) -> None:
         """Take note that a connection has ended."""
@@ -254,7 +254,7 @@ class HardenedSyncObj(Snapshots):
     def _is_eligible(self, peer: str) -> bool:
         """Whether a member can take over now: it is connected, has a seat, answers, and says that its disk is fine."""
         progress = self._progress[peer]
-        is_heard = self.clock.now_ns() - progress.received_ns <= self.patience_ns
+        is_heard = self.clock.now_ns() - progress.received_ns <= self.effective_timeout_ns
         return self.is_connected(peer) and progress.votes and progress.disk_is_fine and is_heard
 
     def _tick_transfer(self, now: int) -> None:
@@ -267,7 +267,7 @@ class HardenedSyncObj(Snapshots):
             self._transfer_due_ns = now + self.timing.heartbeat_interval_ns
             # Voters help the target although they have heard this leader just now. So it must not answer reads alone
             # any more, not even if the target does nothing, because the message may arrive at any time.
-            self._has_set_voters_free = True
+            self._has_sent_timeout_now = True
             self.read_lease_until_ns = 0
             self._send(self._transfer_target, "timeout_now")
 
@@ -298,7 +298,7 @@ class HardenedSyncObj(Snapshots):
         That means that a directory had everything a heartbeat before, at some time within the last election timeout.
         """
         self._note_caught_up()
-        since_ns = self.clock.now_ns() - self.patience_ns
+        since_ns = self.clock.now_ns() - self.effective_timeout_ns
         able = {
             (p, v.store_id) for p, v in self._progress.items() if self.is_connected(p) and v.caught_up_ns > since_ns
         }

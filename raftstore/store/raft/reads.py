@@ -75,7 +75,7 @@ class Reads(Replication):
         than half of the lease is left, the answers are not looked at, because that would gain nothing.
         """
         shows_all = self.is_leader_ready and self.last_applied >= self.commit_index
-        if not shows_all or self._has_set_voters_free:
+        if not shows_all or self._has_sent_timeout_now:
             self.read_lease_until_ns = 0
         elif self.read_lease_until_ns - now < self.timing.read_lease_ns // 2:
             since = max(self._noop_index, self.journal.map_index)

@@ -59,7 +59,7 @@ class Progress:
 
     def __init__(self, last_index: int, now_ns: int, store_id: int = 0) -> None:
         self.match = 0
-        self.former_match = 0  # what this data directory had acknowledged on earlier connections
+        self.previous_match = 0  # what this data directory had acknowledged on earlier connections
         self.next = last_index + 1
         self.state = PROBE
         self.paused = False  # whether a probe was sent since the last heartbeat and is not answered yet
@@ -114,8 +114,8 @@ class Progress:
             known = 0
             self.acked_probe = 0
             self.confirmed_ns = LONG_AGO_NS
-            self.former_match = 0
-        self.former_match = max(self.former_match, known)
+            self.previous_match = 0
+        self.previous_match = max(self.previous_match, known)
         self.disk_is_fine = False
         self.caught_up_ns = LONG_AGO_NS
         self.match = 0
@@ -160,9 +160,9 @@ class Progress:
             self.next = max(self.match + 1, min(hint_next, rejected_prev))
             self.paused = False
 
-    def is_stuck(self, now_ns: int, patience_ns: int) -> bool:
-        """Return whether messages must have been lost, because no answer has brought anything new for `patience_ns`."""
-        return bool(self.inflight) and now_ns - self.moved_ns > patience_ns
+    def is_stuck(self, now_ns: int, timeout_ns: int) -> bool:
+        """Return whether messages must have been lost, because no answer has brought anything new for `timeout_ns`."""
+        return bool(self.inflight) and now_ns - self.moved_ns > timeout_ns
 
     def _clear_inflight(self) -> None:
         self.inflight.clear()
@@ -187,7 +187,7 @@ class Replication(Elections):
         self._lone_entry = (0, 0)  # An entry that only some followers have got, and until when they have time for it.
         self._verified = (0, 0)  # (term, entry): up to there this log equals that of the leader of this term.
         self._noop_index = 0  # the first entry of this leader's term
-        self._has_set_voters_free = False  # whether this leader has asked somebody to take over, in this term
+        self._has_sent_timeout_now = False  # whether this leader has asked somebody to take over, in this term
 
     # --- what the layers above implement ----------------------------------------------------------------
     @abstractmethod
@@ -203,7 +203,7 @@ class Replication(Elections):
         self._is_campaigning = False
         self._progress = {}
         self._follow_members(now)
-        self._has_set_voters_free = False
+        self._has_sent_timeout_now = False
         self._heartbeat_due_ns = now
         self._large_index = 0
         self._noop_index = self._heartbeat_index = self._recent_commit = self._append_own(NO_OP)
@@ -219,9 +219,9 @@ class Replication(Elections):
 
     def _follow_members(self, now: int) -> None:
         """Feed exactly the members of the newest cluster map, and note whose acknowledgements count."""
-        former, self._progress = self._progress, {}
+        previous, self._progress = self._progress, {}
         for peer in self.peer_ids:
-            progress = former.get(peer) or Progress(self.journal.last_index, now, self.peers[peer].store_id)
+            progress = previous.get(peer) or Progress(self.journal.last_index, now, self.peers[peer].store_id)
             progress.votes = self._is_seated(peer)
             progress.is_learner = peer in self.learner_ids
             self._progress[peer] = progress
@@ -250,7 +250,7 @@ class Replication(Elections):
         """Send a heartbeat when it is time. Step down if no majority has answered for too long (H10)."""
         if self.role != LEADER or now < self._heartbeat_due_ns:
             return
-        if now - self._quorum_confirmed_ns(now) > self.patience_ns:
+        if now - self._quorum_confirmed_ns(now) > self.effective_timeout_ns:
             self._step_down()
             self._note_failure(now)
             self._reset_election_deadline(now)
@@ -262,7 +262,7 @@ class Replication(Elections):
         self._broadcast_heartbeat(now)
         for progress in self._progress.values():
             progress.paused = False
-            if progress.is_stuck(now, self.patience_ns):
+            if progress.is_stuck(now, self.effective_timeout_ns):
                 progress.probe()
 
     def _note_caught_up(self) -> None:
@@ -327,7 +327,7 @@ class Replication(Elections):
         is_lone = last == self.commit_index + 1 and len(self.journal[-1][0]) <= self.timing.lone_entry_bytes_max
         if not is_lone or (index == last and now >= until_ns):
             return None
-        patience_ns = self.timing.lone_answer_max_ns
+        timeout_ns = self.timing.lone_answer_max_ns
         own_disk_follows = self.journal.durable_index >= self.commit_index
         needed = self.quorum - 1 if own_disk_follows else self.quorum
         first = sorted(
@@ -335,9 +335,9 @@ class Replication(Elections):
             for peer, progress in self._progress.items()
             if progress.is_reliable and self.is_connected(peer)
         )[:needed]
-        if len(first) < needed or any(expected_ns > patience_ns for expected_ns, _ in first):
+        if len(first) < needed or any(expected_ns > timeout_ns for expected_ns, _ in first):
             return None
-        self._lone_entry = (last, until_ns if index == last else now + patience_ns)
+        self._lone_entry = (last, until_ns if index == last else now + timeout_ns)
         return [peer for _, peer in first]
 
     def _expected_ns(self, progress: Progress, now: int) -> int:
@@ -346,10 +346,10 @@ class Replication(Elections):
         A follower where somebody waits gets the entry in any case. So it has an advantage here, and is chosen unless it
         is much slower.
         """
-        patience_ns = self.timing.lone_answer_max_ns
-        if progress.is_stuck(now, patience_ns):
+        timeout_ns = self.timing.lone_answer_max_ns
+        if progress.is_stuck(now, timeout_ns):
             return NEVER_NS
-        return progress.answer_ns - (patience_ns if progress.wanted_commit > progress.sent_commit else 0)
+        return progress.answer_ns - (timeout_ns if progress.wanted_commit > progress.sent_commit else 0)
 
     def _may_rest(self, progress: Progress) -> bool:
         """Whether a follower can wait for the next heartbeat.
@@ -390,10 +390,10 @@ class Replication(Elections):
             return
         while self._may_append(progress):
             self._send_append(peer, progress, now, commit_index)
-        if self._must_tell_commit(progress):
+        if self._must_send_commit(progress):
             self._send_heartbeat(peer, now, probe=0)
 
-    def _must_tell_commit(self, progress: Progress) -> bool:
+    def _must_send_commit(self, progress: Progress) -> bool:
         """Whether somebody at the follower waits for a commit that can be told now.
 
         If nobody waits, the follower hears of a commit with the next message.
@@ -417,7 +417,7 @@ class Replication(Elections):
             return False
         is_busy = self.journal.last_index > self.commit_index + 1
         is_due = is_busy or not self._may_rest(progress)
-        return is_due and (self._may_append(progress) or self._must_tell_commit(progress))
+        return is_due and (self._may_append(progress) or self._must_send_commit(progress))
 
     def _may_append(self, progress: Progress) -> bool:
         if progress.state == PROBE:
@@ -578,9 +578,9 @@ class Replication(Elections):
         if progress is None:
             return
         if not message["success"]:
-            if progress.match < message["rejected"] <= progress.former_match:
+            if progress.match < message["rejected"] <= progress.previous_match:
                 log.warning(LOST_ENTRIES, peer, message["rejected"])
-                progress.former_match = 0
+                progress.previous_match = 0
             progress.reject(message["rejected"], message["next_node_idx"])
             return
         match = message["next_node_idx"] - 1

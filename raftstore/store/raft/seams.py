@@ -54,8 +54,8 @@ class RaftTiming:
     election_timeout_min_ns: int = 300_000_000
     election_timeout_max_ns: int = 600_000_000
     heartbeat_interval_ns: int = 75_000_000
-    # While elections fail, a node doubles its shortest timeout up to this (see Elections.patience_ns).
-    patience_max_ns: int = 300_000_000
+    # While elections fail, a node doubles its shortest timeout up to this (see Elections.effective_timeout_ns).
+    backoff_max_ns: int = 300_000_000
     # How long a leader answers reads alone after a majority has answered it. It must be shorter than the minimum
     # election timeout by the possible drift of two clocks, its own and a voter's (see reads.py).
     read_lease_ns: int = 294_000_000

@@ -32,7 +32,7 @@ DIRECTORY_COPIED = "DIRECTORY_COPIED"  # It leads to a copy, which has the same 
 DIRECTORY_LOST = "DIRECTORY_LOST"  # It leads to no data directory. A restart could meet a half-restored copy.
 
 COPY_MARK = "copied"  # Only the existence of this file counts, so it has no format.
-MISSING_LOOKS_MAX = 20  # how often a missing directory is looked for before the node stops
+MISSING_CHECKS_MAX = 20  # how often a missing directory is looked for before the node stops
 MISSING_PAUSE_S = 0.1
 
 Inode = tuple[int, int]  # with its device
@@ -116,15 +116,15 @@ class PinnedDisk:
     def _check(self) -> None:
         with self._checking:
             if not self.has_changed:
-                self._look()
+                self._verify_path()
         if self.has_changed:
             raise OSError(errno.ESTALE, "this is no longer the directory that the node has opened", self._directory)
 
-    def _look(self) -> None:
+    def _verify_path(self) -> None:
         if self._store_id is None:
             self.has_changed = self._compare() is not _Found.NO_CHANGE
             return
-        for _ in range(MISSING_LOOKS_MAX):
+        for _ in range(MISSING_CHECKS_MAX):
             if self._compare() is _Found.NO_CHANGE:
                 return
             store_id = self._store_id_at_path()

@@ -45,7 +45,7 @@ CLOSE_MAX_S = 10.0  # how long closing a worker waits for the disk
 SNAPSHOT_PAUSE_S = 0.0005  # between two steps of a snapshot, so that other threads get the interpreter
 
 
-class Worker(ABC):
+class BaseStorageWorker(ABC):
     """The part that the real worker and the simulator's share. It numbers, counts and performs the jobs.
 
     All public methods are for the event loop's thread. The constructor takes these functions, and the last three are
@@ -116,7 +116,7 @@ class Worker(ABC):
         if self._asking_space:
             return
         self._asking_space = True
-        self.submit(lambda store: self._post(partial(self._tell_space, store.free_bytes())))
+        self.submit(lambda store: self._post(partial(self._report_space, store.free_bytes())))
 
     # --- snapshots -----------------------------------------------------------------------------------
     def write_snapshot(
@@ -225,7 +225,7 @@ class Worker(ABC):
             self.failure = error
             self._on_failure(error)
 
-    def _tell_space(self, free_bytes: int) -> None:
+    def _report_space(self, free_bytes: int) -> None:
         self._asking_space = False
         self._on_space(free_bytes)
 
@@ -253,7 +253,7 @@ def _once(work: Callable[[], object]) -> Steps:
     yield
 
 
-class StorageWorker(Worker):
+class StorageWorker(BaseStorageWorker):
     """The worker of a real node. It has one thread for the log and one for snapshots.
 
     Call `start` before anything else, and `close` at the end.

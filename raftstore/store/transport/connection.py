@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raftstore.store.transport.links import PeerLinks
 
 PING_BYTES = 8
-FAREWELL_S = 1.0  # how long the last bytes may take to leave before the socket is cut
+LINGER_S = 1.0  # how long the last bytes may take to leave before the socket is cut
 FRAME_COST_BYTES = 96  # the memory that a waiting message needs besides its bytes, so that tiny ones are limited too
 _PINGS_PER_RTT = 4  # On a busy connection a PING is sent only after so many ping intervals, to measure the delay.
 RTT_SAMPLES = 5  # The shortest of so many round trips shows the network, and not a pause of either process.
@@ -200,7 +200,7 @@ class Connection(Accepted):
         self.flush()
         self._finish(reason)
         self._transport.close()
-        asyncio.get_running_loop().call_later(FAREWELL_S, self._transport.abort)
+        asyncio.get_running_loop().call_later(LINGER_S, self._transport.abort)
 
     def close(self, reason: LinkEvent) -> None:
         """Cut the connection at once. Queued messages are lost. The owner hears of the end before this returns."""

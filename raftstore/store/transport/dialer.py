@@ -33,7 +33,7 @@ INSECURE = "without certificates, nodes may use loopback addresses only (do not 
 class Dialer:
     """Keeps one other node connected, until `stop`. `addresses` are tried in this order.
 
-    Of two nodes, the one with the larger id opens a connection only if there has been none for `patience_ms`.
+    Of two nodes, the one with the larger id opens a connection only if there has been none for `dial_delay_ms`.
     """
 
     def __init__(self, links: PeerLinks, peer_id: str, addresses: Sequence[Endpoint]) -> None:
@@ -41,7 +41,7 @@ class Dialer:
         self._limits = links.limits
         self._peer_id = peer_id
         self._addresses = addresses
-        self._patience_ms = 0 if dials_first(links.node_id, peer_id) else links.limits.patience_ms
+        self._dial_delay_ms = 0 if dials_first(links.node_id, peer_id) else links.limits.dial_delay_ms
         self._backoff_ms = links.limits.backoff_min_ms
         self._alone_since_ns = links.clock.now_ns()
         self._woken = asyncio.Event()
@@ -51,7 +51,7 @@ class Dialer:
         """Use other addresses from the next attempt on. It begins at once, unless the other node should dial first."""
         if addresses != self._addresses:
             self._addresses = addresses
-            if not self._patience_ms:
+            if not self._dial_delay_ms:
                 self._woken.set()
 
     def wake(self) -> None:
@@ -68,7 +68,7 @@ class Dialer:
         self.task.cancel()
 
     async def _run(self) -> None:
-        delay_ms: float = self._patience_ms
+        delay_ms: float = self._dial_delay_ms
         while True:
             await self._pause(delay_ms)
             connection = self._links.current.get(self._peer_id) or await self._dial()
@@ -79,7 +79,7 @@ class Dialer:
             await asyncio.wait([connection.ended])
             self._alone_since_ns = self._links.clock.now_ns()
             lasted_ms = (self._alone_since_ns - connection.opened_ns) // 1_000_000
-            delay_ms = max(self._patience_ms, self.backoff_ms(lasted_ms))
+            delay_ms = max(self._dial_delay_ms, self.backoff_ms(lasted_ms))
 
     def backoff_ms(self, lasted_ms: int | None) -> float:
         """Return how many milliseconds to wait before the next attempt. The time doubles, and part of it is random.

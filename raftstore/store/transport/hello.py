@@ -202,7 +202,7 @@ def judge(
         _wrong_cluster(hello, local, certified)
         or _wrong_identity(hello, certified, dialed)
         or _own_name(hello, local)
-        or _other_founding(hello, local, known)
+        or _other_cluster_id(hello, local, known)
         or _no_common_level(hello, local, known)
         or _not_a_member(hello, local, known, founders)
     )
@@ -247,7 +247,7 @@ def _own_name(hello: Hello, local: LocalIdentity) -> Refusal | None:
     return Refusal(RefusalReason.SELF_CONNECTION, detail)
 
 
-def _other_founding(hello: Hello, local: LocalIdentity, known: KnownMap) -> Refusal | None:
+def _other_cluster_id(hello: Hello, local: LocalIdentity, known: KnownMap) -> Refusal | None:
     if "" in (hello.cluster_id, known.cluster_id) or hello.cluster_id == known.cluster_id:
         return None
     if known.has_led and is_successor(known.cluster_id, of=hello.cluster_id):

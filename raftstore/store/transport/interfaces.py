@@ -47,7 +47,7 @@ class LinkLimits(AcceptLimits):
     # starts over after a connection that has lasted for at least the second value.
     backoff_min_ms: int = 50
     backoff_max_ms: int = 1_000
-    patience_ms: int = 1_000  # Of two nodes, the one with the larger id dials after so long without a connection.
+    dial_delay_ms: int = 1_000  # Of two nodes, the one with the larger id dials after so long without a connection.
     # How many nodes that this one does not know may be connected. Their cluster maps may be newer than the one here. If
     # there are more, the oldest such connection ends (ACCEPT_LIMIT).
     unknown_peers_max: int = 64
@@ -109,7 +109,7 @@ class LinkHandler(Protocol):
         """Called after all messages that arrived together. This is the best moment to send the answers."""
 
 
-class PeerInfo(NamedTuple):
+class LinkInfo(NamedTuple):
     """How the connection to a peer is at the moment."""
 
     incarnation: int  # the random number of the peer's process

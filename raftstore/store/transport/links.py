@@ -28,7 +28,7 @@ from raftstore.errors import TransportError
 from raftstore.members import Hello
 from raftstore.members.lineage import is_successor
 from raftstore.members.revoked_names import NOBODY
-from raftstore.store.transport.connection import FAREWELL_S, Connection
+from raftstore.store.transport.connection import LINGER_S, Connection
 from raftstore.store.transport.counters import LinkEvent, Notices
 from raftstore.store.transport.dialer import INSECURE, Dialer
 from raftstore.store.transport.hello import (
@@ -41,7 +41,7 @@ from raftstore.store.transport.hello import (
     replaces,
     says_replaced,
 )
-from raftstore.store.transport.interfaces import Endpoint, LinkHandler, LinkLimits, PeerInfo
+from raftstore.store.transport.interfaces import Endpoint, LinkHandler, LinkInfo, LinkLimits
 from raftstore.store.transport.listener import Listener
 from raftstore.store.transport.sockets import Resolver, in_words
 from raftstore.store.transport.stalls import CHECK_MTU, Stalls
@@ -164,7 +164,7 @@ class PeerLinks:
         for connection in list(self._connections):
             connection.leave(LinkEvent.CLOSED_HERE)
         if self._connections:
-            await asyncio.wait([connection.ended for connection in self._connections], timeout=2 * FAREWELL_S)
+            await asyncio.wait([connection.ended for connection in self._connections], timeout=2 * LINGER_S)
 
     def send(self, peer_id: str, payload: bytes) -> bool:
         """Queue a message to a peer. It leaves with the next `flush`. Never blocks and never raises.
@@ -203,12 +203,12 @@ class PeerLinks:
         """Return the ids of all peers to which messages can be sent now."""
         return frozenset(peer_id for peer_id, link in self.current.items() if link.doomed is None)
 
-    def peer_info(self, peer_id: str) -> PeerInfo | None:
+    def peer_info(self, peer_id: str) -> LinkInfo | None:
         """Return how the connection to a peer is, or None if there is none."""
         link = self.current.get(peer_id)
         if link is None or link.peer is None:
             return None
-        return PeerInfo(link.peer.incarnation, link.address, link.rtt_us, link.queued_bytes, link.rtt_min_us)
+        return LinkInfo(link.peer.incarnation, link.address, link.rtt_us, link.queued_bytes, link.rtt_min_us)
 
     def problems(self) -> list[str]:
         """Return a sentence for each link that keeps stalling."""
@@ -235,12 +235,12 @@ class PeerLinks:
         This may be called before `start`, and from a handler. It never raises. Without TLS, addresses of other machines
         are logged and not used.
         """
-        former = self._peers
+        previous = self._peers
         self._peers = {peer_id: addresses[peer_id] for peer_id in sorted(addresses) if peer_id != self.node_id}
         self.stalls.keep_only(self._peers)
         for connection in self._connections:
             peer_id = connection.peer.node_id if connection.peer else connection.dialed
-            if peer_id in former and peer_id not in self._peers:
+            if peer_id in previous and peer_id not in self._peers:
                 connection.doom(LinkEvent.PEER_REMOVED)
         if self._is_dialing:
             self._dial_peers()
@@ -309,7 +309,7 @@ class PeerLinks:
                 self.handler.upgrade_needed(hello.detail)
             return
         refusal = judge(hello, self.local, self._founders, certified=connection.certified, dialed=connection.dialed)
-        if refusal is not None and self._is_called_by_successor(connection, hello, refusal):
+        if refusal is not None and self._is_dialed_by_successor(connection, hello, refusal):
             connection.ask_back(hello)
         elif refusal is not None:
             self._refuse(connection, refusal)
@@ -354,7 +354,7 @@ class PeerLinks:
 
     # --- inside
 
-    def _is_called_by_successor(self, connection: Connection, hello: Hello, refusal: Refusal) -> bool:
+    def _is_dialed_by_successor(self, connection: Connection, hello: Hello, refusal: Refusal) -> bool:
         """Whether a node of a successor of this cluster has dialed. Only its refusal tells whether it has led.
 
         This node may never dial it, because it may have another address or another id than any former member.
@@ -364,10 +364,10 @@ class PeerLinks:
 
     def _is_better(self, connection: Connection, hello: Hello) -> bool:
         """Whether a new connection takes the place of the current one with that peer, if there is one."""
-        former = self.current.get(hello.node_id)
-        if former is None or former.peer is None or former.doomed:
+        previous = self.current.get(hello.node_id)
+        if previous is None or previous.peer is None or previous.doomed:
             return True
-        return replaces(self._origin(connection, hello), self._origin(former, former.peer))
+        return replaces(self._origin(connection, hello), self._origin(previous, previous.peer))
 
     def _origin(self, connection: Connection, hello: Hello) -> Origin:
         """Return what tells a connection from the others with the same peer. `hello` is the one of the peer."""
@@ -380,12 +380,12 @@ class PeerLinks:
         The order matters. The handler must hear that the former connection has ended before it hears of the new one.
         """
         peer_id = hello.node_id
-        former = self.current.get(peer_id)
-        if former is not None:
-            if former.peer is not None and former.peer.incarnation != hello.incarnation:
+        previous = self.current.get(peer_id)
+        if previous is not None:
+            if previous.peer is not None and previous.peer.incarnation != hello.incarnation:
                 text = "link to %s: a new process has connected (if nobody restarted the node, two run with its id)"
                 log.warning(text, peer_id)
-            former.close(former.doomed or LinkEvent.SUPERSEDED)
+            previous.close(previous.doomed or LinkEvent.SUPERSEDED)
         if peer_id not in self._peers:
             self._limit_unknown()
         connection.open(hello)

@@ -159,7 +159,7 @@ class Listener:
             self._is_out_of_reach |= bool(self._sockets)  # The log names the new address then.
             self._replace_sockets(kept + opened)
             self.bind = bind._replace(port=self._sockets[0].getsockname()[1])
-        self._tell_reach(bind)
+        self._log_reachability(bind)
 
     def _replace_sockets(self, sockets: list[socket.socket]) -> None:
         self._pause()
@@ -188,8 +188,8 @@ class Listener:
             delay_ms = self._pause_ms()
 
     def _pause_ms(self) -> int:
-        is_well = self._sockets and not self._is_out_of_reach
-        return self._limits.check_address_ms if is_well else self._limits.resolve_again_ms
+        is_healthy = self._sockets and not self._is_out_of_reach
+        return self._limits.check_address_ms if is_healthy else self._limits.resolve_again_ms
 
     def _stop_listening(self) -> None:
         self._pause()
@@ -199,7 +199,7 @@ class Listener:
 
     # --- what the log says about the address
 
-    def _tell_reach(self, bind: Endpoint) -> None:
+    def _log_reachability(self, bind: Endpoint) -> None:
         bound = [own_address.bound_to(sock) for sock in self._sockets]
         hosts = own_address.hosts_in_words(bound)
         named = f"which {self._key} in cluster.conf names"
@@ -273,14 +273,14 @@ class Listener:
     def _take(self, sock: socket.socket, source: str) -> None:
         prepare_socket(sock)
         if len(self.strangers) >= self._limits.strangers_max:
-            self._turn_out_one()
+            self._evict_one()
         self.strangers[sock] = source
         self._sources[source] += 1
         task = asyncio.get_running_loop().create_task(self._greet(sock, source))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _turn_out_one(self) -> None:
+    def _evict_one(self) -> None:
         """Close the oldest connection from the address that has the most, so that a flood from there hits no others."""
         self._count(LinkEvent.ACCEPT_LIMIT)
         [(source, _)] = self._sources.most_common(1)

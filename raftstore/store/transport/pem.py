@@ -156,17 +156,17 @@ def _blocks_in(path: str | Path) -> list[Block]:
 
 def _blocks_of(pieces: Iterator[_Piece]) -> list[Block]:
     blocks = []
-    former = _Piece("", "")
+    previous = _Piece("", "")
     for piece in pieces:
         if piece.is_marker("BEGIN"):
-            if former.place == piece.place and not former.is_marker("END") and former.text.strip("\"'"):
+            if previous.place == piece.place and not previous.is_marker("END") and previous.text.strip("\"'"):
                 raise TransportError(f"{piece.place}: there is text before -----BEGIN (begin a new line there)")
-            block, former = _block(piece, pieces)
+            block, previous = _block(piece, pieces)
             blocks.append(block)
         elif piece.is_marker("END"):
             raise TransportError(f"{piece.place}: a block ends here that has no BEGIN line (copy the file again)")
         else:
-            former = piece
+            previous = piece
     return blocks
 
 

@@ -28,7 +28,7 @@ REVOKED_BYTES_MAX = 4 * 1024 * 1024
 # A running node reads a longer list in a thread, and keeps the former one until then. Megabytes of unclear lines take a
 # minute or more.
 REVOKED_AT_ONCE_BYTES_MAX = 2 * 1024
-REVOKED_TOLD_MAX = 20  # how many names and unclear lines a message or the status shows
+REVOKED_SHOWN_MAX = 20  # how many names and unclear lines a message or the status shows
 
 _NAME = re.compile(r"[A-Za-z0-9._@-]{1,64}")
 _FILE_ENDING = re.compile(r"\.(pem|key|crt)\Z")
@@ -54,18 +54,18 @@ class Revocations:
         """Refuse the certificates of this name up to that time. Of several times the latest counts."""
         self.before[name] = max(before, self.before.get(name, 0))
 
-    def told_names(self, also: Collection[str] = ()) -> list[str]:
+    def shown_names(self, also: Collection[str] = ()) -> list[str]:
         """Return the names together with those of `also`, shortened for a message."""
         others = [name for name in also if name not in self.before]
         return _shortened(sorted([*self.first_names, *others]), len(self.before) + len(others))
 
-    def told_problems(self) -> list[str]:
+    def shown_problems(self) -> list[str]:
         """Return the problems, shortened for a message."""
         return _shortened(self.problems, len(self.problems))
 
 
-def told_names(names: Collection[str]) -> list[str]:
-    """Return names in their alphabetical order, and after REVOKED_TOLD_MAX how many more there are."""
+def shown_names(names: Collection[str]) -> list[str]:
+    """Return names in their alphabetical order, and after REVOKED_SHOWN_MAX how many more there are."""
     return _shortened(sorted(names), len(names))
 
 
@@ -92,7 +92,7 @@ def revocations_in(data: bytes, path: Path) -> Revocations:
         narrow = data.replace(codecs.BOM_UTF16_LE, b"").replace(codecs.BOM_UTF16_BE, b"").replace(b"\0", b"")
         mixed = Revocations(found.before)
         _take_lines(mixed, narrow.decode("latin-1"), path)
-    found.first_names = heapq.nsmallest(REVOKED_TOLD_MAX, found.before)
+    found.first_names = heapq.nsmallest(REVOKED_SHOWN_MAX, found.before)
     return found
 
 
@@ -100,15 +100,15 @@ def with_lines(ca_path: str | Path, lines: list[str]) -> bytes:
     """Return the list with more lines, all in UTF-8. Raises ConfigError if it is no text."""
     path = revoked_path(ca_path)
     data = bytes_of_list(path)
-    present = decode(data, str(path)).splitlines()
+    current = decode(data, str(path)).splitlines()
     if b"\0" in data:
-        present += _lines_for_lost(revocations_in(data, path), revocations_in(_joined(present), path))
-    return _joined([*present, *lines])
+        current += _lines_for_lost(revocations_in(data, path), revocations_in(_joined(current), path))
+    return _joined([*current, *lines])
 
 
-def _lines_for_lost(former: Revocations, converted: Revocations) -> Iterator[str]:
+def _lines_for_lost(previous: Revocations, converted: Revocations) -> Iterator[str]:
     """UTF-8 that a shell has appended to UTF-16 is decoded to other letters. Whom it names must stay revoked."""
-    for name, before in former.before.items():
+    for name, before in previous.before.items():
         if before > converted.before.get(name, 0):
             yield name if before == inf else f"{name} {time_text(ceil(before))}"
 
@@ -199,5 +199,5 @@ def _names_in(text: str) -> Iterator[str]:
 
 
 def _shortened(texts: list[str], count: int) -> list[str]:
-    more = count - REVOKED_TOLD_MAX
-    return texts[:REVOKED_TOLD_MAX] + [f"and {more} more"] * (more > 0)
+    more = count - REVOKED_SHOWN_MAX
+    return texts[:REVOKED_SHOWN_MAX] + [f"and {more} more"] * (more > 0)

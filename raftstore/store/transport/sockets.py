@@ -189,7 +189,7 @@ def listen_unix(path: Path, backlog: int) -> socket.socket:
     If a dead process has left its socket there, this replaces it. If another process still answers on the socket, or if
     there is another file, this raises TransportError.
     """
-    _make_way(path)
+    _remove_stale_socket(path)
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with short_path(path) as address:
@@ -198,7 +198,7 @@ def listen_unix(path: Path, backlog: int) -> socket.socket:
         raise _unix_error(path, f"{problem.strerror} (check the directory and its owner)") from None
 
 
-def _make_way(path: Path) -> None:
+def _remove_stale_socket(path: Path) -> None:
     try:
         mode = path.lstat().st_mode
     except FileNotFoundError:

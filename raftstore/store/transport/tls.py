@@ -40,7 +40,7 @@ from raftstore.store.transport.revocations import (
     bytes_of_list,
     revocations_in,
     revoked_path,
-    told_names,
+    shown_names,
 )
 from raftstore.system.shell import shell_command
 from raftstore.system.text_files import expanded
@@ -165,7 +165,7 @@ class TlsContexts:
         revoked_in_cluster: Callable[[], Mapping[str, int]] = lambda: NOBODY,
     ) -> None:
         self.revoked_in_cluster = revoked_in_cluster
-        self._told_of_cluster = NOBODY
+        self._logged_from_cluster = NOBODY
         self._files = files
         self._cluster = cluster
         self._node_id = node_id
@@ -198,10 +198,10 @@ class TlsContexts:
         once a second. Then the log also says once a day that a certificate is about to end.
         """
         self._refresh()
-        if (shared := self.revoked_in_cluster()) != self._told_of_cluster:
-            self._told_of_cluster = shared
+        if (shared := self.revoked_in_cluster()) != self._logged_from_cluster:
+            self._logged_from_cluster = shared
             self._readings += 1
-            self._tell(told_names(shared), "the cluster map")
+            self._log_revoked(shown_names(shared), "the cluster map")
         return self._readings
 
     def user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None, *, is_converted: bool = False) -> ApiUser | None:
@@ -273,12 +273,12 @@ class TlsContexts:
     def _take_revocations(self, found: Revocations) -> None:
         self._readings += 1
         if found != self.revocations:
-            self._tell(found.told_names(), str(revoked_path(self._files.ca)))
-        for problem in found.told_problems():
+            self._log_revoked(found.shown_names(), str(revoked_path(self._files.ca)))
+        for problem in found.shown_problems():
             log.warning("%s", problem)
         self.revocations = found
 
-    def _tell(self, revoked: list[str], source: str) -> None:
+    def _log_revoked(self, revoked: list[str], source: str) -> None:
         names = ", ".join(revoked) or "nobody"
         log.info("%s refuses the revoked certificates of %s, as %s says", self._node_id, names, source)
 
@@ -307,7 +307,7 @@ def why_refused(files: TlsFiles, server: ssl.SSLContext, client: ssl.SSLContext)
     The certificate may come from other tools, and only OpenSSL knows all of its own rules. So the node calls itself.
     """
     try:
-        _shake_hands(server, client)
+        _handshake(server, client)
     except ssl.SSLCertVerificationError as problem:
         if problem.verify_code in _WRONG_DATES:
             return None
@@ -461,7 +461,7 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
     return context
 
 
-def _shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
+def _handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
     """Connect two sides in memory. Raises SSLError if one does not accept the other."""
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()

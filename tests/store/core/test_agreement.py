@@ -32,7 +32,7 @@ class Rig:
             node_id="a",
             store_id=1,
             raft=SimpleNamespace(seats=SEATS),
-            exchange=SimpleNamespace(tell_sum=self.told.append),
+            exchange=SimpleNamespace(broadcast_sum=self.told.append),
             observer=SimpleNamespace(report=lambda kind, detail: self.reports.append(f"{kind}: {detail}")),
         )
         self.agreement = Agreement(core)
@@ -182,7 +182,7 @@ def test_the_sums_of_few_entries_are_remembered() -> None:
     for index in range(6, 1_000):
         rig.agreement.note("b", 2, StateSum(index, 0, 2))
     rig.agreement.note("c", 3, StateSum(1, 0, 3))
-    assert len(rig.agreement._told) == module.SUMS_KEPT and max(rig.agreement._told) == 999
+    assert len(rig.agreement._sums) == module.SUMS_KEPT and max(rig.agreement._sums) == 999
 
 
 # --- whole clusters ----------------------------------------------------------------------------------------------

@@ -8,7 +8,14 @@ import pytest
 from raftstore import ops
 from raftstore.config.tables import GATEWAY_TIMING, SHORT_LEASE_TIMING
 from raftstore.gateway_names import ADDRESS
-from raftstore.store.core.leadership import BACKOFF_MAX_NS, BACKOFF_MIN_NS, REST_NS, SETTLE_NS, Backoff, Leadership
+from raftstore.store.core.leadership import (
+    BACKOFF_MAX_NS,
+    BACKOFF_MIN_NS,
+    REST_NS,
+    SETTLE_NS,
+    Leadership,
+    TransferBackoff,
+)
 from raftstore.store.core.proposals import Request
 from raftstore.store.ownership.gateway_reports import GATEWAYS, Fitness, GatewayReport
 from raftstore.store.raft.journal import DiskState
@@ -156,7 +163,7 @@ def test_a_holder_that_does_not_take_over_is_asked_less_and_less_often():
 
 
 def test_the_backoff_has_a_limit_and_starts_over():
-    backoff = Backoff(0)
+    backoff = TransferBackoff(0)
     for _ in range(10):
         now_ns = backoff.due_ns
         backoff.note_attempt(now_ns)
@@ -198,7 +205,7 @@ def test_a_witness_of_an_earlier_release_causes_no_tight_loop():
     """Such a witness hands over to the first gateway that has caught up, which may be the one that has asked it."""
     site = make_site()
     leadership: Leadership = site.third.cor.leadership
-    leadership._heirs_of_witness = lambda cluster_map, *_: leadership._ready_owners(cluster_map)
+    leadership._targets_for_witness = lambda cluster_map, *_: leadership._ready_owners(cluster_map)
     term = site.term
     site.cut_gateways_apart()
     site.world.run(2 * LOGGED_MS)

@@ -21,8 +21,8 @@ class Rig:
 
     def submit(self, deadline_ms: int = 1_100, request: Request | None = None) -> Ticket:
         ticket = Ticket(request or Request(ops.renew, ("s", 1, 5)))
-        patience_ns = self.clock.ns + 100 * MS
-        self.it.submit(ticket, deadline_ms=deadline_ms, patience_ns=patience_ns, begun_ns=self.clock.ns)
+        timeout_ns = self.clock.ns + 100 * MS
+        self.it.submit(ticket, deadline_ms=deadline_ms, timeout_ns=timeout_ns, begun_ns=self.clock.ns)
         return ticket
 
     def taken(self, ops_max: int = 100, bytes_max: int = 10_000) -> list[int]:
@@ -30,7 +30,7 @@ class Rig:
 
     def lose_patience(self, clock_ms: int) -> list[Answer]:
         self.clock.pass_ms(100)
-        return [answer for _, answer in self.it.out_of_patience(self.clock.ns, clock_ms)]
+        return [answer for _, answer in self.it.timed_out(self.clock.ns, clock_ms)]
 
 
 def test_ops_leave_in_order_in_groups_within_both_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -215,9 +215,9 @@ def test_the_next_look_at_patience_skips_what_is_answered() -> None:
     rig.submit()
     later = rig.clock.ns + 100 * MS
     rig.it.settle(1, COMMITTED)
-    assert rig.it.next_patience_ns() == later
+    assert rig.it.next_timeout_ns() == later
     rig.it.settle(2, COMMITTED)
-    assert rig.it.next_patience_ns() is None
+    assert rig.it.next_timeout_ns() is None
 
 
 def test_abandoned_ops_are_handed_back_once() -> None:

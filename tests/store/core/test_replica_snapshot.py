@@ -108,7 +108,7 @@ def test_a_binding_of_unknown_outcome_found_in_the_snapshot_is_late() -> None:
     held = rig.submit(REQUESTS.create("other", None, None, None, None))
     told = rig.submit(REQUESTS.create("t", BINDING, None, None, None), timeout_ms=100)
     rig.clock.pass_ms(100)
-    for pending, answer in rig.proposals.out_of_patience(rig.clock.ns, rig.replica.machine.clock_ms):
+    for pending, answer in rig.proposals.timed_out(rig.clock.ns, rig.replica.machine.clock_ms):
         rig.replica.finish(pending, answer, rig.clock.ns)
     assert [a.decided for a in told.answers] == [False] and held.answers == []
     there = rig.elsewhere()

@@ -16,7 +16,7 @@ from jepsen_like.sim.world import World
 from raftstore.errors import StorageError
 from raftstore.local import LocalNode
 from raftstore.store.node.persistence import LOOKS_PER_S, STALLED_AFTER_S, DiskWatch
-from raftstore.store.storage.worker import BACKLOG_BYTES_MAX, Worker
+from raftstore.store.storage.worker import BACKLOG_BYTES_MAX, BaseStorageWorker
 from raftstore.system.descriptors import RESERVE
 from tests.store.node.one_node import config_in
 
@@ -160,11 +160,13 @@ async def test_a_snapshot_that_has_failed_is_not_tried_again_at_once(
     """Otherwise a node whose disk is too small would write its whole state twice a second."""
     tries: list[int] = []
 
-    def write_snapshot(_worker: Worker, index: int, _term: int, _chunks: Any, done: Callable[[Any], None]) -> None:
+    def write_snapshot(
+        _worker: BaseStorageWorker, index: int, _term: int, _chunks: Any, done: Callable[[Any], None]
+    ) -> None:
         tries.append(index)
         done(StorageError("no space left"))
 
-    monkeypatch.setattr(Worker, "write_snapshot", write_snapshot)
+    monkeypatch.setattr(BaseStorageWorker, "write_snapshot", write_snapshot)
     config = config_in(tmp_path)
     config = replace(config, storage=replace(config.storage, snapshot_every_entries=1))
     async with LocalNode(config, "vpn-1", insecure=True, own_thread=False) as node:

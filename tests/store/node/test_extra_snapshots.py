@@ -11,7 +11,7 @@ from raftstore.errors import StorageError
 from raftstore.local import LocalNode
 from raftstore.store.node import persistence
 from raftstore.store.storage.store import Store
-from raftstore.store.storage.worker import Worker
+from raftstore.store.storage.worker import BaseStorageWorker
 from tests.store.node.one_node import config_in
 
 LOG_BYTES = 2_000
@@ -73,12 +73,12 @@ def test_a_short_log_or_an_earlier_level_gets_no_snapshot_at_a_shutdown(start, m
 
 def test_a_snapshot_that_hangs_does_not_hold_up_the_shutdown(start, monkeypatch):
     monkeypatch.setattr(persistence, "STOP_SNAPSHOT_MAX_S", 0.05)
-    monkeypatch.setattr(Worker, "write_snapshot", lambda *_: None)
+    monkeypatch.setattr(BaseStorageWorker, "write_snapshot", lambda *_: None)
     assert not stop_and_restart(start)
 
 
 def test_a_snapshot_that_fails_at_the_shutdown_is_reported(start, monkeypatch, caplog):
-    monkeypatch.setattr(Worker, "write_snapshot", lambda *args: args[-1](StorageError("no space left")))
+    monkeypatch.setattr(BaseStorageWorker, "write_snapshot", lambda *args: args[-1](StorageError("no space left")))
     assert not stop_and_restart(start)
     assert "SNAPSHOT_FAILED: no space left" in caplog.text
 

@@ -140,7 +140,7 @@ def without_applied_map(problem: str, *, has_begun: bool, in_log: ClusterMap | N
     node = Asking(LOST)
     node.machine.cluster_map = None
     node.core.journal = SimpleNamespace(map=in_log)
-    node.core.raft = SimpleNamespace(is_beginning=False)
+    node.core.raft = SimpleNamespace(is_bootstrapping=False)
     node.core.membership = SimpleNamespace(
         why_no_bootstrap=lambda: problem, why_never_bootstrap=lambda: problem, has_begun=lambda: has_begun
     )

@@ -100,7 +100,7 @@ def test_a_large_change_is_not_sent_when_entries_have_become_too_small_for_it() 
     large = Ticket(Request(ops.change_table_in_bulk, (0, list(MANY.items()))))
     small = Ticket(Request(ops.drain))
     for ticket in (large, small):
-        proposals.submit(ticket, deadline_ms=1, patience_ns=1, begun_ns=0)
+        proposals.submit(ticket, deadline_ms=1, timeout_ns=1, begun_ns=0)
     assert proposals.take(ops_max=10, bytes_max=4_096) == [small.op]
-    answer = dict(proposals.out_of_patience(now_ns=1, clock_ms=0))[large]
+    answer = dict(proposals.timed_out(now_ns=1, clock_ms=0))[large]
     assert (answer.decided, answer.reason) == (True, Reason.NO_QUORUM)

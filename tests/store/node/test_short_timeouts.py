@@ -96,7 +96,7 @@ def test_a_follower_forgets_failed_elections_when_it_has_had_a_leader_for_a_whil
     world = ready_world(config=make_config(timing={"election_timeout_min_ms": 50, "heartbeat_interval_ms": 15}))
     nodes = [node.cor.raft for node in world.nodes.values()]
     world.latency_ms = 400
-    assert world.run_until(lambda: all(raft.patience_ns == 300_000_000 for raft in nodes))
+    assert world.run_until(lambda: all(raft.effective_timeout_ns == 300_000_000 for raft in nodes))
     world.latency_ms = 0
     world.run(15_000)
-    assert {raft.patience_ns for raft in nodes if raft.self_id != world.leader} == {50_000_000}
+    assert {raft.effective_timeout_ns for raft in nodes if raft.self_id != world.leader} == {50_000_000}

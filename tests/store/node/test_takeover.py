@@ -194,14 +194,14 @@ async def test_what_the_chosen_node_does_not_take_another_one_takes(monkeypatch:
 @pytest.mark.plain
 async def test_a_program_hears_of_a_session_before_it_hears_of_its_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     """Here the new owner loses its lease in the moment in which it gets the session."""
-    tell_lost = Replica._tell_lost
+    tell_lost = Replica._report_lost
 
     def lose_lease(self: Replica) -> None:
         tell_lost(self)
         if self.node_id != "vpn-3" and "s" in self._owned:
             self._observer.fenced(self._owned.fence(), "LEASE_LAPSED")
 
-    monkeypatch.setattr(Replica, "_tell_lost", lose_lease)
+    monkeypatch.setattr(Replica, "_report_lost", lose_lease)
     async with local_cluster(3, takeover="auto", timing=TIMING) as nodes:
         heard: list[str] = []
         for name in ("vpn-1", "vpn-2"):

@@ -10,7 +10,7 @@ def test_the_watchdog_tells_of_each_stall_once() -> None:
     """It reports a stall once it lasts longer than the bound, and then only the next one."""
     clock, stalls = FakeClock(), []
     pulse_ns = clock.ns
-    watchdog = Watchdog(clock=clock, stall_max_ms=100, last_pulse_ns=lambda: pulse_ns, on_stall=stalls.append)
+    watchdog = Watchdog(clock=clock, stall_max_ms=100, last_tick_ns=lambda: pulse_ns, on_stall=stalls.append)
     clock.pass_ms(100)
     watchdog.look()
     assert stalls == []
@@ -30,7 +30,7 @@ def test_the_watchdog_looks_from_a_thread_of_its_own() -> None:
     """It works while the loop's thread stands still, and ends on request."""
     told = threading.Event()
     watchdog = Watchdog(
-        clock=FakeClock(), stall_max_ms=4, last_pulse_ns=lambda: 0, on_stall=lambda stalled_ms: told.set()
+        clock=FakeClock(), stall_max_ms=4, last_tick_ns=lambda: 0, on_stall=lambda stalled_ms: told.set()
     )
     watchdog.start()
     assert told.wait(10)

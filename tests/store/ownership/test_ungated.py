@@ -10,7 +10,7 @@ from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.store.ownership.records import REATTACH_WINDOW
 from raftstore.store.ownership.recovery import begin_again
 from raftstore.store.ownership.sweep import DueIndex
-from raftstore.store.ownership.ungated import RELEASE_PATIENCE_MS, is_held, ungated_nodes
+from raftstore.store.ownership.ungated import RELEASE_TIMEOUT_MS, is_held, ungated_nodes
 from raftstore.types import Table
 from tests.support.machines import encode_map
 
@@ -66,7 +66,7 @@ def test_a_session_that_somebody_else_has_ended_stays_until_it_is_released(drive
     begin(driver)
     end_by_operator(driver)
     fence_ms = driver.machine.sessions["s"].fence_until_ms
-    driver.pass_ms(2 * RELEASE_PATIENCE_MS, alive=alive)
+    driver.pass_ms(2 * RELEASE_TIMEOUT_MS, alive=alive)
     write(driver, "a", UNGATED._replace(released_ms=fence_ms).encode())
     assert revive(driver) == refusal and not is_forgotten(driver)
     assert DueIndex(driver.machine).due(driver.now_ms, 10) == []
@@ -129,7 +129,7 @@ def test_at_level_1_the_machine_decides_as_earlier_releases_do(driver):
 def test_at_level_1_a_gateway_that_lives_on_for_long_has_released_the_session(driver):
     begin(driver, level=1)
     end_by_operator(driver)
-    driver.pass_ms(RELEASE_PATIENCE_MS - 1, alive="ab")
+    driver.pass_ms(RELEASE_TIMEOUT_MS - 1, alive="ab")
     assert is_held(driver.machine, driver.machine.sessions["s"])
     driver.pass_ms(1, alive="ab")
     assert not is_held(driver.machine, driver.machine.sessions["s"])
@@ -139,7 +139,7 @@ def test_at_level_1_a_stop_of_the_whole_cluster_is_no_time_to_release(driver):
     """Cluster time jumps over the stop, but the gateway's node did not run then."""
     begin(driver, level=1)
     end_by_operator(driver)
-    driver.batch(jump=2 * RELEASE_PATIENCE_MS)
+    driver.batch(jump=2 * RELEASE_TIMEOUT_MS)
     driver.now_ms = driver.machine.clock_ms
     driver.pass_ms(1, alive="ab")
     assert driver.machine.jumped_ms and is_held(driver.machine, driver.machine.sessions["s"])

@@ -158,7 +158,7 @@ def test_the_checker_sees_a_founding_that_does_not_wait_for_all():
     """A node that was not asked yet can still belong to another founding."""
 
     class Hasty(HardenedSyncObj):
-        def _is_founded(self):
+        def _all_have_first_map(self):
             return True
 
     assert fails_within(200, "new-wipe", first=12, node_class=Hasty)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 Run = Callable[[Callable[[], Any]], None]
 AB = ("a", "b")
-EAGER = replace(QUICK, patience_ms=0)  # Both nodes dial at once.
+EAGER = replace(QUICK, dial_delay_ms=0)  # Both nodes dial at once.
 
 
 def map_of(members: str, version: int) -> Callable[[], KnownMap]:
@@ -30,7 +30,7 @@ def test_the_node_with_the_larger_id_dials_if_the_other_one_does_not(run: Run, p
     """It may be the only one that knows where the other one is."""
 
     async def main() -> None:
-        a, b = make(pki, "a", AB), make(pki, "b", AB, limits=replace(QUICK, patience_ms=20))
+        a, b = make(pki, "a", AB), make(pki, "b", AB, limits=replace(QUICK, dial_delay_ms=20))
         async with running(a), running(b):  # so that neither hears where the other one is
             b.locate("a", a.bound)
             await linked(a, b)

@@ -98,7 +98,7 @@ def test_lines_are_added_to_a_file_in_any_encoding(tmp_path):
 def test_the_file_and_what_is_told_of_it_are_bounded(tmp_path, monkeypatch):
     data = "".join(f"a{number},\n" for number in range(100)).encode()
     found = read(tmp_path, data)
-    assert found.told_names()[-1] == found.told_problems()[-1] == "and 80 more"
+    assert found.shown_names()[-1] == found.shown_problems()[-1] == "and 80 more"
     monkeypatch.setattr(revocations, "REVOKED_BYTES_MAX", len(data) - 1)
     with pytest.raises(TransportError, match="revoked: this list cannot be read: it has more than"):
         read(tmp_path, data)

@@ -238,7 +238,7 @@ def test_nodes_that_refuse_each_other_say_so_once(run: Run, pki: Pki, caplog: py
     """Both dial. So each node refuses the other one and is refused by it, in turn."""
 
     async def main() -> None:
-        a, b = make(pki, "a", AB), make(pki, "b", AB, levels=(2, 3), limits=replace(QUICK, patience_ms=20))
+        a, b = make(pki, "a", AB), make(pki, "b", AB, levels=(2, 3), limits=replace(QUICK, dial_delay_ms=20))
         async with running(a, b):
             for node in (a, b):
                 await until(lambda counters=node.links.counters: counters["HELLO_REFUSED.PROTOCOL_LEVEL"] >= 3)
