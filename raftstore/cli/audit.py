@@ -65,7 +65,7 @@ def tail(
     def is_new(event: dict[str, Any]) -> bool:
         return since_ms is None or event["event"] == GAP_EVENT or event["wall_ms"] >= since_ms
 
-    def tell(event: dict[str, Any]) -> None:
+    def print_event(event: dict[str, Any]) -> None:
         if is_new(event) and session_id in (None, event.get("session_id", session_id)):
             click.echo(json.dumps(event) if target.output == "json" else line_of(event))
 
@@ -85,11 +85,11 @@ def tail(
                         ):  # The node sends what follows the files.
                             start = event["from"] - 1
                         else:
-                            tell(event)
+                            print_event(event)
             try:
                 async for event in client.events(start, follow=follow):
                     start = event["number"]
-                    tell(event)
+                    print_event(event)
             except NoAnswer:
                 if not follow:
                     raise

@@ -48,23 +48,23 @@ def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int, 
       raftstore audit owner alice --at 2h --api
       raftstore audit owner alice --at "2026-12-17 03:12" collected/vpn-1 collected/vpn-2
     """
-    told = find_owner(target, session_id, at_ms, files, through_api=through_api)
-    found = told.found
+    result = find_owner(target, session_id, at_ms, files, through_api=through_api)
+    found = result.found
     answer = _answer(session_id, at_ms, found, format_time)
     in_seconds = partial(format_time, timespec="seconds")  # Programs find the milliseconds in the events.
     body = {"answer": _answer(session_id, at_ms, found, in_seconds), **found._asdict()}
     body["remote"] = (found.last or {}).get("remote") or None
-    body |= {"agree": told.agree, "remarks": told.remarks}
+    body |= {"agree": result.agree, "remarks": result.remarks}
     if found.last is None:
-        raise Failure(" ".join([answer, *told.remarks]), body=body)
+        raise Failure(" ".join([answer, *result.remarks]), body=body)
     lines = [answer]
-    if told.through_api:
-        names = ", ".join(told.agree)
-        lines.append(f"{names} tell the same." if len(told.agree) > 1 else f"Only {names} tells this.")
-    if told.through_api or told.has_damage:
-        lines += told.remarks
+    if result.through_api:
+        names = ", ".join(result.agree)
+        lines.append(f"{names} tell the same." if len(result.agree) > 1 else f"Only {names} tells this.")
+    if result.through_api or result.has_damage:
+        lines += result.remarks
     show(target.output, body, *lines)
-    if told.is_partial:
+    if result.is_partial:
         raise Failure("Not all nodes have confirmed this answer.", DEGRADED)
 
 

@@ -60,13 +60,13 @@ def verify(
     lines += [f"{', '.join(group)} tell the same about all events that they share." for group in check.agree]
     if against and not check.has_failed:
         lines.append(f"Nobody has rewritten the history since the heads in {against} were signed.")
-    told = {
+    body = {
         "trails": [_as_dict(report) for report in check.trails],
         "agree": check.agree,
         "differences": check.differences,
         "not_compared": check.not_compared,
     }
-    show(target.output, told, table_of(headings, rows), *lines)
+    show(target.output, body, table_of(headings, rows), *lines)
     _end(check)
 
 

@@ -109,8 +109,8 @@ def show_settings(target: Target) -> None:
     timing = timing_of(values)
     notes = [] if timing is None else [f'The timing is "{timing.name}", for {timing.purpose}.']
     notes.append(f"This is version {now.version} of the cluster map.")
-    told = {"version": now.version, "settings": values, "timing": None if timing is None else timing.name}
-    show(target.output, told, table_of_one(values.items()), *notes)
+    body = {"version": now.version, "settings": values, "timing": None if timing is None else timing.name}
+    show(target.output, body, table_of_one(values.items()), *notes)
 
 
 @config.command("set")
@@ -186,5 +186,5 @@ def _show(
         remarks.append(f"Revoked in the cluster map: {', '.join(in_cluster)}.")
     if config.wireguard is not None and (doubt := doubt_about_mtu(config.wireguard.mtu)):
         print_progress(f"raftstore: {config.source}: wireguard.mtu: {doubt}")
-    told = {**about, "digest": digest_of(config), "nodes": nodes, "revoked": revoked, "revoked_by_cluster": in_cluster}
-    show(output, told, table_of_one(about.items()), table, *remarks)
+    body = {**about, "digest": digest_of(config), "nodes": nodes, "revoked": revoked, "revoked_by_cluster": in_cluster}
+    show(output, body, table_of_one(about.items()), table, *remarks)

@@ -19,7 +19,7 @@ from aiohttp import web
 
 from raftstore.cli.target import Target, api_command
 from raftstore.page.server import HOSTS, application
-from raftstore.page.watch import Watch
+from raftstore.page.watch import ClusterWatch
 
 
 @click.command()
@@ -39,12 +39,12 @@ def page(target: Target, port: int) -> None:
     for node in target.nodes:
         target.client(node)  # If a file is missing, this says so here and not in the browser.
     token = secrets.token_urlsafe(24)
-    with socket.create_server((HOSTS[0], port)) as server, tempfile.NamedTemporaryFile("w", suffix=".html") as way:
+    with socket.create_server((HOSTS[0], port)) as server, tempfile.NamedTemporaryFile("w", suffix=".html") as redirect:
         address = f"http://{HOSTS[0]}:{server.getsockname()[1]}/{token}/"
         click.echo(f"{address}\nPress Ctrl-C to end this.")
         if os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"):
             # Everybody on this machine can read the arguments of a browser, and only this user can read the file.
-            way.write(f'<meta http-equiv="refresh" content="0; url={address}">')
-            way.flush()
-            threading.Thread(target=webbrowser.open, args=(Path(way.name).as_uri(),), daemon=True).start()
-        web.run_app(application(Watch(target), token), sock=server, print=None, access_log=None)
+            redirect.write(f'<meta http-equiv="refresh" content="0; url={address}">')
+            redirect.flush()
+            threading.Thread(target=webbrowser.open, args=(Path(redirect.name).as_uri(),), daemon=True).start()
+        web.run_app(application(ClusterWatch(target), token), sock=server, print=None, access_log=None)

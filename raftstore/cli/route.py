@@ -50,8 +50,8 @@ def route(target: Target, keys: tuple[str, ...], form: str | None) -> None:
         click.echo(_MAPS[form](placement), nl=False)
         return
     routes = [(key, placement.preferred_node(key)) for key in keys]
-    told = {"formula": FORMULA, "routes": [{"key": key, "node": node} for key, node in routes]}
-    show(target.output, with_old_keys(told, placement), table_of(("KEY", "NODE"), routes))
+    body = {"formula": FORMULA, "routes": [{"key": key, "node": node} for key, node in routes]}
+    show(target.output, with_old_keys(body, placement), table_of(("KEY", "NODE"), routes))
 
 
 def _weights(target: Target) -> tuple[dict[str, int], str]:

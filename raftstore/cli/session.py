@@ -105,10 +105,10 @@ def _value_option(required: bool = False) -> Option:
 
 def _reason_option(default: str) -> Option:
     help_text = "Why, for the audit trail: up to 64 ASCII characters. Spaces become underscores."
-    return click.option("--reason", default=default, callback=_one_word, help=help_text)
+    return click.option("--reason", default=default, callback=_join_words, help=help_text)
 
 
-def _one_word(ctx: click.Context, param: click.Parameter, reason: str) -> str:
+def _join_words(ctx: click.Context, param: click.Parameter, reason: str) -> str:
     """Join the words of a reason, because the cluster takes only one. Other faults are left to the node's message."""
     joined = "_".join(reason.split())
     if joined == reason or not is_id(joined):

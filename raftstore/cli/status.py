@@ -64,8 +64,8 @@ def status(target: Target, watch: bool, wide: bool, interval_s: float | None, ro
     notes = [*health.remarks, str(health.verdict)]
     causes = [cause.value for cause in health.causes]
     gateways = {name: takeover._asdict() for name, takeover in takeovers(health.views).items()}
-    told = {"nodes": nodes, "notes": notes, "causes": causes, "could_take_over": gateways}
-    show(target.output, told, _render(health, wide))
+    body = {"nodes": nodes, "notes": notes, "causes": causes, "could_take_over": gateways}
+    show(target.output, body, _render(health, wide))
     if health.verdict.condition is not Condition.OK:
         raise click.exceptions.Exit(health.verdict.condition.value)
 

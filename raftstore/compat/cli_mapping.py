@@ -113,6 +113,6 @@ def _report(target: Target, views: dict[str, View]) -> None:
             "not settled: the nodes have different weights. Give them the same cluster.conf, and restart them."
         )
     rows = [(name, node["node_id"], node["weight"]) for name, view in answered.items() for node in view["nodes"]]
-    told = {"stage": stage, "nodes": [{"node": name, **view} for name, view in views.items()], "notes": notes}
-    show(target.output, told, table_of(("ASKED", "NODE", "WEIGHT"), rows), *notes)
+    body = {"stage": stage, "nodes": [{"node": name, **view} for name, view in views.items()], "notes": notes}
+    show(target.output, body, table_of(("ASKED", "NODE", "WEIGHT"), rows), *notes)
     raise click.exceptions.Exit(_EXIT_CODES[stage])

@@ -28,7 +28,7 @@ def weights_at_node(target: Target) -> dict[str, int]:
     return target.config.weights  # The cluster has not begun, or the node's release does not tell its weights.
 
 
-def with_old_keys(told: dict[str, Any], placement: Placement) -> dict[str, Any]:
+def with_old_keys(body: dict[str, Any], placement: Placement) -> dict[str, Any]:
     """Return the JSON of the command with `epoch`, `digest`, and `session_id` beside each `key`."""
-    routes = [route | {"session_id": route["key"]} for route in told["routes"]]
-    return told | {"routes": routes, "epoch": EPOCH, "digest": Mapping.of(EPOCH, placement.weights).digest()}
+    routes = [route | {"session_id": route["key"]} for route in body["routes"]]
+    return body | {"routes": routes, "epoch": EPOCH, "digest": Mapping.of(EPOCH, placement.weights).digest()}

@@ -12,27 +12,27 @@ from types import FrameType
 
 log = logging.getLogger("raftstore.compat")
 
-_told: set[str] = set()  # Names come from the code and never from callers, so there are few.
+_reported: set[str] = set()  # Names come from the code and never from callers, so there are few.
 
 
 def warn(name: str, advice: str) -> None:
     """Warn the Python program that has used this name. `advice` is a sentence that names the successor."""
-    if name not in _told:
+    if name not in _reported:
         warnings.warn(_notice(name, advice), DeprecationWarning, stacklevel=_level_of_caller())
-        _told.add(name)  # Not before, because a program that turns warnings into errors must get one each time.
+        _reported.add(name)  # Not before, because a program that turns warnings into errors must get one each time.
 
 
 def print_once(name: str, advice: str) -> None:
     """Tell whoever has typed a command. The line goes to stderr, because programs read stdout."""
-    if name not in _told:
-        _told.add(name)
+    if name not in _reported:
+        _reported.add(name)
         sys.stderr.write(f"raftstore: {_notice(name, advice)}\n")
 
 
 def log_once(name: str, advice: str) -> None:
     """Tell the operator of a node."""
-    if name not in _told:
-        _told.add(name)
+    if name not in _reported:
+        _reported.add(name)
         log.warning("%s", _notice(name, advice))
 
 

@@ -19,12 +19,12 @@ _FILE = TypedPath(path_type=Path, readable=False)  # A file is checked when it i
 
 
 def _old_option(flag: str, name: str, advice: str, **settings: Any) -> Option:
-    def tell(context: click.Context, _option: click.Parameter, value: object) -> object:
+    def notify(context: click.Context, _option: click.Parameter, value: object) -> object:
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
             print_once(flag, advice)
         return value
 
-    return click.option(flag, name, hidden=True, callback=tell, **settings)
+    return click.option(flag, name, hidden=True, callback=notify, **settings)
 
 
 certificate_options = (

@@ -42,7 +42,7 @@ async def read_cluster_map(cluster: Cluster, *, progress: Progress = silent) -> 
     """
     async with cluster.connect() as client:
         try:
-            return await present_map(client, progress)
+            return await current_map(client, progress)
         except Unavailable as refusal:
             progress(f"This may be out of date, because {refusal.detail or refusal}.")
             return await local_map(client)
@@ -90,7 +90,7 @@ async def change_settings(
         return await change_map(client, edit, progress)
 
 
-async def present_map(client: Client, progress: Progress) -> ClusterMap:
+async def current_map(client: Client, progress: Progress) -> ClusterMap:
     """The cluster map that is in force. Raises Unavailable if the node cannot prove that it has the newest one.
 
     An old map could show that a change is needless, although the cluster has never made it.
@@ -113,7 +113,7 @@ async def change_map(client: Client, edit: Edit, progress: Progress) -> ClusterM
 
     The leader gives and takes seats by itself. If only that has happened since the map was read, this tries again.
     """
-    now = await present_map(client, progress)
+    now = await current_map(client, progress)
     retries_left = SEAT_RETRIES_MAX
     while True:
         wanted = edit(now)
@@ -125,7 +125,7 @@ async def change_map(client: Client, edit: Edit, progress: Progress) -> ClusterM
                 return await client.change_map(wanted)
         except Unavailable as refusal:
             before = now
-            now = await present_map(client, progress)
+            now = await current_map(client, progress)
             only_seats_changed = now.version != before.version and now.as_asked() == before.as_asked()
             if refusal.reason is not Reason.CHANGE_REFUSED or not only_seats_changed or not retries_left:
                 raise

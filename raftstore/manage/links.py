@@ -39,9 +39,9 @@ def about_missing_links(views: Views) -> str:
     if best is None or is_sticky(best):
         return ""
     voters = best.get("voters", [])  # Early releases list none.
-    strangers = {name for name, status in answers(views).items() if status.get("cluster_id") != best.get("cluster_id")}
+    foreign = {name for name, status in answers(views).items() if status.get("cluster_id") != best.get("cluster_id")}
     running = {row.node for row in rows(views) if row.state in (SERVES, DRAINING, NOT_READY)}
-    running = running.intersection(voters) - strangers
+    running = running.intersection(voters) - foreign
     missing = _missing_links(views)
     majority = len(voters) // 2 + 1
     for lost in sorted(running):

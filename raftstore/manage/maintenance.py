@@ -9,7 +9,7 @@ from raftstore import ops
 from raftstore.client import Client
 from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.cluster_map import present_map, was_removed
+from raftstore.manage.cluster_map import current_map, was_removed
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import best_of, lease_of
@@ -97,7 +97,7 @@ async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent
                 return await client.failover_all(owner)
         except InvalidArgument:
             # The cluster forgets a removed node when nothing of it is left, and then it does not know its id.
-            if not await was_removed(cluster, client, await present_map(client, progress), owner):
+            if not await was_removed(cluster, client, await current_map(client, progress), owner):
                 raise
         progress(f"{owner} is no member, and nothing of it is left to take over. This is done already.")
         return {"outcome": "taken over", "taken": {}, "refused": 0, "last_problem": None}

@@ -11,7 +11,7 @@ from raftstore.manage.events import about_events
 from raftstore.manage.gateways import about_differences, remarks_on_machines
 from raftstore.manage.timing import remarks_on_timing
 from raftstore.manage.traffic import about_trials, about_unanswered_clients
-from raftstore.manage.verdict import about_former_node, about_unserved, at_removed_nodes, not_rejoined, verdict
+from raftstore.manage.verdict import about_absent_since_restore, about_unserved, at_removed_nodes, not_rejoined, verdict
 from raftstore.manage.views import (
     NOT_IN_FILE,
     Unanswered,
@@ -28,7 +28,9 @@ from raftstore.system.durations import format_duration
 from raftstore.system.shell import shell_command
 from raftstore.system.wording import counted
 
-CROWD = 0.7  # `raftstore status` warns when living sessions take more than this part of sessions.sessions_max
+CAPACITY_WARNING_SHARE = (
+    0.7  # `raftstore status` warns when living sessions take more than this part of sessions.sessions_max
+)
 CERTIFICATE_SOON_MS = 30 * 86_400_000  # for nodes of earlier releases, which do not report when a renewal is due
 UNRELEASED_SHOWN = 3  # sessions that a node could not give up, for each node
 DISPUTE = re.compile(r"the probe from \S+ to (?P<target>\S+) fails at the step [^:]+")  # how such a warning begins
@@ -48,9 +50,9 @@ def remarks(views: Views) -> list[str]:
     if not any(status["quorum"] for status in statuses):  # All nodes would say the same, so one of them says it.
         notes.append(_first(statuses, lambda status: status.get("not_ready")))
     notes.append(_first(statuses, _about_capacity))  # All nodes know of the same sessions.
-    notes.append(_first(statuses, _about_former_gateways))
+    notes.append(_first(statuses, _about_awaited_gateways))
     notes += [str(removed) for removed in at_removed_nodes(views) if removed.sentence != worst.sentence]
-    notes += [f"{about_former_node(name)}." for name in not_rejoined(views)]
+    notes += [f"{about_absent_since_restore(name)}." for name in not_rejoined(views)]
     notes += [f"{difference}." for difference in about_differences(answers(views))]
     notes += remarks_on_machines(answers(views))
     notes += remarks_on_timing(answers(views))
@@ -127,7 +129,7 @@ def _about_certificate(name: str, status: Status) -> Iterator[str]:
         yield f"The certificate of {name} is valid until {end}. Renew it: {renewal}."
 
 
-def _about_former_gateways(status: Status) -> str:
+def _about_awaited_gateways(status: Status) -> str:
     """Say for which gateways new clients wait. They have no gate, so only people can know that they have stopped."""
     if not status.get("waits_for"):
         return ""
@@ -150,8 +152,8 @@ def _about_revoked(statuses: Mapping[str, Status]) -> Iterator[str]:
 def _refused_by(status: Status) -> str:
     """The names that a node refuses, with their sources if it tells them."""
     sources = {"cluster map": status.get("revoked_by_cluster"), "file": status.get("revoked_by_file")}
-    told = [f"{', '.join(names)} ({source})" for source, names in sources.items() if names]
-    return "; ".join(told) or ", ".join(status["revoked"])
+    listed = [f"{', '.join(names)} ({source})" for source, names in sources.items() if names]
+    return "; ".join(listed) or ", ".join(status["revoked"])
 
 
 def _about_holders(statuses: Mapping[str, Status]) -> Iterator[str]:
@@ -202,7 +204,7 @@ def _about_capacity(status: Status) -> str:
     """Warn long before there are so many sessions that the cluster refuses new ones."""
     living = status.get("sessions_total", 0) - status.get("sessions_ended", 0)
     most = status.get("sessions_max", 0)
-    if living <= CROWD * most:
+    if living <= CAPACITY_WARNING_SHARE * most:
         return ""
     return (
         f"There are {living} living sessions, and sessions.sessions_max is {most}. The cluster refuses new sessions "

@@ -34,8 +34,8 @@ async def ask_and_confirm(cluster: Cluster) -> dict[str, View]:
                 del answers(views)[name]["address"]
     statuses = answers(views)
     if len({status["leader"] for status in statuses.values()}) > 1:
-        untold = [name for name, status in statuses.items() if "cluster_id" not in status and not is_sticky(status)]
-        await asyncio.gather(*(_add_cluster_id(cluster, name, statuses[name]) for name in untold))
+        without_id = [name for name, status in statuses.items() if "cluster_id" not in status and not is_sticky(status)]
+        await asyncio.gather(*(_add_cluster_id(cluster, name, statuses[name]) for name in without_id))
     return views
 
 

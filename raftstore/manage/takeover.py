@@ -14,7 +14,7 @@ REASON_SHOWN = 60  # characters of a trouble. The remarks have all of it.
 STEP_NAMES = {"virtual_ip": "virtual IP", "return_path": "return path"}
 
 
-class Answer(StrEnum):
+class Readiness(StrEnum):
     """Whether a gateway could take over. `UNKNOWN` is no reason for an alarm."""
 
     YES = "yes"
@@ -26,13 +26,13 @@ class Answer(StrEnum):
 class Takeover(NamedTuple):
     """Whether a gateway could take over now. `str` makes the cell of a table of it."""
 
-    answer: Answer
+    answer: Readiness
     reason: str = ""
 
     @property
     def is_unfit(self) -> bool:
         """Whether something is known that speaks against the gateway."""
-        return self.answer in (Answer.DOUBTFUL, Answer.NO)
+        return self.answer in (Readiness.DOUBTFUL, Readiness.NO)
 
     def __str__(self) -> str:
         return f"{self.answer}: {self.reason}" if self.reason else self.answer.value
@@ -76,31 +76,31 @@ def _is_gateway(row: Row, view: View) -> bool:
 def _judge(row: Row, view: View, holder: str | None) -> Takeover:
     if isinstance(view, Unanswered):
         is_unknown = row.state in (SERVES, NO_ANSWER)
-        return Takeover(Answer.UNKNOWN, "no answer") if is_unknown else Takeover(Answer.NO, row.state)
+        return Takeover(Readiness.UNKNOWN, "no answer") if is_unknown else Takeover(Readiness.NO, row.state)
     if row.state == DRAINING or not view["quorum"]:
-        return Takeover(Answer.NO, row.state)
+        return Takeover(Readiness.NO, row.state)
     if holder is not None and holder != row.node and not _has_majority_without(view, holder):
-        return Takeover(Answer.NO, f"no majority without {holder}")
+        return Takeover(Readiness.NO, f"no majority without {holder}")
     if failing := _steps(view, "fails"):
-        return Takeover(Answer.NO, f"the probe fails at {failing[0]}")
+        return Takeover(Readiness.NO, f"the probe fails at {failing[0]}")
     fitness = view.get("fitness")
     if fitness in ("doubtful", "unable"):
-        return Takeover(Answer.DOUBTFUL if fitness == "doubtful" else Answer.NO, _shortened(view.get("trouble")))
+        return Takeover(Readiness.DOUBTFUL if fitness == "doubtful" else Readiness.NO, _shortened(view.get("trouble")))
     if row.state != SERVES:
-        return Takeover(Answer.NO, _shortened(view.get("not_ready")) or row.state)
+        return Takeover(Readiness.NO, _shortened(view.get("not_ready")) or row.state)
     if fitness is None:
-        return Takeover(Answer.UNKNOWN, "earlier release")
+        return Takeover(Readiness.UNKNOWN, "earlier release")
     if differing := view.get("differs_in"):  # Nobody knows which gateway is right.
-        return Takeover(Answer.UNKNOWN, _shortened(f"the gateways differ in {', '.join(differing)}"))
+        return Takeover(Readiness.UNKNOWN, _shortened(f"the gateways differ in {', '.join(differing)}"))
     if disputed := _steps(view, "disputed"):
-        return Takeover(Answer.UNKNOWN, f"the probe is disputed at {disputed[0]}")
+        return Takeover(Readiness.UNKNOWN, f"the probe is disputed at {disputed[0]}")
     if "probed" in view and view["probed"].get("handshake") != "passes":
-        return Takeover(Answer.UNKNOWN, "no probe reaches it")
+        return Takeover(Readiness.UNKNOWN, "no probe reaches it")
     if "probed" in view and (forwarding := view["probed"].get("forwarding")) != "passes":
         # A handshake passes at once, but a step needs several attempts to fail. Until then it is unknown.
         why = "no gateway passes forwarding" if forwarding == "closed" else "forwarding is not proven"
-        return Takeover(Answer.UNKNOWN, why)
-    return Takeover(Answer.YES, _reservation(view))
+        return Takeover(Readiness.UNKNOWN, why)
+    return Takeover(Readiness.YES, _reservation(view))
 
 
 def _reservation(status: Status) -> str:

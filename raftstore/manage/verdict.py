@@ -14,7 +14,7 @@ from raftstore.manage.causes import Cause, Condition, condition_of
 from raftstore.manage.gateways import about_differences, about_machines, about_refused_clients
 from raftstore.manage.links import about_missing_links
 from raftstore.manage.split_brain import about_two_clusters, about_two_holders
-from raftstore.manage.takeover import STEP_NAMES, Answer, Takeover, takeovers
+from raftstore.manage.takeover import STEP_NAMES, Readiness, Takeover, takeovers
 from raftstore.manage.traffic import about_unanswered_clients
 from raftstore.manage.views import (
     DRAINING,
@@ -99,7 +99,7 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
     yield from _outages(views)
     yield from at_removed_nodes(views)
     yield from (Problem(Cause.GATEWAYS_DIFFER, sentence) for sentence in about_differences(answered))
-    yield from _troubled_nodes(views)
+    yield from _node_problems(views)
     if missing_links := about_missing_links(views):
         yield Problem(Cause.LINK_MISSING, missing_links)
     yield from (Problem(Cause.CLIENTS_REFUSED, sentence) for sentence in about_refused_clients(answered))
@@ -187,8 +187,8 @@ def _way_to_majority(views: Views) -> str:
         return f"One more node is enough: start {' or '.join(able)} again"
     if lacking > 1:
         return f"{lacking} more nodes are enough: start {lacking} of {', '.join(able)} again"
-    if former := not_rejoined(views):  # A restored cluster waits for all of its nodes.
-        return f"Start {' and '.join(former)}, each with an empty data directory"
+    if not_back := not_rejoined(views):  # A restored cluster waits for all of its nodes.
+        return f"Start {' and '.join(not_back)}, each with an empty data directory"
     return f"Start {' and '.join(absent)} again" if absent else "Look at the network between the nodes"
 
 
@@ -207,7 +207,7 @@ def not_rejoined(views: Views) -> list[str]:
     return [] if best is None else [name for name in best.get("not_rejoined", []) if name not in answers(views)]
 
 
-def about_former_node(name: str) -> str:
+def about_absent_since_restore(name: str) -> str:
     return f"{name} has been away since the cluster was restored. Start it with an empty data directory"
 
 
@@ -249,7 +249,7 @@ def _failing_holders(statuses: Mapping[str, Status], gateways: Mapping[str, Take
     A failed step that has not lowered the holder's rank may be the prober's fault.
     """
     candidates = [name for name, takeover in gateways.items() if not takeover.is_unfit]
-    candidates.sort(key=lambda name: gateways[name].answer is not Answer.YES)
+    candidates.sort(key=lambda name: gateways[name].answer is not Readiness.YES)
     for name, status in statuses.items():
         failed = [step for step in STEPS_BEHIND_TUNNEL if status.get("probed", {}).get(step) == "fails"]
         if "address" in status and failed and status.get("fitness") in ("doubtful", "unable") and candidates:
@@ -269,15 +269,15 @@ def at_removed_nodes(views: Views) -> list[Problem]:
     return [_needs_failover(lease, "was removed") for lease in removed if lease["sessions"]]
 
 
-def _troubled_nodes(views: Views) -> Iterator[Problem]:
+def _node_problems(views: Views) -> Iterator[Problem]:
     """A problem for each member that does not serve. Those that are gone come first, and those with most sessions."""
-    troubled = [row for row in rows(views) if row.state not in (SERVES, NO_MEMBER, DRAINING)]
-    for row in sorted(troubled, key=lambda row: (row.state == GONE, row.sessions or 0), reverse=True):
+    affected = [row for row in rows(views) if row.state not in (SERVES, NO_MEMBER, DRAINING)]
+    for row in sorted(affected, key=lambda row: (row.state == GONE, row.sessions or 0), reverse=True):
         if not row.sessions and _may_be_shut_out(row, answers(views)):
             sentence = f"{row.node} is away, and a certificate of its name is revoked. If it has no newer one, type"
             yield Problem(Cause.NODE_AWAY, sentence, shell_command("raftstore cert renew", row.node))
         elif not row.sessions and row.node in not_rejoined(views):
-            yield Problem(Cause.NODE_AWAY, about_former_node(row.node))
+            yield Problem(Cause.NODE_AWAY, about_absent_since_restore(row.node))
         else:
             yield _about_node(row, views[row.node], lease_of(best_of(views), row.node))
 

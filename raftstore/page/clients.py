@@ -15,7 +15,7 @@ from raftstore.errors import RaftstoreError
 from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.wireguard.listing import WireguardClient, list_wireguard_clients
-from raftstore.page.lanes import Standing, TrailCache
+from raftstore.page.lanes import Phase, TrailCache
 from raftstore.system.wording import byte_size
 from raftstore.wireguard.clients.entry import printable
 
@@ -27,7 +27,7 @@ URGENT_STATES = ("waiting", "refused")  # in the order in which they are shown, 
 WITHDRAWN_STATES = ("disabled", "expired")  # They are shown last.
 
 
-class Clients:
+class ClientList:
     """The last list of the clients."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -79,17 +79,17 @@ class Clients:
         texts = (client.client, client.label or "", _endpoint(client) or "", *client.addresses)
         return find.casefold() in "\n".join(texts).casefold()
 
-    def standings(self, find: str) -> Iterator[tuple[str, Standing]]:
+    def phases(self, find: str) -> Iterator[tuple[str, Phase]]:
         """Yield the sessions of the clients that match. The nodes can only search for the beginning of an id."""
         for name, client in self._by_name.items():
             if client.epoch is not None and self.matches(name, find):
-                yield name, Standing(client.gateway, client.epoch, "ATTACHED", address=_endpoint(client))
+                yield name, Phase(client.gateway, client.epoch, "ATTACHED", address=_endpoint(client))
 
     def table(
         self, find: str, nodes: Collection[str], missing: Collection[str], trail: TrailCache
     ) -> dict[str, object]:
         """Return the first clients of the gateway `find`, or of those that match it. `missing` nodes cannot act."""
-        found = [_brought_up_to_date(client, missing, trail) for client in self._by_name.values()]
+        found = [_updated(client, missing, trail) for client in self._by_name.values()]
         if find in nodes:
             found = [client for client in found if client.gateway == find]
         elif find:
@@ -127,7 +127,7 @@ def _endpoint(client: WireguardClient) -> str | None:
     return None if client.endpoint == NOWHERE.remote else client.endpoint
 
 
-def _brought_up_to_date(client: WireguardClient, missing: Collection[str], trail: TrailCache) -> WireguardClient:
+def _updated(client: WireguardClient, missing: Collection[str], trail: TrailCache) -> WireguardClient:
     """The list is older than the rest of the page, and must not contradict it."""
     if client.epoch is None or client.state in WITHDRAWN_STATES:
         return client

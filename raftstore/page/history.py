@@ -21,7 +21,7 @@ def address_in(event: Event) -> str | None:
     return None if address == NOWHERE.remote else address
 
 
-def told(event: Event) -> str:
+def describe(event: Event) -> str:
     """Say in words what has happened to a session."""
     owner = event["owner"]
     reason = event["reason"]

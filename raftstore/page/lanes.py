@@ -19,11 +19,11 @@ EVENTS_MAX = 10_000  # the newest audit events that are kept
 OWNERS_KEPT_MAX = 30_000
 STATES = ("RECOVERING", "ATTACHED", "FROZEN", "TERMINATED")
 ENDED = "TERMINATED"
-BEGINNINGS = ("SessionCreated", "Revived")
+CREATION_EVENTS = ("SessionCreated", "Revived")
 MARKED_EVENTS = ("Reattached", "Detached", "Thawed", "Refused")  # The bars show the others, or they mean little.
 
 
-class Standing(NamedTuple):
+class Phase(NamedTuple):
     """How a session is, from some time on."""
 
     owner: str | None  # None if nobody knows it any more
@@ -33,33 +33,33 @@ class Standing(NamedTuple):
     address: str | None = None  # of its client
 
     @classmethod
-    def of(cls, session: Session) -> Standing:
+    def of(cls, session: Session) -> Phase:
         """Return how a session is that a node has listed."""
         binding = session.binding or session.last_binding or NOWHERE
         address = None if binding.remote == NOWHERE.remote else binding.remote
         return cls(session.owner, session.epoch, session.state.name, address=address)
 
 
-class Story(NamedTuple):
+class SessionHistory(NamedTuple):
     """What is known about one session."""
 
     session_id: str
-    standings: list[Standing]  # in their order; at least one
+    phases: list[Phase]  # in their order; at least one
     events: list[Event]
     address: str | None
 
     def waits(self, missing: Collection[str]) -> bool:
         """Whether it needs a new owner, if these nodes cannot act."""
-        return self.standings[-1].state != ENDED and self.standings[-1].owner in missing
+        return self.phases[-1].state != ENDED and self.phases[-1].owner in missing
 
     def rank(self, missing: Collection[str]) -> tuple[bool, bool, int, str]:
         """Sessions that wait come first and ended ones last. Among equals, the one that has moved last comes first."""
         moved_ms = max((event["wall_ms"] for event in self.events if event["event"] == "OwnerChanged"), default=0)
-        return not self.waits(missing), self.standings[-1].state == ENDED, -moved_ms, self.session_id
+        return not self.waits(missing), self.phases[-1].state == ENDED, -moved_ms, self.session_id
 
 
 class TrailCache:
-    """The newest audit events. Each has one more field than the nodes tell, `former_owner`, which may be None."""
+    """The newest audit events. Each has one more field than the nodes tell, `previous_owner`, which may be None."""
 
     def __init__(self) -> None:
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
@@ -67,44 +67,44 @@ class TrailCache:
 
     def add(self, event: Event) -> str | None:
         """Keep the next event, and return who owned its session before it."""
-        former_owner = None
+        previous_owner = None
         if _is_transition(event):
-            former_epoch = event["epoch"] - (event["event"] == "OwnerChanged")
+            previous_epoch = event["epoch"] - (event["event"] == "OwnerChanged")
             owner, epoch = self._owners.get(event["session_id"], (None, None))
             if event["reason"] == "TRANSFER":
-                former_owner = event["detail"]
-            elif epoch == former_epoch:  # A takeover does not name the former owner.
-                former_owner = owner
-            self._note(event["session_id"], event["owner"], event["epoch"])
-        self.events.append({**event, "former_owner": former_owner})
-        return former_owner
+                previous_owner = event["detail"]
+            elif epoch == previous_epoch:  # A takeover does not name the former owner.
+                previous_owner = owner
+            self._record_owner(event["session_id"], event["owner"], event["epoch"])
+        self.events.append({**event, "previous_owner": previous_owner})
+        return previous_owner
 
     def newer_owner(self, session_id: str, epoch: int) -> str | None:
         """Return the owner of a session if it is known to have changed since this epoch."""
         owner, newest = self._owners.get(session_id, (None, epoch))
         return owner if newest > epoch else None
 
-    def stories(self, listed: Iterable[tuple[str, Standing]]) -> list[Story]:
+    def stories(self, listed: Iterable[tuple[str, Phase]]) -> list[SessionHistory]:
         """Return the story of each session that has changed lately, and of each listed one."""
-        standing_of = dict(listed)
-        events_of: dict[str, list[Event]] = {name: [] for name in standing_of}
+        phase_of = dict(listed)
+        events_of: dict[str, list[Event]] = {name: [] for name in phase_of}
         for event in self.events:
             if event["session_id"]:
                 events_of.setdefault(event["session_id"], []).append(event)
         found = []
         for name, events in events_of.items():
-            standings = _standings(events)
+            phases = _phases(events)
             address = next(filter(None, map(address_in, filter(_is_transition, reversed(events)))), None)
-            if present := standing_of.get(name):
-                address = present.address or address
-                if not standings and present.owner is not None:
-                    standings = [present]
-                    self._note(name, present.owner, present.epoch)
-            if standings:
-                found.append(Story(name, standings, events, address))
+            if current := phase_of.get(name):
+                address = current.address or address
+                if not phases and current.owner is not None:
+                    phases = [current]
+                    self._record_owner(name, current.owner, current.epoch)
+            if phases:
+                found.append(SessionHistory(name, phases, events, address))
         return found
 
-    def _note(self, session_id: str, owner: str, epoch: int) -> None:
+    def _record_owner(self, session_id: str, owner: str, epoch: int) -> None:
         self._owners.pop(session_id, None)
         self._owners[session_id] = owner, epoch
         if len(self._owners) > OWNERS_KEPT_MAX:
@@ -115,33 +115,35 @@ def _is_transition(event: Event) -> bool:
     return bool(event["session_id"]) and event["event"] != "Refused" and event["to_state"] in STATES
 
 
-def _standings(events: Iterable[Event]) -> list[Standing]:
-    found: list[Standing] = []
+def _phases(events: Iterable[Event]) -> list[Phase]:
+    found: list[Phase] = []
     for event in filter(_is_transition, events):
-        if not found and event["event"] not in BEGINNINGS:  # The session is older than the trail.
+        if not found and event["event"] not in CREATION_EVENTS:  # The session is older than the trail.
             is_move = event["event"] == "OwnerChanged"
-            owner = event["former_owner"] if is_move else event["owner"]
-            found.append(Standing(owner, event["epoch"] - is_move, event["from_state"]))
-        standing = Standing(event["owner"], event["epoch"], event["to_state"], event["wall_ms"])
-        if not found or found[-1][:3] != standing[:3]:
-            found.append(standing)
+            owner = event["previous_owner"] if is_move else event["owner"]
+            found.append(Phase(owner, event["epoch"] - is_move, event["from_state"]))
+        phase = Phase(event["owner"], event["epoch"], event["to_state"], event["wall_ms"])
+        if not found or found[-1][:3] != phase[:3]:
+            found.append(phase)
     return found
 
 
-def lane(story: Story, nodes: Sequence[str], leases: LeaseHistory, sure_ms: int, now_ms: int) -> dict[str, object]:
+def lane(
+    story: SessionHistory, nodes: Sequence[str], leases: LeaseHistory, sure_ms: int, now_ms: int
+) -> dict[str, object]:
     """Return the bars of a session's owners, the gaps in which none could act, and its marks.
 
     After `sure_ms` nobody could tell whether anything has changed.
     """
     bars = []
     gaps = []
-    for standing, (lease, begin_ms, end_ms) in _pieces(story.standings, leases, now_ms):
-        node = nodes.index(standing.owner) if standing.owner in nodes else -1
+    for phase, (lease, begin_ms, end_ms) in _pieces(story.phases, leases, now_ms):
+        node = nodes.index(phase.owner) if phase.owner in nodes else -1
         if lease is LeaseState.LOST:
             gaps.append([begin_ms, end_ms, node])
             continue
         known_ms = max(begin_ms, min(end_ms, sure_ms)) if lease is LeaseState.HELD else begin_ms
-        bars.append([begin_ms, known_ms, end_ms, node, standing.epoch, STATES.index(standing.state)])
+        bars.append([begin_ms, known_ms, end_ms, node, phase.epoch, STATES.index(phase.state)])
     # Before each takeover there was a gap, even if nobody knows how long it was.
     ends_ms = {end_ms for _, end_ms, _ in gaps}
     taken_ms = [event["wall_ms"] for event in story.events if is_takeover(event)]
@@ -157,17 +159,17 @@ def _is_second_end(event: Event) -> bool:
 
 
 def _pieces(
-    standings: Sequence[Standing], leases: LeaseHistory, now_ms: int
-) -> Iterator[tuple[Standing, tuple[LeaseState, int, int]]]:
-    ends_ms = [following.since_ms for following in standings[1:]]
-    for standing, end_ms in zip(standings, [*ends_ms, max(now_ms, standings[-1].since_ms)], strict=True):
-        if standing.state == ENDED:
-            yield standing, (LeaseState.HELD, standing.since_ms, end_ms)
-        elif standing.owner is None:
-            yield standing, (LeaseState.UNKNOWN, standing.since_ms, end_ms)
+    phases: Sequence[Phase], leases: LeaseHistory, now_ms: int
+) -> Iterator[tuple[Phase, tuple[LeaseState, int, int]]]:
+    ends_ms = [following.since_ms for following in phases[1:]]
+    for phase, end_ms in zip(phases, [*ends_ms, max(now_ms, phases[-1].since_ms)], strict=True):
+        if phase.state == ENDED:
+            yield phase, (LeaseState.HELD, phase.since_ms, end_ms)
+        elif phase.owner is None:
+            yield phase, (LeaseState.UNKNOWN, phase.since_ms, end_ms)
         else:
-            for stretch in leases.stretches(standing.owner, standing.since_ms, end_ms):
-                yield standing, stretch
+            for stretch in leases.stretches(phase.owner, phase.since_ms, end_ms):
+                yield phase, stretch
 
 
 def _joined(gaps: Iterable[list[int]]) -> list[list[int]]:

@@ -45,12 +45,12 @@ class _Timeline:
         self.is_end_guessed = False  # whether only a takeover tells that the lease has ended
 
     @property
-    def present(self) -> LeaseState:
+    def current(self) -> LeaseState:
         return self.changes[-1][1] if self.changes else LeaseState.HELD
 
     def change(self, lease: LeaseState, at_ms: int) -> None:
         """Note that the lease became so at this very time."""
-        if lease is not self.present:
+        if lease is not self.current:
             at_ms = max(at_ms, self.changes[-1][0] if self.changes else 0)
             self.changes.append((at_ms, lease))
             self.known_until_ms = at_ms
@@ -59,7 +59,7 @@ class _Timeline:
 
     def find(self, lease: LeaseState, at_ms: int) -> None:
         """Note that the lease was so at this time. It may have changed at any time since it was last known."""
-        if lease is not self.present:
+        if lease is not self.current:
             self.doubt(at_ms)
         self.change(lease, at_ms)
 
@@ -73,7 +73,7 @@ class _Timeline:
         """Note when the last lease has ended. That replaces what was concluded from a takeover."""
         if self.is_end_guessed:
             at_ms = min(at_ms, self.changes.pop()[0])
-            if self.present is LeaseState.UNKNOWN:
+            if self.current is LeaseState.UNKNOWN:
                 self.changes.pop()
             self.is_end_guessed = False
         self.change(LeaseState.LOST, at_ms)
@@ -85,8 +85,8 @@ class LeaseHistory:
     def __init__(self) -> None:
         self._timelines: defaultdict[str, _Timeline] = defaultdict(_Timeline)
 
-    def read(self, event: Event, former_owner: str | None) -> None:
-        """Learn from an event. `former_owner` owned its session before it."""
+    def read(self, event: Event, previous_owner: str | None) -> None:
+        """Learn from an event. `previous_owner` owned its session before it."""
         at_ms = event["wall_ms"]
         node = event["node"]
         if event["event"] == "NodeLeft":
@@ -95,14 +95,14 @@ class LeaseHistory:
             self._timelines[event["detail"]].change(LeaseState.LOST, at_ms)
         elif event["event"] == "NodeJoined":
             timeline = self._timelines[node]
-            if timeline.present is LeaseState.HELD and timeline.known_until_ms is not None:
+            if timeline.current is LeaseState.HELD and timeline.known_until_ms is not None:
                 timeline.doubt(at_ms)  # The process before this one has ended without a word.
             timeline.change(LeaseState.HELD, at_ms)
         elif node and event["session_id"] and event["event"] != "Refused":
             self._timelines[node].find(LeaseState.HELD, at_ms)  # Only a node with a lease can change a session.
-        if is_takeover(event) and former_owner is not None and former_owner != event["owner"]:
-            timeline = self._timelines[former_owner]
-            was_held = timeline.present is LeaseState.HELD
+        if is_takeover(event) and previous_owner is not None and previous_owner != event["owner"]:
+            timeline = self._timelines[previous_owner]
+            was_held = timeline.current is LeaseState.HELD
             timeline.find(LeaseState.LOST, at_ms)
             timeline.is_end_guessed |= was_held
 
@@ -110,18 +110,18 @@ class LeaseHistory:
         """Learn from what the nodes say now. `events` help to turn cluster time into the time of day."""
         best = best_of(views)
         if best is not None and best["quorum"]:
-            self._look_with_majority(best, now_ms, events)
+            self._observe_with_majority(best, now_ms, events)
             return
         answered = answers(views)
         for node in views:
             timeline = self._timelines[node]
             if node not in answered:
-                if timeline.present is LeaseState.HELD:
+                if timeline.current is LeaseState.HELD:
                     timeline.doubt(now_ms)
             elif not answered[node].get("is_witness"):
                 timeline.find(LeaseState.HELD if answered[node]["lease_remaining_ms"] else LeaseState.LOST, now_ms)
 
-    def _look_with_majority(self, status: Status, now_ms: int, events: Iterable[Event]) -> None:
+    def _observe_with_majority(self, status: Status, now_ms: int, events: Iterable[Event]) -> None:
         leases = {lease["node"]: lease for lease in status["nodes"]}
         for node in self._timelines.keys() - leases.keys():
             self._timelines[node].change(LeaseState.UNKNOWN, now_ms)  # It was removed, and nobody misses it any more.
@@ -131,7 +131,7 @@ class LeaseHistory:
                 timeline.find(LeaseState.HELD, now_ms)
                 continue
             until_ms = lease.get("lease_until_ms")
-            if until_ms is not None and (timeline.present is not LeaseState.LOST or timeline.is_end_guessed):
+            if until_ms is not None and (timeline.current is not LeaseState.LOST or timeline.is_end_guessed):
                 clocks = [(event["at_ms"], event["wall_ms"]) for event in events]
                 timeline.end(_time_of_day(until_ms, [*clocks, (status["cluster_time_ms"], now_ms)]))
             timeline.find(LeaseState.LOST, now_ms)
@@ -142,7 +142,7 @@ class LeaseHistory:
 
     def lost(self) -> set[str]:
         """Return the nodes that are known to have no lease now."""
-        return {node for node, timeline in self._timelines.items() if timeline.present is LeaseState.LOST}
+        return {node for node, timeline in self._timelines.items() if timeline.current is LeaseState.LOST}
 
     def stretches(self, node: str, begin_ms: int, end_ms: int) -> Iterator[LeaseInterval]:
         """Divide this time at each change of the node's lease."""

@@ -10,7 +10,7 @@ from aiohttp import web
 
 from raftstore.errors import RaftstoreError
 from raftstore.page import page as page_text
-from raftstore.page.watch import Watch
+from raftstore.page.watch import ClusterWatch
 
 HOSTS = ("127.0.0.1", "localhost")
 HEADERS = {
@@ -25,7 +25,7 @@ POLICY = (
 )
 
 
-def application(watch: Watch, token: str) -> web.Application:
+def application(watch: ClusterWatch, token: str) -> web.Application:
     """The page and its two questions. Every path begins with the token."""
 
     @web.middleware

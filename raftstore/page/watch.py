@@ -22,8 +22,8 @@ from raftstore.manage.verdict import verdict
 from raftstore.manage.views import GONE, Views, answers, best_of, is_sticky, lease_of, releases, rows
 from raftstore.members import WITNESS
 from raftstore.page import history
-from raftstore.page.clients import Clients
-from raftstore.page.lanes import ENDED, EVENTS_MAX, STATES, Standing, Story, TrailCache, lane
+from raftstore.page.clients import ClientList
+from raftstore.page.lanes import ENDED, EVENTS_MAX, STATES, Phase, SessionHistory, TrailCache, lane
 from raftstore.page.leases import LEASE_CHANGES_MAX, LeaseHistory, LeaseState
 from raftstore.status import Status
 from raftstore.types import Session, SessionState
@@ -38,7 +38,7 @@ HISTORY_MAX = 200  # events of one session, the newest
 LIVING_STATES = (SessionState.ATTACHED, SessionState.RECOVERING, SessionState.FROZEN)
 
 
-class Watch:
+class ClusterWatch:
     """What the page knows about the cluster. It asks the nodes only when a browser asks."""
 
     def __init__(self, cluster: Cluster, fresh_s: float = FRESH_S) -> None:
@@ -50,7 +50,7 @@ class Watch:
         self._trail = TrailCache()
         self._number = 0  # of the last event that was read
         self._leases = LeaseHistory()
-        self._clients = None if cluster.config.wireguard is None else Clients(cluster)
+        self._clients = None if cluster.config.wireguard is None else ClientList(cluster)
         self._sessions: list[Session] = []  # as the nodes have listed them last
         self._sure_ms: int | None = None  # when a node with a majority has answered last
         self._without_majority: deque[list[int]] = deque(maxlen=LEASE_CHANGES_MAX)  # when that was seen first and last
@@ -67,7 +67,7 @@ class Watch:
         """
         async with self._turn:
             if time.monotonic() > self._fresh_until_s:
-                await self._look()
+                await self._poll()
                 self._fresh_until_s = time.monotonic() + self._fresh_s
         if self._clients is not None:
             await self._clients.refresh()
@@ -119,7 +119,7 @@ class Watch:
             "label": self._label(session_id),
             "session": max(known, key=lambda session: session["state_version"], default=None),
             "nodes": replies,
-            "history": [[event["wall_ms"], history.told(event)] for event in reversed(events)],
+            "history": [[event["wall_ms"], history.describe(event)] for event in reversed(events)],
         }
 
     def _client(self, node: NodeConfig) -> Client:
@@ -127,7 +127,7 @@ class Watch:
 
     # ---- asking
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         """Ask all nodes, read the new audit events, and note who has a lease."""
         views = await ask_until_settled(self._cluster, self._views)
         best = best_of(views)
@@ -217,7 +217,7 @@ class Watch:
         stories = self._stories(find, begin_ms)
         lanes = [
             {"id": story.session_id, "label": self._label(story.session_id), "address": story.address}
-            | {"waits": story.waits(missing), "owner": story.standings[-1].owner, "state": story.standings[-1].state}
+            | {"waits": story.waits(missing), "owner": story.phases[-1].owner, "state": story.phases[-1].state}
             | lane(story, nodes, self._leases, sure_ms, now_ms)
             for story in heapq.nsmallest(LANES_MAX, stories, key=lambda story: story.rank(missing))
         ]
@@ -232,25 +232,25 @@ class Watch:
             "has_more": len(stories) > LANES_MAX,
         }
 
-    def _stories(self, find: str, begin_ms: int) -> list[Story]:
+    def _stories(self, find: str, begin_ms: int) -> list[SessionHistory]:
         """The sessions that `find` means, without those that had ended at `begin_ms`."""
         is_node = find in self._nodes()
-        listed: list[tuple[str, Standing]] = []
+        listed: list[tuple[str, Phase]] = []
         if self._clients is not None and find and not is_node:
-            listed += islice(self._clients.standings(find), LISTED)
-        listed += [(session.session_id, Standing.of(session)) for session in self._sessions]
+            listed += islice(self._clients.phases(find), LISTED)
+        listed += [(session.session_id, Phase.of(session)) for session in self._sessions]
 
-        def is_meant(story: Story) -> bool:
-            present = story.standings[-1]
-            if present.state == ENDED and present.since_ms < begin_ms:
+        def matches(story: SessionHistory) -> bool:
+            current = story.phases[-1]
+            if current.state == ENDED and current.since_ms < begin_ms:
                 return False
             if is_node:
-                return present.owner == find
+                return current.owner == find
             if find.casefold() in f"{story.session_id}\n{story.address or ''}".casefold():
                 return True
             return self._clients is not None and self._clients.matches(story.session_id, find)
 
-        return list(filter(is_meant, self._trail.stories(listed)))
+        return list(filter(matches, self._trail.stories(listed)))
 
 
 def _id_before(beginning: str) -> str | None:

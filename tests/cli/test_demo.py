@@ -12,7 +12,7 @@ from rich.console import Console
 
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from raftstore.cli.demo import command
-from raftstore.cli.demo.scenes import DemoFailed, Promise, Stage, Watcher
+from raftstore.cli.demo.scenes import Demo, DemoFailed, Promise, Watcher
 from raftstore.cli.main import main
 from raftstore.testing import devices
 
@@ -88,7 +88,7 @@ def test_exit_status(monkeypatch: pytest.MonkeyPatch, kept: bool, status: int) -
 def test_failed_scene() -> None:
     """A scene that cannot continue counts as a broken promise. The promises before it stay in the table."""
 
-    class Failing(Stage):
+    class Failing(Demo):
         def scenes(self) -> Any:
             return (self.good, self.bad, self.never)
 

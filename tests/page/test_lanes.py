@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftstore.manage.views import Unanswered
-from raftstore.page.lanes import Standing, TrailCache, lane
+from raftstore.page.lanes import Phase, TrailCache, lane
 from raftstore.page.leases import LeaseHistory
 from tests.support.page_events import T0, event
 
@@ -110,7 +110,7 @@ def test_the_owner_of_a_session_without_events_is_remembered():
     """A takeover does not say whose session it was."""
     past = Past()
     past.look(30, ended_s=20)
-    assert past.told(30, [("s", Standing("vpn-1", 1, "ATTACHED"))]) == [(0, 20, "vpn-1"), (20, 30, "gap")]
+    assert past.told(30, [("s", Phase("vpn-1", 1, "ATTACHED"))]) == [(0, 20, "vpn-1"), (20, 30, "gap")]
     past.read(taken(40))
     assert past.told(50) == [(0, 20, "vpn-1"), (20, 40, "gap"), (40, 50, "vpn-2")]
     assert Past(taken(40)).told(50) == [(0, 40, "unknown"), (40, 40, "gap"), (40, 50, "vpn-2")]
@@ -118,7 +118,7 @@ def test_the_owner_of_a_session_without_events_is_remembered():
 
 def test_a_session_with_nothing_but_a_refusal_has_a_lane():
     past = Past(event("Refused", 5, "vpn-2", session_id="s"))
-    assert past.told(9, [("s", Standing("vpn-1", 1, "ATTACHED"))]) == [(0, 9, "vpn-1")]
+    assert past.told(9, [("s", Phase("vpn-1", 1, "ATTACHED"))]) == [(0, 9, "vpn-1")]
 
 
 def test_to_end_a_session_twice_leaves_no_mark():

@@ -54,7 +54,7 @@ def serve(cluster: FakeCluster) -> Iterator[Serve]:
     runners = []
 
     async def start() -> str:
-        runner = web.AppRunner(application(watch.Watch(Target(cluster.path), fresh_s=0), TOKEN), access_log=None)
+        runner = web.AppRunner(application(watch.ClusterWatch(Target(cluster.path), fresh_s=0), TOKEN), access_log=None)
         runners.append(runner)
         await runner.setup()
         await web.TCPSite(runner, "127.0.0.1", 0).start()

@@ -13,7 +13,7 @@ import click
 from rich.console import Console
 from rich.table import Table
 
-from raftstore.cli.demo.scenes import LEASE_TTL_MS, Promise, SharedDemo, Stage, StickyDemo, TerminateDemo
+from raftstore.cli.demo.scenes import LEASE_TTL_MS, Demo, Promise, SharedDemo, StickyDemo, TerminateDemo
 from raftstore.cli.demo.wireguard import WireguardDemo
 from raftstore.cli.exits import Failure
 from raftstore.cli.target import strategy_option
@@ -64,14 +64,14 @@ def demo(strategy: str, policy: str, wireguard: bool) -> None:
             raise Failure(f"this demo cannot run here: {why}.")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     console = Console(width=SCENE_WIDTH, highlight=False)
-    begun = time.monotonic()
+    started = time.monotonic()
     try:
         promises = asyncio.run(_run(console, strategy, policy, wireguard))
     except RaftstoreError as problem:
         console.print(f"raftstore demo: {problem}", markup=False)
         sys.exit(1)
     console.print(_table(promises))
-    took_s = time.monotonic() - begun
+    took_s = time.monotonic() - started
     console.print(f"This took {took_s:.0f} s. All processes are stopped, and their files are removed.")
     sys.exit(0 if all(promise.kept for promise in promises) else 1)
 
@@ -85,7 +85,7 @@ async def _run(console: Console, strategy: str, policy: str, wireguard: bool) ->
     def say(text: str) -> None:
         console.print(f"   {text}", markup=False)
 
-    demo: type[Stage]
+    demo: type[Demo]
     cluster: LocalProcesses
     if wireguard:
         console.print("Starting three gateways, a client and a server in network namespaces of this machine ...")

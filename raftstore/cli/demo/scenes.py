@@ -33,10 +33,10 @@ RACES = 20
 GUESTS = 5  # how many sessions the drained node has, and how many each sticky node makes
 NOTICE_SLACK_MS = 250  # how long after the end of a lease the demo may notice it, because it asks now and then
 TTL_MS = 700  # of the session that expires
-PASSING_ERRORS = (Unreachable, NoAnswer, Unavailable)  # A scene that waits asks again after these.
+TRANSIENT_ERRORS = (Unreachable, NoAnswer, Unavailable)  # A scene that waits asks again after these.
 
 Scene = Callable[[], Awaitable[None]]
-Voice = Callable[[str], None]  # prints one line
+Printer = Callable[[str], None]  # prints one line
 T = TypeVar("T")
 
 
@@ -87,10 +87,10 @@ class Watcher:
         return None
 
 
-class Stage(ABC):
+class Demo(ABC):
     """Plays the scenes of one demo, one after the other. A subclass has the scenes."""
 
-    def __init__(self, cluster: LocalProcesses, say: Voice, title: Voice) -> None:
+    def __init__(self, cluster: LocalProcesses, say: Printer, title: Printer) -> None:
         self.cluster = cluster
         self.clients = cluster.clients
         self.say = say
@@ -142,17 +142,17 @@ class Stage(ABC):
             return [answer] if holds(answer) else []
 
         [answer] = await until(
-            fitting_answers, f"{what}.", within_s=WAIT_S, poll_s=POLL_S, forgiven=PASSING_ERRORS, error=DemoFailed
+            fitting_answers, f"{what}.", within_s=WAIT_S, poll_s=POLL_S, forgiven=TRANSIENT_ERRORS, error=DemoFailed
         )
         return answer
 
     async def operate(self, *arguments: str) -> str:
         """Run a `raftstore` command, as an operator does. Show and return what it prints."""
         command = sys.executable, "-m", "raftstore", *arguments, "--config", f"{self.cluster.directory}/cluster.conf"
-        said = await asyncio.to_thread(run, *command)
-        for line in (f"$ raftstore {' '.join(arguments)}", *said.splitlines()):
+        output = await asyncio.to_thread(run, *command)
+        for line in (f"$ raftstore {' '.join(arguments)}", *output.splitlines()):
             self.say(f"  {line}")
-        return said
+        return output
 
     async def attached(self, node_id: str, session_id: str, **settings: Any) -> Session:
         """Create a session at a node, and let the watcher watch it. `settings` are arguments of `create`."""
@@ -183,7 +183,7 @@ class Stage(ABC):
         return "accepted"
 
 
-class SharedDemo(Stage):
+class SharedDemo(Demo):
     """The demo with `partition_policy = "deny"`: the sessions of a lost owner wait for its return or for a failover."""
 
     def scenes(self) -> Sequence[Scene]:
@@ -196,11 +196,11 @@ class SharedDemo(Stage):
         leader = await self.cluster.leader()
         self.title("Sessions are created, each on the node where its client arrived")
         self.say(f"Three nodes are running, and {leader} is their leader.")
-        begun = time.perf_counter()
+        started = time.perf_counter()
         clients = [*self.clients.values()] * (SESSIONS // 3)
         created = (client.create(f"session-{i}", binding=self.binding()) for i, client in enumerate(clients))
         sessions = await asyncio.gather(*created)
-        took_ms = (time.perf_counter() - begun) * 1000
+        took_ms = (time.perf_counter() - started) * 1000
         self.say(f"{SESSIONS} sessions took {took_ms:.0f} ms. Each was on the disks of a majority before the answer.")
         seen = await asyncio.gather(*(self.clients["vpn-3"].get(session.session_id) for session in sessions))
         evidence = f"vpn-3 showed {len(seen)} sessions as they had been created"
@@ -278,9 +278,9 @@ class SharedDemo(Stage):
 
     async def _refused(self, session: Session) -> tuple[float, str]:
         """Let vpn-3 try a reattach. Return how many milliseconds its refusal took, and the reason."""
-        begun = time.perf_counter()
+        started = time.perf_counter()
         reason = await self.answer_to(self.reattach("vpn-3", session, timeout_ms=1_000))
-        return (time.perf_counter() - begun) * 1000, reason
+        return (time.perf_counter() - started) * 1000, reason
 
     async def heal(self, session: Session) -> None:
         """Connect vpn-3 again, and show that the refused reattach has changed nothing."""
@@ -305,16 +305,16 @@ class SharedDemo(Stage):
         answers = []
         version = session.state_version
         self.say(f"vpn-2, the owner of {session.session_id}, is killed. vpn-1 tries a failover at once.")
-        heir = self.clients["vpn-1"]
+        successor = self.clients["vpn-1"]
 
         async def take_over() -> bool:
-            failover = heir.failover("orphan", expected_version=version, binding=self.binding())
+            failover = successor.failover("orphan", expected_version=version, binding=self.binding())
             answers.append(await self.answer_to(failover))
             return answers[-1] == "accepted"
 
         await self.until(take_over, "a failover is accepted")
         took_ms = (time.perf_counter() - killed_s) * 1000
-        taken = await heir.get("orphan")
+        taken = await successor.get("orphan")
         refused = answers.count(Reason.OWNER_STILL_LIVE)
         self.say(f"It is refused {refused} times with OWNER_STILL_LIVE, and accepted after {took_ms:.0f} ms.")
         self.say(f"Now {taken.owner} is the owner, and the epoch has changed from {session.epoch} to {taken.epoch}.")
@@ -404,7 +404,7 @@ class TerminateDemo(SharedDemo):
         self.note("A session that has ended stays so, and all nodes agree on why.", is_right, evidence)
 
 
-class StickyDemo(Stage):
+class StickyDemo(Demo):
     """The demo of `strategy = "sticky"`. Every node serves its own sessions, whatever happens to the others."""
 
     def scenes(self) -> Sequence[Scene]:

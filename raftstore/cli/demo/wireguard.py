@@ -12,7 +12,7 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
-from raftstore.cli.demo.scenes import WAIT_S, Scene, Stage
+from raftstore.cli.demo.scenes import WAIT_S, Demo, Scene
 from raftstore.testing.devices import implementation, make_device
 from raftstore.testing.namespace import Namespace
 from raftstore.testing.network import INSIDE, SHARED, Site
@@ -28,7 +28,7 @@ class Download:
 
     def __init__(self, site: Site, address: str) -> None:
         self.size = 0
-        self.heard = [0.0]  # when each small packet has arrived
+        self.packet_times = [0.0]  # when each small packet has arrived
         self.blocks = [0.0]  # when each part of the download has arrived
         self.is_over = False
         self.sent = hashlib.sha256()
@@ -39,21 +39,21 @@ class Download:
         """Be both ends of the connection, until it is over and everything has arrived."""
         loop = asyncio.get_running_loop()
         server, reader = (_socket(*end, socket.SOCK_STREAM) for end in ends)
-        mouth, ear = (_socket(*end, socket.SOCK_DGRAM) for end in ends)
+        sender, receiver = (_socket(*end, socket.SOCK_DGRAM) for end in ends)
         server.listen()
         await loop.sock_connect(reader, server.getsockname())
         writer, _ = await loop.sock_accept(server)
-        with server, reader, writer, mouth, ear:
+        with server, reader, writer, sender, receiver:
             while not (self.is_over and self.sent.digest() == self.arrived.digest()):
                 with contextlib.suppress(OSError):  # Nobody answers for the client while it has no gateway.
-                    mouth.sendto(b"?", ear.getsockname())
+                    sender.sendto(b"?", receiver.getsockname())
                 block = os.urandom(0 if self.is_over else BLOCK_BYTES)
                 with contextlib.suppress(BlockingIOError):
                     self.sent.update(block[: writer.send(block)])
                 await asyncio.sleep(SEND_EVERY_S)
                 with contextlib.suppress(BlockingIOError):
-                    while ear.recv(1):
-                        self.heard.append(time.monotonic())
+                    while receiver.recv(1):
+                        self.packet_times.append(time.monotonic())
                 with contextlib.suppress(BlockingIOError):
                     while block := reader.recv(BLOCK_BYTES):
                         self.arrived.update(block)
@@ -68,7 +68,7 @@ def _socket(host: Namespace, address: str, kind: socket.SocketKind) -> socket.so
     return made
 
 
-class WireguardDemo(Stage):
+class WireguardDemo(Demo):
     """Moves a client and kills its gateway, while the client downloads something."""
 
     cluster: Site
@@ -97,25 +97,25 @@ class WireguardDemo(Stage):
     async def move(self) -> None:
         """Move the client as an operator does."""
         self.title("An operator moves the client while the download runs")
-        former = await self._gateway()
-        begun_s = time.monotonic()
-        other = next(node_id for node_id in self.clients if node_id != former)
+        previous = await self._gateway()
+        started_s = time.monotonic()
+        other = next(node_id for node_id in self.clients if node_id != previous)
         await self.operate("wireguard", "move", CLIENT, "--to", other)
         await self._flow()
-        self._judge("A client can move while it is busy.", await self._gateway() == other, begun_s)
+        self._judge("A client can move while it is busy.", await self._gateway() == other, started_s)
 
     async def kill(self) -> None:
         """Kill the gateway, and wait for another one. Then start it again."""
         self.title("The gateway is killed, and comes back")
         lost = await self._gateway()
-        begun_s = time.monotonic()
+        started_s = time.monotonic()
         self.cluster.kill(lost)
         self.say(f"{lost} is killed with kill -9. Its kernel serves {CLIENT} until the lease has expired.")
         owner = await self.until(self._gateway, "another gateway serves the client", lambda found: found != lost)
-        self.say(f"{owner} takes over {time.monotonic() - begun_s:.1f} s after the kill, and initiates a handshake.")
+        self.say(f"{owner} takes over {time.monotonic() - started_s:.1f} s after the kill, and initiates a handshake.")
         await self._flow()
         is_connected = not self._download.task.done()
-        self._judge("The tunnel survives the death of its gateway.", is_connected, begun_s)
+        self._judge("The tunnel survives the death of its gateway.", is_connected, started_s)
 
         self.cluster.start(lost)
         await self.cluster.wait_ready(lost)
@@ -143,19 +143,19 @@ class WireguardDemo(Stage):
         """Wait until the download goes on, and return its rate in MB per second."""
         download = self._download
         size = self._download.size
-        begun_s = time.monotonic()
+        started_s = time.monotonic()
 
         async def has_more() -> bool:
-            return download.size >= size + FLOWING_BYTES and download.heard[-1] > begun_s
+            return download.size >= size + FLOWING_BYTES and download.packet_times[-1] > started_s
 
         await self.until(has_more, "the download goes on")
-        return (download.size - size) / 1e6 / (time.monotonic() - begun_s)
+        return (download.size - size) / 1e6 / (time.monotonic() - started_s)
 
     def _judge(self, promise: str, kept: bool, since_s: float) -> None:
         """Note a promise, with the longest times in which nothing has arrived since then."""
         tunnel, tcp = (
             1000 * max(after - before for before, after in itertools.pairwise(times) if after > since_s)
-            for times in (self._download.heard, self._download.blocks)
+            for times in (self._download.packet_times, self._download.blocks)
         )
         self.say(f"The tunnel was silent for {tunnel:.0f} ms, and the download paused for {tcp:.0f} ms.")
         self.note(promise, kept, f"silent for {tunnel:.0f} ms")

@@ -127,9 +127,9 @@ def recover_cluster(
     node = _founder(config, node_id)
     if config.is_sticky:
         raise ProcedureError("sticky nodes need no majority. Start the node, or restore a snapshot.")
-    troubles: dict[str, str] = {}
+    problems: dict[str, str] = {}
     trail = AuditTrail(
-        node.audit_dir, cluster=config.cluster, node_id=node.id, bounds=config.audit, on_trouble=troubles.__setitem__
+        node.audit_dir, cluster=config.cluster, node_id=node.id, bounds=config.audit, on_trouble=problems.__setitem__
     )
     with stopped_node(node.data_dir, trail=trail) as found:
         if unclear := _probe_others(config, node, found.cluster_map.members):
@@ -140,9 +140,9 @@ def recover_cluster(
             progress(f"{node.id} has met a cluster that was restored from its own, and that may know more.")
         progress(f"If a node other than {node.id} still serves clients, sessions get two owners.")
         _require_confirmation(confirm)
-        if "AUDIT_MISMATCH" not in troubles:  # Otherwise the end of the log was never committed.
+        if "AUDIT_MISMATCH" not in problems:  # Otherwise the end of the log was never committed.
             trail.close(0)
-        for kind, detail in troubles.items():
+        for kind, detail in problems.items():
             progress(f"{kind}: {detail}")
         changed_settings = _keeping_privacy(config, found).differences(found.cluster_map)
         aside = f"{node.data_dir}.before-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
@@ -252,7 +252,7 @@ def _keeping_privacy(config: ClusterConfig, found: SavedState) -> ClusterConfig:
     return config.with_settings(omitting) if has_omitted and not config.is_sticky else config
 
 
-def _keeping_public_addresses(config: ClusterConfig, first: ClusterMap, former: ClusterMap) -> ClusterMap:
+def _keeping_public_addresses(config: ClusterConfig, first: ClusterMap, previous: ClusterMap) -> ClusterMap:
     """Return the first map, in which a member has its former public address unless the file gives it another one.
 
     The file of this machine may never have heard of `raftstore member update`. A sticky node always follows its file.
@@ -260,7 +260,7 @@ def _keeping_public_addresses(config: ClusterConfig, first: ClusterMap, former: 
     in_file = config.public_addresses_for(first)
     kept = {
         node_id: address
-        for node_id, address in former.public_addresses.items()
+        for node_id, address in previous.public_addresses.items()
         if not config.is_sticky and first.member(node_id) and address not in in_file.values()
     }
     return addressed(first, {**kept, **in_file})

@@ -178,8 +178,10 @@ def stopped_node(directory: Path, disk: Disk = DISK, trail: AuditTrail | None = 
     """
     identity = identities.read_identity(disk, str(directory))
     if identity is None:
-        former = max(directory.parent.glob(f"{directory.name}.before-*"), default=None)
-        hint = f" If `recover` was interrupted, the data is in {former}. Rename that to {directory}." if former else ""
+        previous = max(directory.parent.glob(f"{directory.name}.before-*"), default=None)
+        hint = (
+            f" If `recover` was interrupted, the data is in {previous}. Rename that to {directory}." if previous else ""
+        )
         raise ProcedureError(f"{directory} is not the data directory of a node.{hint}")
     cluster, node_id, _, strategy, _ = identity
     store, found = Store.open(disk, str(directory), cluster=cluster, node_id=node_id, strategy=strategy)

@@ -33,7 +33,7 @@ from raftstore.types import Reason
 REVOKE_RETRY_MAX_S = 5.0
 # So long the nodes that answer have to apply a committed revocation. The command names those that have not.
 REVOKE_SPREAD_MAX_S = 3.0
-_LOOK_AGAIN_S = 0.1
+_POLL_S = 0.1
 
 Answers = dict[str, ClusterMap | RaftstoreError]  # by node, the cluster map that it has applied, or why it is unknown
 
@@ -138,7 +138,7 @@ async def _share(cluster: Cluster, before: dict[str, int], progress: Progress) -
     """Commit the revocations, and find out which nodes have them."""
     cluster = cluster.at(None)  # It concerns all nodes.
     config = cluster.config
-    caller = _caller_without_way_back(cluster, before)
+    caller = _caller_locked_out(cluster, before)
     wanted = {name: moment for name, moment in before.items() if name != caller}
     answers = await _ask(cluster, cluster.nodes)
     if not wanted:
@@ -166,7 +166,7 @@ async def _share(cluster: Cluster, before: dict[str, int], progress: Progress) -
         answers |= await _ask(cluster, [config.node(node_id) for node_id in behind])
         if time.monotonic() >= deadline or all(has_it(node_id) or node_id in before for node_id in behind):
             break
-        await asyncio.sleep(_LOOK_AGAIN_S)
+        await asyncio.sleep(_POLL_S)
     confirmed = [node_id for node_id in members if has_it(node_id)]
     unconfirmed = [node_id for node_id in members if node_id not in confirmed and node_id not in before]
     return Revoked(before, confirmed, unconfirmed, problem)
@@ -216,7 +216,7 @@ async def _why_not_committed(
                 return None
         if time.monotonic() >= deadline:
             return problem
-        await asyncio.sleep(_LOOK_AGAIN_S)
+        await asyncio.sleep(_POLL_S)
 
 
 class _FinalRefusalError(RefusedError):
@@ -282,7 +282,7 @@ def _caller(cluster: Cluster) -> str | None:
     return None
 
 
-def _caller_without_way_back(cluster: Cluster, before: Mapping[str, int]) -> str | None:
+def _caller_locked_out(cluster: Cluster, before: Mapping[str, int]) -> str | None:
     """Return the caller's name if this would shut the caller out, who cannot make a new certificate here.
 
     So whoever revokes either stays an operator or has the key of the CA, and the last operator is never lost.

@@ -38,10 +38,10 @@ class _Rotation:
         self._ca_key = self._ca_pem.with_suffix(".key")
         self._new_pem = self._ca_pem.with_name("ca-new.pem")
         self._new_key = self._ca_pem.with_name("ca-new.key")
-        self._former_pem = self._ca_pem.with_name("ca-former.pem")
+        self._previous_pem = self._ca_pem.with_name("ca-former.pem")
         self._trusted = Issued.read(self._ca_pem, self._ca_key).certificates
         self._signer = self._trusted[0]  # the certificate of ca.key
-        self._former = certificates_in(self._former_pem) if self._former_pem.exists() else []
+        self._previous = certificates_in(self._previous_pem) if self._previous_pem.exists() else []
 
     def next_step(self) -> str:
         if not self._new_pem.exists():
@@ -61,10 +61,10 @@ class _Rotation:
 
         Earlier releases wrote no `ca-former.pem`. But two CAs that raftstore has made are always an old and a new one.
         """
-        if self._signer in self._former:
+        if self._signer in self._previous:
             return []
         is_ours = has_name_of_our_ca(self._signer)
-        return [ca for ca in self._trusted[1:] if ca in self._former or (is_ours and has_name_of_our_ca(ca))]
+        return [ca for ca in self._trusted[1:] if ca in self._previous or (is_ours and has_name_of_our_ca(ca))]
 
     def _add(self, new: Issued) -> str:
         issue_node(new, self._cluster.config.cluster, "trial")  # This raises TransportError if it is no CA.
@@ -85,8 +85,8 @@ class _Rotation:
         issuer = after_revocations(new, asyncio.run(revoked_for_issuing(self._cluster, names)))
         for name in names:
             certify(issuer, config, name)
-        if former := [ca for ca in (*self._former, *self._trusted) if ca not in new.certificates]:
-            write_certificates(self._former_pem, former)
+        if previous := [ca for ca in (*self._previous, *self._trusted) if ca not in new.certificates]:
+            write_certificates(self._previous_pem, previous)
         both = pem_of([*new.certificates, *self._trusted])
         Issued(both, new.key_pem).write(self._ca_pem, self._ca_key, overwrite=True)
         self._new_pem.unlink()
@@ -98,11 +98,11 @@ class _Rotation:
 
     def _drop(self, replaced: list[x509.Certificate]) -> str:
         self._check_nodes(self._signer, "authority", "Copy its new certificate and key there first")
-        write_certificates(self._former_pem, [*self._former, *replaced])
+        write_certificates(self._previous_pem, [*self._previous, *replaced])
         write_certificates(self._ca_pem, [ca for ca in self._trusted if ca not in replaced])
         return (
             f"Step 3 of 3: the old CA is gone from {self._ca_pem}. Copy it to all nodes. Then you are done. "
-            f"For signed heads from before, `raftstore audit verify` needs --ca {self._former_pem}."
+            f"For signed heads from before, `raftstore audit verify` needs --ca {self._previous_pem}."
         )
 
     def _check_nodes(self, ca: x509.Certificate, key: Literal["authority", "authorities"], remedy: str) -> None:

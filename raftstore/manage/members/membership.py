@@ -17,9 +17,9 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import (
     Edit,
     change_map,
+    current_map,
     local_map,
     member_in,
-    present_map,
     read_cluster_map,
     why_waiting,
 )
@@ -295,16 +295,16 @@ def _adding(cluster: Cluster, wanted: Member, public_address: str | None = None)
 async def _replace(
     cluster: Cluster, client: Client, old: str, wanted: Member, progress: Progress, *, lost: bool, force: bool
 ) -> ClusterMap:
-    now = await present_map(client, progress)
-    former = now.member(old)
-    if former is None:  # An earlier try has removed it already, or there never was such a node.
+    now = await current_map(client, progress)
+    outgoing = now.member(old)
+    if outgoing is None:  # An earlier try has removed it already, or there never was such a node.
         successor = now.member(wanted.node_id)
         if successor is None or successor.address != wanted.address:
             member_in(now, old)
         progress(f"{old} is no member, and {wanted.node_id} is one already.")
         return await _wait_for_vote(client, wanted.node_id, progress)
     await probe(cluster, await client.status(), old, lost=lost)
-    wanted = wanted._replace(role=former.role, weight=former.weight)
+    wanted = wanted._replace(role=outgoing.role, weight=outgoing.weight)
     await check_no_client_covers(cluster, client, wanted.node_id, Address.parse(wanted.address))
     await change_map(client, _adding(cluster, wanted), progress)
     steps = node_files.prepare(cluster, wanted, revoked=now.revoked, progress=progress)

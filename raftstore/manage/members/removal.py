@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftstore.client import Client
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.cluster_map import change_map, member_in, present_map, was_removed
+from raftstore.manage.cluster_map import change_map, current_map, member_in, was_removed
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.maintenance import drain_node
 from raftstore.manage.progress import Progress
@@ -18,7 +18,7 @@ async def take_out(
     cluster: Cluster, client: Client, node_id: str, *, lost: bool, force: bool, progress: Progress
 ) -> ClusterMap:
     """Drain the member unless it is lost, remove it from the cluster map, and return the map."""
-    now = await present_map(client, progress)
+    now = await current_map(client, progress)
     if await was_removed(cluster, client, now, node_id):
         progress(f"{node_id} is no member, so its removal is done already.")
         return now

@@ -23,10 +23,10 @@ from typing import NamedTuple
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import InvalidArgument, StorageError
 from raftstore.manage.upgrade import exchange
-from raftstore.manage.upgrade.former_directory import FormerDirectory, check_identity, read_former
-from raftstore.manage.upgrade.former_state import FormerState
 from raftstore.manage.upgrade.log_ends import LogEnd, LogEndsMissing, choose_founder
 from raftstore.manage.upgrade.new_directory import make_follower, make_founder
+from raftstore.manage.upgrade.old_directory import OldDirectory, check_identity, read_old_directory
+from raftstore.manage.upgrade.old_state import OldState
 from raftstore.manage.upgrade.replay import InexactError, Replayed, replay
 from raftstore.manage.upgrade.trails import complete_audit
 from raftstore.store.converted import Conversion, FormerMapping, read_conversion, write_conversion
@@ -52,15 +52,15 @@ class _Directory:
     """A data directory on this machine, and what is known about it so far."""
 
     node: NodeConfig
-    is_present_format: bool
+    is_current_format: bool
     conversion: Conversion | None = None  # set if its new files are complete
-    former: FormerDirectory | None = None  # set unless its data is left out, or its new files are complete
+    old: OldDirectory | None = None  # set unless its data is left out, or its new files are complete
     replayed: Replayed | None = None  # set if all entries of its log count
     weights: dict[str, int] = field(default_factory=dict)
 
     @property
     def needs_new_files(self) -> bool:
-        return not self.is_present_format and self.conversion is None
+        return not self.is_current_format and self.conversion is None
 
 
 def upgrade(
@@ -87,9 +87,9 @@ def upgrade(
                 founder = founders[directory.node.id]
                 _complete_trail(disk, config, directory, here.get(founder))
                 _make_new_files(disk, config, directory, founder)
-            if not directory.is_present_format:
+            if not directory.is_current_format:
                 exchange.exchange(disk, directory.node.data_dir)
-    return [UpgradeOutcome(each.node.id, not each.is_present_format, each.conversion) for each in directories]
+    return [UpgradeOutcome(each.node.id, not each.is_current_format, each.conversion) for each in directories]
 
 
 def _by_node(config: ClusterConfig, log_ends: Iterable[LogEnd]) -> dict[str, LogEnd]:
@@ -117,7 +117,7 @@ def _open_all(
         if version == FIRST_DATA_FORMAT:
             check_identity(disk, config, node)
             locks.callback(_lock(disk, node))
-            directories.append(_open_former(disk, config, node, is_left_out=given.get(node.id) == (node.id, None)))
+            directories.append(_open_old(disk, config, node, is_left_out=given.get(node.id) == (node.id, None)))
         elif version is not None:
             check_format(disk, str(node.data_dir))
             directories.append(_Directory(node, True, read_conversion(disk, str(node.data_dir))))
@@ -135,17 +135,17 @@ def _lock(disk: Disk, node: NodeConfig) -> Callable[[], None]:
         raise StorageError(f"{problem}; stop {node.id}, and type this again") from None
 
 
-def _open_former(disk: Disk, config: ClusterConfig, node: NodeConfig, *, is_left_out: bool) -> _Directory:
+def _open_old(disk: Disk, config: ClusterConfig, node: NodeConfig, *, is_left_out: bool) -> _Directory:
     if exchange.has_begun(disk, node.data_dir):
         return _Directory(node, False, read_conversion(disk, exchange.where_converted(disk, node.data_dir)))
     exchange.check_room(disk, node.data_dir)
-    return _Directory(node, False, former=None if is_left_out else read_former(disk, config, node))
+    return _Directory(node, False, old=None if is_left_out else read_old_directory(disk, config, node))
 
 
 def _log_end(directory: _Directory) -> LogEnd:
     if directory.conversion is not None:
         return LogEnd.parse(directory.conversion.log_end)
-    return LogEnd(directory.node.id, None) if directory.former is None else directory.former.log_end
+    return LogEnd(directory.node.id, None) if directory.old is None else directory.old.log_end
 
 
 # --- checking ---------------------------------------------------------------------------------------------------------
@@ -160,31 +160,31 @@ def _check_shared(disk: Disk, config: ClusterConfig, directories: list[_Director
     assert founder.last is not None
     for directory in directories:
         node = directory.node
-        former = directory.former
+        old = directory.old
         if directory.conversion is not None and directory.conversion.founder != founder.node_id:
             raise StorageError(
                 f"{node.data_dir} was converted for the log of {directory.conversion.founder}, but by these log ends "
                 f"that of {founder.node_id} is the newest. Nothing was changed. Put the files in {exchange.KEPT} back "
                 "on every converted node, as the page Upgrading says under Go back, and begin again."
             )
-        if former is not None and node.id == founder.node_id:
-            directory.replayed = _replay_founder(disk, former)
+        if old is not None and node.id == founder.node_id:
+            directory.replayed = _replay_founder(disk, old)
             choose_founder(ends, directory.replayed.state.machine.nodes)  # cluster.conf may lack former members.
-        elif former is not None and former.last[0] == founder.last[0] and former.last <= founder.last:
+        elif old is not None and old.last[0] == founder.last[0] and old.last <= founder.last:
             # One leader has written the last entries of both logs, so the founder's log holds all of this one. Only
             # the audit files depend on this replay. If it fails, they get a gap, which the founder's files fill.
             with suppress(InexactError):
-                directory.replayed = replay(disk, former)
+                directory.replayed = replay(disk, old)
     return founder.node_id
 
 
-def _replay_founder(disk: Disk, former: FormerDirectory) -> Replayed:
+def _replay_founder(disk: Disk, old: OldDirectory) -> Replayed:
     """Replay a log that must have every committed entry. The audit files know only such entries, so they can tell."""
-    replayed = replay(disk, former)
+    replayed = replay(disk, old)
     if replayed.is_behind_audit:
         raise InexactError(
-            f"{former.node.audit_dir}: the audit files go on behind event {replayed.state.machine.event_seq}, with "
-            f"which the log of {former.node.id} ends. So that log is an older copy, or the files belong to another "
+            f"{old.node.audit_dir}: the audit files go on behind event {replayed.state.machine.event_seq}, with "
+            f"which the log of {old.node.id} ends. So that log is an older copy, or the files belong to another "
             "one. Nothing was changed. Put the right data directory back, or move these audit files away."
         )
     return replayed
@@ -193,7 +193,7 @@ def _replay_founder(disk: Disk, former: FormerDirectory) -> Replayed:
 def _all_log_ends(config: ClusterConfig, directories: list[_Directory], given: dict[str, LogEnd]) -> dict[str, LogEnd]:
     ends = dict(given)
     for directory in directories:
-        if directory.is_present_format and directory.conversion is None:
+        if directory.is_current_format and directory.conversion is None:
             continue  # Its former data is not here, and only the operator can say that it is lost.
         end = _log_end(directory)
         if ends.setdefault(end.node_id, end) != end:
@@ -210,9 +210,9 @@ def _all_log_ends(config: ClusterConfig, directories: list[_Directory], given: d
 
 def _check_sticky(disk: Disk, directory: _Directory) -> None:
     """Replay the log of a sticky node, and refuse if a session is on its way from one node to another."""
-    if directory.former is None:
+    if directory.old is None:
         return
-    directory.replayed = _replay_founder(disk, directory.former)
+    directory.replayed = _replay_founder(disk, directory.old)
     node = directory.node
     state = directory.replayed.state
     mapping = FormerMapping(state.weights)
@@ -228,7 +228,7 @@ def _check_sticky(disk: Disk, directory: _Directory) -> None:
     state.machine.floor = max(versions, default=0)
 
 
-def _holds_sessions_of_others(node_id: str, state: FormerState, mapping: FormerMapping) -> bool:
+def _holds_sessions_of_others(node_id: str, state: OldState, mapping: FormerMapping) -> bool:
     return any(
         mapping.node_of(record.session_id) not in (node_id, None)
         or (record.state != TERMINATED and record.owner != node_id)
@@ -248,14 +248,14 @@ def _complete_trail(disk: Disk, config: ClusterConfig, directory: _Directory, fo
 
 def _make_new_files(disk: Disk, config: ClusterConfig, directory: _Directory, founder: str) -> None:
     node = directory.node
-    former = directory.former
+    old = directory.old
     replayed = directory.replayed
     stage = exchange.empty_stage(node.data_dir)
     wall_ms = time.time_ns() // 1_000_000
     if node.id == founder:
-        assert former is not None and replayed is not None
+        assert old is not None and replayed is not None
         who = user_and_host()
-        store_id = make_founder(disk, stage, config, former, replayed.state.machine, who, wall_ms)
+        store_id = make_founder(disk, stage, config, old, replayed.state.machine, who, wall_ms)
     else:
         store_id = make_follower(disk, stage, config, node, wall_ms)
     directory.conversion = Conversion(store_id, str(_log_end(directory)), founder, directory.weights)

@@ -56,10 +56,10 @@ class LogEndsMissing(StorageError):  # noqa: N818 - says what is the case
 def choose_founder(ends: Mapping[str, LogEnd], members: Collection[str]) -> LogEnd:
     """Return the newest of the logs. Raises StorageError unless they belong to a majority of the former members."""
     counting = sorted((end for end in ends.values() if end.last is not None), key=lambda end: end.node_id)
-    everybody = {*members, *ends}
-    if 2 * len(counting) <= len(everybody):
+    all_nodes = {*members, *ends}
+    if 2 * len(counting) <= len(all_nodes):
         raise StorageError(
-            f"only {len(counting)} of the nodes {', '.join(sorted(everybody))} have a log that counts. That is no "
+            f"only {len(counting)} of the nodes {', '.join(sorted(all_nodes))} have a log that counts. That is no "
             "majority, so acknowledged changes could be missing, and nothing was changed. Name the other logs with "
             "--log-end, or let the former release run until the nodes have caught up."
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from raftstore.config import ClusterConfig, NodeConfig
-from raftstore.manage.upgrade.former_directory import FormerDirectory
+from raftstore.manage.upgrade.old_directory import OldDirectory
 from raftstore.members import LEVEL_MIN
 from raftstore.store.converted import as_converted
 from raftstore.store.founding import open_new_store, write_founder
@@ -25,10 +25,10 @@ def make_follower(disk: Disk, place: str, config: ClusterConfig, node: NodeConfi
 
 
 def make_founder(
-    disk: Disk, place: str, config: ClusterConfig, former: FormerDirectory, state: StateMachine, who: str, wall_ms: int
+    disk: Disk, place: str, config: ClusterConfig, old: OldDirectory, state: StateMachine, who: str, wall_ms: int
 ) -> int:
     """Make the data directory of the node that begins the converted cluster with `state`. Returns its store id."""
-    members = (former.node.id,) if config.is_sticky else config.node_ids
+    members = (old.node.id,) if config.is_sticky else config.node_ids
     machine = StateMachine()
     machine.cluster_map = config.first_map(as_converted(os.urandom(16).hex()), LEVEL_MIN, dict.fromkeys(members, 0))
     machine.params = params_of(machine.cluster_map)
@@ -38,9 +38,9 @@ def make_founder(
     machine.floor = state.floor
     _carry_time_and_nodes(state, machine, wall_ms)
     _carry_sessions(state, machine)
-    term, index = former.last
+    term, index = old.last
     asked_by = f"{who}, from entry {index} with chain head {machine.head.hex()} of data format 1"
-    return write_founder(disk, place, config, former.node.id, machine, (index, term), asked_by, wall_ms)
+    return write_founder(disk, place, config, old.node.id, machine, (index, term), asked_by, wall_ms)
 
 
 def _carry_time_and_nodes(state: StateMachine, machine: StateMachine, wall_ms: int) -> None:

@@ -21,8 +21,8 @@ import msgpack
 
 from raftstore import ops
 from raftstore.errors import StorageError
-from raftstore.manage.upgrade.former_directory import FormerDirectory
-from raftstore.manage.upgrade.former_state import FormerState, load_state
+from raftstore.manage.upgrade.old_directory import OldDirectory
+from raftstore.manage.upgrade.old_state import OldState, load_state
 from raftstore.ops import FIELDS_AT, NUMBER_AT, SEQ_AT, SESSION_ID_AT
 from raftstore.store.audit.layouts import DATA_FORMAT_1
 from raftstore.store.audit.lines import GAP_EVENT, Line, Stretch
@@ -59,42 +59,42 @@ class InexactError(StorageError):
 class Replayed(NamedTuple):
     """The state at the end of a log, and the events of the entries that the audit files may lack."""
 
-    state: FormerState
+    state: OldState
     unaudited: list[Stretch]
     is_behind_audit: bool  # whether the audit files know events to which this log does not lead
 
 
-def replay(disk: Disk, former: FormerDirectory) -> Replayed:
+def replay(disk: Disk, old: OldDirectory) -> Replayed:
     """Return what the former release would have after it had applied its whole log. Raises InexactError."""
-    state = load_state(former.snapshot, former.snapshot_chunks(disk))
+    state = load_state(old.snapshot, old.snapshot_chunks(disk))
     machine = state.machine
-    audit_dir = former.node.audit_dir
+    audit_dir = old.node.audit_dir
     lines = read_events(audit_dir, machine.event_seq, ops.NUMBER_MAX, disk) if disk.exists(str(audit_dir)) else iter(())
     audited = _Audited(lines)
     unaudited = []
-    for payload, index, term in former.entries:
+    for payload, index, term in old.entries:
         if not payload.startswith(REGULAR):
             continue
         first = machine.event_seq + 1
         head = machine.head
-        told = audited.lines_of(index, first)
+        audit_lines = audited.lines_of(index, first)
         try:
-            events = _Entry(state, index, term, told).apply(payload[len(REGULAR) :])
+            events = _Entry(state, index, term, audit_lines).apply(payload[len(REGULAR) :])
             machine.head = chain_next(head, index, pack_events(events)) if events else head
-            _compare(events, machine.head, told)
-        except InexactError as doubt:
-            raise InexactError(f"{former.node.data_dir}: entry {index} of the log {doubt}. {_SNAPSHOT_FIRST}") from None
-        if told is None and events:
+            _compare(events, machine.head, audit_lines)
+        except InexactError as problem:
+            raise InexactError(f"{old.node.data_dir}: entry {index} of the log {problem}. {_SNAPSHOT_FIRST}") from None
+        if audit_lines is None and events:
             unaudited.append(Stretch(first, machine.event_seq, index, machine.head, events))
     return Replayed(state, unaudited, audited.reaches(machine.event_seq + 1))
 
 
-def _compare(events: list[Event], head: bytes, told: list[Line] | None) -> None:
-    if told is None:
+def _compare(events: list[Event], head: bytes, audit_lines: list[Line] | None) -> None:
+    if audit_lines is None:
         return
-    if events != [DATA_FORMAT_1.event_of(line) for line in told]:
+    if events != [DATA_FORMAT_1.event_of(line) for line in audit_lines]:
         raise InexactError("has another effect today than the audit files say")
-    if told and told[-1]["head"] != head.hex():
+    if audit_lines and audit_lines[-1]["head"] != head.hex():
         raise InexactError("leads to another chain head than the audit files have")
 
 
@@ -127,14 +127,14 @@ class _Audited:
 
 
 class _Entry:
-    """Applies one entry. `told` is what the audit files say about it, if they do."""
+    """Applies one entry. `audit_lines` is what the audit files say about it, if they do."""
 
-    def __init__(self, state: FormerState, index: int, term: int, told: list[Line] | None) -> None:
+    def __init__(self, state: OldState, index: int, term: int, audit_lines: list[Line] | None) -> None:
         self._state = state
         self._machine = state.machine
         self._index = index
         self._term = term
-        self._told = told
+        self._audit_lines = audit_lines
         self._events: list[Event] = []
 
     def apply(self, data: bytes) -> list[Event]:
@@ -185,18 +185,18 @@ class _Entry:
                 raise InexactError("creates a sticky session while the mapping changes")
             # The former machine counted sessions that had departed too, and had another order of its refusals.
             sessions = len(self._machine.sessions) + len(state.departed) + waiting
-            if sessions >= int(self._machine.params["sessions_max"]) and self._told is None:
+            if sessions >= int(self._machine.params["sessions_max"]) and self._audit_lines is None:
                 raise InexactError("creates a session at the limit sessions_max, and the audit files lack the entry")
             return [ops.create.number, *(op[1:-1] if op[NUMBER_AT] == CREATE_MAPPED else op[1:])]
         return op
 
     def _follow_audit(self, node_id: str, incarnation: int, op: Op) -> None:
         """Give an operation that changes no session the event and the effect that it has in the audit files."""
-        if self._told is None:
+        if self._audit_lines is None:
             raise InexactError("changes the settings or the mapping, and the audit files lack the entry")
-        if len(self._events) >= len(self._told):
+        if len(self._events) >= len(self._audit_lines):
             return
-        line = self._told[len(self._events)]
+        line = self._audit_lines[len(self._events)]
         event = DATA_FORMAT_1.event_of(line)
         if event is None or (line["node"], line["incarnation"], line["seq"]) != (
             node_id,

@@ -29,7 +29,7 @@ _COPY_HEAD = struct.Struct("<8sIQI")  # magic, checksum, number, length of the b
 _COVERED_FROM = 12  # The checksum covers the bytes from here on.
 
 
-class FormerDirectory(NamedTuple):
+class OldDirectory(NamedTuple):
     """What a stopped node of data format 1 has on its disk."""
 
     node: NodeConfig
@@ -62,7 +62,7 @@ def check_identity(disk: Disk, config: ClusterConfig, node: NodeConfig) -> None:
         )
 
 
-def read_former(disk: Disk, config: ClusterConfig, node: NodeConfig) -> FormerDirectory:
+def read_old_directory(disk: Disk, config: ClusterConfig, node: NodeConfig) -> OldDirectory:
     """Read and check the directory. Raises CorruptionError if it is damaged."""
     try:
         return _read(disk, config, node)
@@ -73,7 +73,7 @@ def read_former(disk: Disk, config: ClusterConfig, node: NodeConfig) -> FormerDi
         raise CorruptionError(f"{str(damage).removesuffix(f'; {REMEDY}')}; {advice}") from None
 
 
-def _read(disk: Disk, config: ClusterConfig, node: NodeConfig) -> FormerDirectory:
+def _read(disk: Disk, config: ClusterConfig, node: NodeConfig) -> OldDirectory:
     directory = node.data_dir
     index, term = max(filter(None, map(parse_name, disk.listdir(f"{directory}/snapshots"))), default=(0, 0))
     snapshot = f"{directory}/snapshots/{snapshot_name(index, term)}" if index else None
@@ -91,7 +91,7 @@ def _read(disk: Disk, config: ClusterConfig, node: NodeConfig) -> FormerDirector
     if entries:
         _, index, term = entries[-1]
     is_voter = config.is_sticky or _is_voter(disk, f"{directory}/hard_state")
-    return FormerDirectory(node, snapshot, entries, (term, index), is_voter)
+    return OldDirectory(node, snapshot, entries, (term, index), is_voter)
 
 
 def _is_voter(disk: Disk, path: str) -> bool:

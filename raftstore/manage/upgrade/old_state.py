@@ -18,7 +18,7 @@ HEADER, SESSIONS, RESULTS, TRAILER, PLACEMENT, DEPARTED = range(6)  # the kinds 
 
 
 @dataclass
-class FormerState:
+class OldState:
     """The machine, and what a sticky node knew besides.
 
     The *mapping* sent each session id to one node. It was *settled* when all other nodes had adopted it, and had handed
@@ -38,9 +38,9 @@ class FormerState:
         self.is_settled = False
 
 
-def load_state(path: str | None, chunks: Iterable[bytes]) -> FormerState:
+def load_state(path: str | None, chunks: Iterable[bytes]) -> OldState:
     """Return the state in the pieces of the snapshot `path`, whose checksums are right. Without any, it is empty."""
-    state = FormerState()
+    state = OldState()
     for chunk in chunks:
         kind, *fields = msgpack.unpackb(chunk)
         if kind == HEADER:
@@ -68,8 +68,10 @@ def _header(path: str, machine: StateMachine, fields: list[Any]) -> None:
     machine.head = head
     machine.event_seq = event_seq
     machine.params.update(params)
-    for node_id, incarnation, lease_until_ms, fence_until_ms, draining, left, former, low_seq in nodes:
-        record = NodeRecord(node_id, incarnation, lease_until_ms, fence_until_ms, draining, left, tuple(former))
+    for node_id, incarnation, lease_until_ms, fence_until_ms, draining, left, old_incarnations, low_seq in nodes:
+        record = NodeRecord(
+            node_id, incarnation, lease_until_ms, fence_until_ms, draining, left, tuple(old_incarnations)
+        )
         machine.nodes[node_id] = record
         machine.remembered[node_id] = Remembered(low_seq)
 
@@ -87,7 +89,7 @@ def _results(machine: StateMachine, node_id: str, results: list[list[Any]]) -> N
         machine.remembered[node_id].results[seq] = (REASONS[code], None if row is None else SessionRecord(*row))
 
 
-def _placement(state: FormerState, placement: list[Any]) -> None:
+def _placement(state: OldState, placement: list[Any]) -> None:
     mapping, _store_id, trail, *_ = placement
     epoch, nodes, _sources, _lost = mapping
     state.adopt(epoch, nodes)
