@@ -113,9 +113,9 @@ async def test_a_killed_node_stops_nobody_else_and_comes_back_with_its_sessions(
             await cluster.wait_ready(back)
             found = await reattached_as_soon_as_possible(nodes[back], made[back])
             assert (found.owner, found.epoch) == (back, 1)
-    verified = cli(cluster, "audit", "verify")
+    verified = await asyncio.to_thread(cli, cluster, "audit", "verify")
     assert verified.exit_code == 0 and "each node has a trail of its own" in verified.stdout, verified.output
-    assert cli(cluster, "status").exit_code == 0
+    assert (await asyncio.to_thread(cli, cluster, "status")).exit_code == 0
 
 
 def test_a_drained_node_is_empty_when_its_sessions_have_ended(cluster: RealCluster) -> None:

@@ -15,7 +15,7 @@ from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.entry import ClientEntry
 from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key
 from raftstore.wireguard.kernel.device import Device, Peer
-from raftstore.wireguard.modes import balanced_path, standby
+from raftstore.wireguard.modes import balanced_device, balanced_path
 from tests.wireguard.conftest import made_site
 from tests.wireguard.messages import INITIATION, RESPONSE, forged_data, next_message
 from tests.wireguard.remote import ADDRESSES, LISTENS, Remote, some_key
@@ -168,8 +168,8 @@ def test_a_call_leaves_a_working_session_alone_and_revives_a_served_client_witho
 
 
 def test_a_round_without_an_answer_ends_and_an_unused_proof_is_dropped(lone, monkeypatch):
-    monkeypatch.setattr(standby, "AGAIN_AFTER_S", (0.1,))
-    monkeypatch.setattr(standby, "ROUND_S", 0.3)
+    monkeypatch.setattr(balanced_device, "AGAIN_AFTER_S", (0.1,))
+    monkeypatch.setattr(balanced_device, "ROUND_S", 0.3)
     monkeypatch.setattr(balanced_path, "ASK_EVERY_S", 0.1)
     station = Station(lone, 1)
     remote, _ = client_of(lone)
@@ -181,7 +181,7 @@ def test_a_round_without_an_answer_ends_and_an_unused_proof_is_dropped(lone, mon
 
     station.attract()
     station.listen_until(lambda: send(remote) or station.proofs)
-    monkeypatch.setattr(standby, "PROOF_NS", 0)
+    monkeypatch.setattr(balanced_device, "PROOF_NS", 0)
     station.listen_until(lambda: station.all_peers() == {remote.key: blank(remote)})
 
 
@@ -218,7 +218,7 @@ def test_a_flood_gets_no_more_than_its_share_of_time(lone, monkeypatch):
     station = Station(lone, 1)
     remote, at = client_of(lone)
     station.know(remote.entry)
-    attend, spent_s = standby.StandbyDevice.attend, []
+    attend, spent_s = balanced_device.StandbyDevice.attend, []
 
     def attend_to_thousands(*arguments):
         start_s = time.monotonic()
@@ -232,7 +232,7 @@ def test_a_flood_gets_no_more_than_its_share_of_time(lone, monkeypatch):
             with udp(lone.net.near, OUTER[4].format(NEAR)) as stranger:
                 stranger.sendto(forged_data(), (station.ip, PORT))
 
-    monkeypatch.setattr(standby.StandbyDevice, "attend", attend_to_thousands)
+    monkeypatch.setattr(balanced_device.StandbyDevice, "attend", attend_to_thousands)
     start_s = time.monotonic()
     station.listen_until(lambda: flood() or sum(spent_s) > balanced_path.ASKING_BURST_S + 0.4)
     station.attract()
@@ -243,7 +243,7 @@ def test_a_flood_gets_no_more_than_its_share_of_time(lone, monkeypatch):
 
 
 def test_many_new_clients_get_their_standby_peers_in_several_steps(lone, monkeypatch):
-    monkeypatch.setattr(standby, "AT_ONCE", 2)
+    monkeypatch.setattr(balanced_device, "AT_ONCE", 2)
     monkeypatch.setattr(balanced_path, "ASK_EVERY_S", 1_000)
     station = Station(lone, 1)
     entries = (ClientEntry(some_key(), (f"10.20.128.{n}",), SERVER) for n in range(1, 6))
