@@ -73,15 +73,15 @@ class Comparison:
             return None
         whose = f"{counted(self._expected.total() - served, 'client')} of {self._expected.total()}"
         problem = (
-            f"{self._settings.key} is not the key that is expected by {whose}; install the bundle or copy the file "
+            f"{self._settings.key} is not the key expected by {whose}; install the bundle or copy the file "
             "from where they were added or the key was rotated, and restart this gateway"
         )
         return Fault(problem, Fitness.DOUBTFUL if served else Fitness.UNABLE)
 
     def _about(self, name: str, node_ids: Iterable[str]) -> str:
         what = f"the key in {self._settings.key}" if name == PUBLIC_KEY else f"wireguard.{name}"
-        remedy = "give all gateways the same one, and restart those that you have changed"
-        return f"{what} differs from that of {' and '.join(node_ids)}; {remedy}"
+        remedy = "make it the same on all gateways, and restart the ones that you change"
+        return f"{what} differs from the one on {' and '.join(node_ids)}; {remedy}"
 
 
 def _differing(name: str, own: str, others: Digests) -> list[str]:
@@ -92,7 +92,7 @@ def _outvoted_setting(own: Mapping[str, str], others: Digests) -> Fault | None:
     for name in ENDPOINT_SETTINGS:
         votes = Counter([own[name], *(reported[name] for reported in others.values() if name in reported)])
         if votes[own[name]] < max(votes.values()):
-            return Fault(f"most gateways have another wireguard.{name}, so clients may not reach this one")
+            return Fault(f"most gateways have a different wireguard.{name}, so clients may not reach this one")
     return None
 
 
@@ -105,5 +105,5 @@ def _about_lans(lans: Iterable[FurtherLan], others: Digests) -> Iterator[str]:
         ):
             yield (
                 f"clients reach {lan.network} through {' and '.join(ids)}, but this gateway does not forward from "
-                f"{lan.interface}; add that network to wireguard.networks on all gateways, or end the forwarding there"
+                f"{lan.interface}; add that network to wireguard.networks on all gateways, or disable forwarding there"
             )

@@ -170,7 +170,7 @@ class Dialler:
         places = (client.place for client in self._clients.values() if client.is_missing)
         problems = {place.host: why for place in places if (why := self._names.problem(place))}
         return [
-            f"the endpoint {host} of a client cannot be looked up ({why}); check the name and this machine's DNS"
+            f"cannot resolve the client endpoint {host} ({why}); check the name and this machine's DNS"
             for host, why in sorted(problems.items())[:NAMES_SHOWN_MAX]
         ]
 

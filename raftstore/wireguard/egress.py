@@ -20,7 +20,7 @@ from raftstore.wireguard.kernel import next_hops
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.device import usable_endpoint
 
-EGRESS = "the way to its clients"  # what the check is called in the log
+EGRESS = "the check of the routes to its clients"  # what the check is called in the log
 EGRESS_EVERY_S = 3.0  # between two checks
 CONFIRM_AFTER_S = 1.0  # A route may be missing for a moment, and a backup router takes over within 4 s.
 SAMPLE_MAX = 16  # The way to so many clients is checked. They stand for the others.

@@ -235,7 +235,7 @@ class EntryGuard:
         self._path.check_devices()
         harmful = [peer for peer in self._path.peers().values() if surroundings.covers_a_host(peer)]
         for peer in harmful:
-            log.warning("%s takes the peer %s out: %s", self._node.node_id, peer.key, surroundings.refusal(peer))
+            log.warning("%s is removing the peer %s: %s", self._node.node_id, peer.key, surroundings.refusal(peer))
         if harmful:
             self._path.remove_peers(harmful)
 
@@ -268,17 +268,17 @@ class EntryGuard:
 
     def _missing_between_gateways(self, plan: AbsencePlan) -> Iterator[str]:
         inner = self._settings.inner
-        remedy = 'give the gateways a common LAN, such as the VXLAN of the page "Which network do you have?"'
+        remedy = 'put the gateways on a common LAN, such as the VXLAN described in "Which network do you have?"'
         for version in sorted(plan.without_lan):
             why = f"{inner} has no {'ARP' if version == 4 else 'NDP'}"
             yield f"there is no IPv{version} route to the clients of other gateways, because {why}; {remedy}"
         for network, name in islice(plan.unreachable.items(), CLIENTS_SHOWN_MAX):
             yield (
                 f"clients of other gateways cannot reach {network} behind {printable(name)}, because that client has "
-                f"no IPv{network.version} address to which they could route it; add it again with one"
+                f"no IPv{network.version} address to use as the next hop; add the client again with one"
             )
         for name in list(dict.fromkeys(self._silent))[:CLIENTS_SHOWN_MAX]:
             yield (
                 f"packets for the client {printable(name)} are lost, because no gateway answers ARP or NDP for it on "
-                f"{inner}; if `raftstore wireguard list` shows its gateway, there is no route to that, so {remedy}"
+                f"{inner}; if `raftstore wireguard list` shows its gateway, that gateway is unreachable, so {remedy}"
             )

@@ -77,7 +77,9 @@ class Expirer:
             names += f" and {len(early) - EARLY_NAMED_MAX} more"
         enable = "raftstore wireguard enable"
         command = shell_command(enable, *early) if len(early) == 1 else f"{enable} --expired-early"
-        what = f"{counted(len(early), 'client has', 'clients have')} expired although the date lies ahead ({names})"
+        what = (
+            f"{counted(len(early), 'client has', 'clients have')} expired although the date is in the future ({names})"
+        )
         return [f"{what}. Check the clocks of all gateways, and then run: {command}"]
 
     def _due(self) -> list[str]:

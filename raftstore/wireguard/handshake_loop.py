@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 from raftstore.gateway.loops import COMPARE_S, Loops
 
-HANDSHAKES = "the calls to its clients"  # what they are called in the log
+HANDSHAKES = "the handshakes with its clients"  # what they are called in the log
 
 
 class HandshakeLoop:

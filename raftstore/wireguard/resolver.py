@@ -106,7 +106,7 @@ class BackgroundResolver:
         except OSError as problem:
             name.problem = problem.strerror or str(problem)
         except UnicodeError:
-            name.problem = "it is no valid name"
+            name.problem = "it is not a valid host name"
         finally:
             name.ended_s = time.monotonic()
             name.is_running = False

@@ -107,8 +107,8 @@ class Restorer:
         self._clients.sweep_s = max(CLIENTS_EVERY_S, worth_s)
         if self._changed:
             changed = ", ".join(self._changed)
-            log.warning("%s has set again what had changed in the kernel: %s", self._node_id, changed)
-        self.check.note(f"its set-up in the kernel cannot be restored: {self._errors[0]}" if self._errors else None)
+            log.warning("%s restored kernel state that had changed: %s", self._node_id, changed)
+        self.check.note(f"its kernel configuration cannot be restored: {self._errors[0]}" if self._errors else None)
         self._log_unheard()
         return True
 
@@ -142,6 +142,6 @@ class Restorer:
         unheard = self._notifications.unheard
         for subject, why in unheard.items() - self._unheard.items():
             log.warning(
-                "%s polls %s, because it gets no notifications about them: %s", self._node_id, subject.value, why
+                "%s is polling %s, because it gets no notifications about them: %s", self._node_id, subject.value, why
             )
         self._unheard = unheard

@@ -72,7 +72,7 @@ def test_an_entry_that_nobody_can_read_is_named(gateways: FakeCluster) -> None:
     gateways.on_loop(gateways.nodes["vpn-1"].change_table(0, {CLIENTS + "bob": b"10.0.0.9"}))
     for command in (("add", "alice"), ("list",)):
         result = gateways.run("wireguard", *command)
-        assert result.exit_code == 1 and "type `raftstore wireguard remove bob`" in result.stderr
+        assert result.exit_code == 1 and "run `raftstore wireguard remove bob`" in result.stderr
     assert gateways.run("wireguard", "remove", "bob").exit_code == 0
     assert gateways.run("wireguard", "add", "alice").exit_code == 0
 
@@ -80,7 +80,7 @@ def test_an_entry_that_nobody_can_read_is_named(gateways: FakeCluster) -> None:
 def test_the_key_of_the_gateways_is_no_client_s_key(gateways: FakeCluster) -> None:
     """It is easily mixed up with the client's. WireGuard would ignore such a client without a word."""
     result = gateways.run("wireguard", "add", "alice", "--public-key", public_key(SERVER_KEY))
-    assert result.exit_code == 1 and "is the key of the gateways" in result.stderr
+    assert result.exit_code == 1 and "is the gateways' key" in result.stderr
     assert not entries(gateways)
 
 
@@ -116,11 +116,11 @@ def test_a_table_that_changes_all_the_time_ends_the_command(
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        (["add", "alice"], "alice is a client already. Choose another name, or remove the client first."),
+        (["add", "alice"], "alice already exists. Choose another name, or remove the client first."),
         (["add", "a b"], "name: use 1 to 48 letters"),
-        (["add", "bob", "--public-key", "secret"], "key: it has 6 characters, and a key has 44"),
-        (["add", "bob", "--public-key", OTHER_KEY], "alice has this key already. Each client needs its own."),
-        (["add", "bob", "--address", "10.0.0.1"], "address: 10.0.0.1 is outside of 10.0.0.8/29"),
+        (["add", "bob", "--public-key", "secret"], "key: it has 6 characters, but a key has 44"),
+        (["add", "bob", "--public-key", OTHER_KEY], "alice already has this key. Each client needs its own."),
+        (["add", "bob", "--address", "10.0.0.1"], "address: 10.0.0.1 is outside 10.0.0.8/29"),
         (["add", "bob", "--address", "10.0.0.9"], "address: 10.0.0.9 is taken"),
         (["add", "bob", "--qr", "--public-key", OTHER_KEY], "use either --qr or --public-key"),
         (["move", "bob", "--to", "vpn-2"], "there is no client bob. `raftstore wireguard list` shows all."),
@@ -156,7 +156,7 @@ def test_a_missing_part_is_named(cluster: FakeCluster, gateways: FakeCluster, tm
     cluster.path.write_text(with_table)
     (tmp_path / "server.key").write_text("secret")
     result = cluster.run("wireguard", "add", "alice")
-    assert "server.key: line 1: this is no WireGuard key: it has 6 characters" in result.stderr
+    assert "server.key: line 1: not a WireGuard key: it has 6 characters" in result.stderr
     assert "`wg genkey` prints one." in result.stderr
     (tmp_path / "server.key").unlink()
     assert "server.key: No such file or directory" in cluster.run("wireguard", "add", "alice").stderr

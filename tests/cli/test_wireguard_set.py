@@ -61,9 +61,9 @@ def test_the_same_values_again_interrupt_nothing(gateways, first_file):
     ("options", "said"),
     [
         (("--address", "10.0.0.10"), "is taken by bob"),
-        (("--address", "10.9.9.9"), "is outside of"),
+        (("--address", "10.9.9.9"), "is outside"),
         (("--network", "0.0.0.0/0"), "is a default route"),
-        (("--public-key", OTHER_KEY), "bob has this key already"),
+        (("--public-key", OTHER_KEY), "bob already has this key"),
         (("--label", "x" * 201), "the limit is 200"),
         (("--qr",), "add --new-key"),
         ((), "Name what shall change"),

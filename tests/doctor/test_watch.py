@@ -104,7 +104,7 @@ def test_a_running_gateway_starts_programs_only_after_a_change(host, config, mon
     assert at_rest() == well
     source = Path(config.source)
     source.write_text(source.read_text().replace("10.20.128.0/24", "10.30.0.0/24"))
-    assert "10.30.0.0/24 is no part of the network" in objections()
+    assert "10.30.0.0/24 is not part of the network" in objections()
 
 
 def test_an_objection_counts_from_the_second_look_until_it_is_mended(monkeypatch):

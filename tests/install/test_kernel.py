@@ -122,7 +122,7 @@ def test_the_gate_of_another_vpn_stays_shut_until_that_has_stopped(gateway):
             clear(gateway)
         gateway.sh("ip link del wg0")
         vpn.bind(("", 1194))
-        with pytest.raises(InstallError, match="a program still listens at UDP port 1194"):
+        with pytest.raises(InstallError, match="a program is still listening on UDP port 1194"):
             clear(gateway)
         assert everything(gateway) == gated and gate.deadline_ns == 0
     gateway.sh("ip tuntap add tun0 mode tun; ip link set tun0 up")  # No process is attached to it.
@@ -139,7 +139,7 @@ def test_tcx_links_count_without_their_filters(gateway):
     gateway.sh("tc qdisc del dev outer clsact")
     with gateway.host.inside(lambda: socket.socket(type=socket.SOCK_DGRAM)) as vpn:
         vpn.bind(("", 1194))
-        with pytest.raises(InstallError, match="a program still listens at UDP port 1194"):
+        with pytest.raises(InstallError, match="a program is still listening on UDP port 1194"):
             clear(gateway)
     assert "remove the gate from outer" in clear(gateway)
     assert gateway.host.inside(lambda: tcx_programs("/sys/fs/bpf", "outer", "ingress")) == {}

@@ -105,7 +105,11 @@ class RunningNetwork(ExampleNetwork):
     def alarms(self):
         """Return the lines in which gateways have ever logged a trouble or a warning about their machine."""
         lines = (line for name in self.machines for line in self.nodes.log(name).splitlines())
-        return [line for line in lines if re.search(r"is unhealthy|WARNING.* vpn-\d: |has set again|the probes", line)]
+        return [
+            line
+            for line in lines
+            if re.search(r"is unhealthy|WARNING.* vpn-\d: |restored kernel state|the probes", line)
+        ]
 
     def filter_in_switch(self, *rules):
         """Drop packets in the network, as a security group does. No machine can see these rules."""

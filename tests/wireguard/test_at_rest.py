@@ -133,7 +133,7 @@ def test_a_firewall_and_a_router_that_come_later_are_noticed_without_a_sweep(ben
     bench.start()
     gateway.sh("nft 'table inet closed { chain in { type filter hook input priority 0; policy drop; }; }'")
     bench.round()
-    assert "drops what clients send" in gateway.problem()
+    assert "drops client packets" in gateway.problem()
     gateway.sh("nft delete table inet closed; ip route add default via 10.20.128.1 dev inner onlink")
     bench.round()
     assert gateway.problem() is None and not gateway.peers()
@@ -147,7 +147,7 @@ def test_a_large_firewall_is_parsed_in_a_child_process_and_read_less_often(bench
     chain = f"chain in {{\ntype filter hook input priority 0; policy drop\n{bans}}}"
     gateway.host.run("nft", "-f", "-", text=f"table inet bans {{\n{chain}\n}}")
     bench.round()
-    assert "drops what clients send" in gateway.problem()
+    assert "drops client packets" in gateway.problem()
     gateway.sh("nft add rule inet bans in accept")
     assert not [program for program in bench.round() if "ruleset" in program]
     bench.round(60)

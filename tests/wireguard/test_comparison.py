@@ -59,7 +59,7 @@ def test_both_gateways_name_a_difference_and_stay_fit(name):
     for comparison, _ in (compared(report(**changed)), compared(report(), **changed)):
         assert comparison.status["differs_in"] == [name]
         assert [warning.partition(";")[0] for warning in comparison.warnings] == [
-            f"wireguard.{name} differs from that of vpn-2"
+            f"wireguard.{name} differs from the one on vpn-2"
         ]
         assert comparison.fault is None
 

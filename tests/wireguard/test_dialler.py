@@ -188,7 +188,7 @@ def test_a_failing_name_server_is_told_of_only_when_the_site_is_missing(world):
     site.run(200)
     assert set(site.dialled) == {f"{OLD}:{PORT}"}
     [warning] = site.dialler.warnings()
-    assert "site.example of a client cannot be looked up" in warning
+    assert "cannot resolve the client endpoint site.example" in warning
 
 
 def test_lookups_are_bounded_and_each_name_has_its_turn(world):

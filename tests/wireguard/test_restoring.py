@@ -46,7 +46,7 @@ def test_all_that_a_gateway_has_set_up_comes_back(lone, caplog):
             gateway.sh(script)
             gateway.restore()
             assert gateway.sh(STATE) == whole, script
-            assert "has set again" in caplog.text, script
+            assert "restored kernel state" in caplog.text, script
             user.talk()
 
 
@@ -163,7 +163,7 @@ def test_a_wrong_source_that_cannot_be_mended_is_told(lone):
     gateway.sh("ip rule add priority 0 lookup main")
     gateway.start()
     [warning] = gateway.path.warnings()
-    assert f"handshake initiations do not leave from {SHARED[0]}" in warning
+    assert f"handshake initiations are not sent from {SHARED[0]}" in warning
     gateway.sh("ip rule del priority 0 lookup main")
     gateway.restore()
     assert not gateway.path.warnings()

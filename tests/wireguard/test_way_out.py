@@ -42,7 +42,7 @@ def test_a_missing_route_and_a_dead_router_show_until_they_are_mended(lone, vers
     gateway, router = lone.first, ROUTERS[version]
     bindings = {"alice": NOWHERE._replace(remote=FAR[version])}
     problem = checker(gateway, bindings)
-    assert "no route leads to" in problem()
+    assert "there is no route to" in problem()
     gateway.sh(f"ip route add default via {router}")
     wait_until(lambda: problem() is None)
 
@@ -69,7 +69,7 @@ def test_one_client_without_a_route_is_no_trouble_of_the_gateway(lone):
     problem = checker(lone.first, bindings)
     assert problem() is None
     bindings["carol"] = NOWHERE._replace(remote="198.51.100.9:1")
-    assert "no route leads to" in problem()
+    assert "there is no route to" in problem()
 
 
 def test_a_failure_of_ip_is_no_missing_route(lone, monkeypatch):

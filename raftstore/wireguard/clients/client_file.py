@@ -156,7 +156,7 @@ def qr_code(text: str) -> str:
     try:
         segno.make(text, error="l", micro=False).terminal(drawn, compact=True)
     except segno.DataOverflowError:
-        raise CommandError("no QR code has room for so much") from None
+        raise CommandError("the configuration is too large for a QR code") from None
     return drawn.getvalue()
 
 

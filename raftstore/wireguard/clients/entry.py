@@ -119,8 +119,8 @@ def all_clients_in(entries: Mapping[str, bytes]) -> dict[str, ClientEntry]:
 
 def unreadable(name: str) -> CommandError:
     """Return the error for a client whose entry is damaged. Other programs may write into the table, too."""
-    problem = f"nobody can read what the shared table says about {name}"
-    return CommandError(f"{problem}; type `{shell_command('raftstore wireguard remove', name)}`")
+    problem = f"the entry for {name} in the shared table is unreadable"
+    return CommandError(f"{problem}; run `{shell_command('raftstore wireguard remove', name)}`")
 
 
 def printable(text: str) -> str:
@@ -134,7 +134,7 @@ def printable(text: str) -> str:
 def check_name(name: str) -> str:
     """Return the name if a client may have it. Otherwise raise InvalidArgument."""
     if not _NAME.fullmatch(name):
-        raise InvalidArgument("name", "use 1 to 48 letters, digits, dots, - and _, and begin with a letter or a digit")
+        raise InvalidArgument("name", "use 1 to 48 letters, digits, dots, - and _, starting with a letter or a digit")
     return name
 
 
@@ -146,7 +146,7 @@ def one_address(text: str) -> IPv4Address | IPv6Address:
             return ip_address(bare)
         typed = ip_interface(bare)
     except ValueError:
-        raise InvalidArgument("address", f"{text!r} is no IP address") from None
+        raise InvalidArgument("address", f"{text!r} is not an IP address") from None
     if typed.network.num_addresses > 1:
-        raise InvalidArgument("address", f"{typed} is a network; name single addresses, and use --network for the rest")
+        raise InvalidArgument("address", f"{typed} is a network; give single addresses, and use --network for networks")
     return typed.ip

@@ -66,7 +66,7 @@ def with_expired(problem: str, entries: Mapping[str, bytes]) -> str:
     if not count:
         return problem
     expired = counted(count, "client has", "clients have")
-    return f"{problem}. {expired} expired, so `raftstore wireguard remove --expired` makes room"
+    return f"{problem}. {expired} expired; run `raftstore wireguard remove --expired` to make room"
 
 
 def storing(entries: Mapping[str, bytes], name: str, expiry: Expiry | None) -> dict[str, bytes | None]:

@@ -38,10 +38,10 @@ def for_files(gateways: WireguardTable, entries: Mapping[str, bytes], **changes:
     except InvalidArgument as refusal:
         why = str(refusal).rstrip(".")
     except (AttributeError, TypeError, ValueError):
-        why = "nobody can read them"
+        why = "they are unreadable"
     raise CommandError(
-        f"the cluster's settings for the files of clients cannot be used: {why}. Change them with `raftstore "
-        "wireguard client-settings`, or add --reset to that."
+        f"the cluster's settings for client files cannot be used: {why}. Change them with `raftstore "
+        "wireguard client-settings`, or reset them with its --reset option."
     )
 
 
@@ -49,8 +49,8 @@ def pack_file_settings(settings: WireguardTable) -> bytes:
     """Return the value for the table. It has all keys, so that no file depends on one machine's cluster.conf."""
     value = orjson.dumps({key: getattr(settings, key) for key in FILE_KEYS})
     if len(value) > TABLE_VALUE_BYTES_MAX:
-        problem = f"the settings would have {len(value)} bytes, and the limit is {TABLE_VALUE_BYTES_MAX}"
-        raise InvalidArgument("networks", f"{problem}; use fewer and larger networks, or keep all in cluster.conf")
+        problem = f"the settings would take {len(value)} bytes, and the limit is {TABLE_VALUE_BYTES_MAX}"
+        raise InvalidArgument("networks", f"{problem}; use fewer and larger networks, or keep them in cluster.conf")
     return value
 
 
@@ -66,7 +66,7 @@ def _with_values(gateways: WireguardTable, values: Mapping[str, Any]) -> Wiregua
         raise InvalidArgument("mtu", "it must be a whole number below 65536")
     settings = replace(gateways, **usual)
     if not settings.endpoint and not settings.address:
-        raise InvalidArgument("endpoint", "there is no virtual IP, so clients need one")
+        raise InvalidArgument("endpoint", "there is no virtual IP, so clients need an endpoint")
     if misfit := misfit_in(settings):
         raise InvalidArgument(misfit.key, f"{misfit.problem}. {misfit.remedy}")
     return settings
@@ -80,7 +80,7 @@ def _read_all(key: str, texts: Iterable[str], read: Callable[[str], object]) -> 
 
 def _read(key: str, text: object, read: Callable[[str], object]) -> str:
     if not isinstance(text, str):
-        raise InvalidArgument(key, f"{text!r} cannot be used, because it is no text")
+        raise InvalidArgument(key, f"{text!r} cannot be used, because it is not a string")
     with reading(key):
         return str(read(text))
 

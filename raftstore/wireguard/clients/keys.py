@@ -64,10 +64,8 @@ def read_key(file: str | Path | IO[bytes], kind: KeyKind = "private") -> str:
         place = f"{source}: line {min(filled)}" if filled else source
         problem = error.problem
         if len(filled) > 1:
-            problem = f"line {list(filled)[1]} has more text, and there must be only the key"
-        raise ConfigError(
-            f"{place}: this is no WireGuard key: {problem}. `{_KEY_PRINTERS[kind]}` prints one."
-        ) from None
+            problem = f"line {list(filled)[1]} has extra text, but the file must contain only the key"
+        raise ConfigError(f"{place}: not a WireGuard key: {problem}. `{_KEY_PRINTERS[kind]}` prints one.") from None
 
 
 def pasted_key(text: str, kind: KeyKind) -> str:
@@ -84,7 +82,7 @@ def pasted_key(text: str, kind: KeyKind) -> str:
     try:
         return check_key(key)
     except InvalidArgument:
-        raise InvalidArgument("key", f'it {why_no_key(key)}, and a key has 44 characters that end in "="') from None
+        raise InvalidArgument("key", f'it {why_no_key(key)}, but a key has 44 characters and ends in "="') from None
 
 
 def why_no_key(text: str) -> str:
@@ -99,7 +97,7 @@ def check_key(key: str) -> str:
             return key
     except ValueError:
         pass
-    raise InvalidArgument("key", "a WireGuard key has 44 characters, as `wg genkey` and `wg pubkey` print them")
+    raise InvalidArgument("key", "a WireGuard key has 44 characters, as printed by `wg genkey` and `wg pubkey`")
 
 
 class PresharedKeySeal:
@@ -117,7 +115,7 @@ class PresharedKeySeal:
         try:
             return b64encode(self._seal.open(b64decode(sealed, validate=True), client_key)).decode()
         except (raftstore.sealing.SealError, ValueError):
-            advice = "use the key file with which the client was added, or that `rotate-key` has made since"
+            advice = "use the key file that the client was added with, or the one that `rotate-key` has created since"
             raise CommandError(f"the client's preshared key cannot be decrypted; {advice}") from None
 
 

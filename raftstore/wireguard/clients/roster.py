@@ -90,7 +90,7 @@ class Roster:
         in_use = self._hosts.owners(ChainMap(dict(sites_of(entry.addresses, entry.networks)), self._sites))
         for address in entry.addresses:
             if self._ranges and not self._is_in_ranges(ip_address(address)):
-                raise InvalidArgument("address", f"{address} is outside of {' and '.join(self._ranges)}")
+                raise InvalidArgument("address", f"{address} is outside {' and '.join(self._ranges)}")
             self._check_is_free("address", address, in_use)
         for network in entry.networks:
             self._check_is_free("network", network, in_use)
@@ -114,12 +114,12 @@ class Roster:
     def check_is_new(self, name: str, entry: ClientEntry) -> None:
         """Raise ClashError if the name or the key is somebody else's. This is a part of `admit`."""
         if name in self._names:
-            problem = f"{self._names[name]} is a client already. Choose another name, or remove the client first."
+            problem = f"{self._names[name]} already exists. Choose another name, or remove the client first."
             raise ClashError("name", problem)
         if entry.key == entry.server_key:
-            raise ClashError("key", "this is the key of the gateways. Use the one that belongs to the client.")
+            raise ClashError("key", "this is the gateways' key. Use the client's own key.")
         if entry.key in self._keys:
-            raise ClashError("key", f"{self._keys[entry.key]} has this key already. Each client needs its own.")
+            raise ClashError("key", f"{self._keys[entry.key]} already has this key. Each client needs its own.")
 
     def free_addresses(self) -> tuple[str, ...]:
         """Return the first address of each IP version that no client, node or router has.
@@ -137,7 +137,7 @@ class Roster:
         for clients, cover in covered.items():
             if not any(other.version == clients.version for other in usable):
                 problem = f"the network {cover} covers the range {clients}, and that client may use any address in it"
-                raise InvalidArgument("address", f"{problem}; name a free one with --address, or add a range")
+                raise InvalidArgument("address", f"{problem}; choose a free one with --address, or add a range")
         try:
             return free_addresses(map(str, usable), map(str, (*self._allowed, *self._hosts.owners(self._sites))))
         except InvalidArgument as refusal:
@@ -224,7 +224,7 @@ def in_usual_form(entry: ClientEntry) -> ClientEntry:
         keepalive=_keepalive(entry.keepalive) if entry.keepalive else None,
     )
     if (size := len(entry.pack())) > TABLE_VALUE_BYTES_MAX:
-        problem = f"its entry would have {size} bytes, and the limit is {TABLE_VALUE_BYTES_MAX}"
+        problem = f"its entry would take {size} bytes, and the limit is {TABLE_VALUE_BYTES_MAX}"
         raise InvalidArgument("client", f"{problem}; use fewer and larger networks, or a shorter label")
     return entry
 
@@ -275,7 +275,7 @@ def _network(text: str) -> Network:
 def _check_is_routed(field: str, network: Network) -> None:
     if network.prefixlen <= 1:  # Two halves are the usual way to override a default route.
         problem = f"{network} is a default route, which would send the gateways' own packets to the client"
-        raise InvalidArgument(field, f"{problem}; name the networks that lie behind it")
+        raise InvalidArgument(field, f"{problem}; list the networks behind the client instead")
     for special in _NOT_ROUTED:
         if network.overlaps(special):
             raise InvalidArgument(field, f"{network} overlaps {special}, which no gateway can route to a client")
@@ -312,8 +312,8 @@ def _stored_endpoint(text: str, behind: Iterable[Network]) -> str:
 
 def _outside_of(endpoint: Address, behind: Iterable[Network]) -> str:
     if endpoint.ip is not None and any(endpoint.ip in network for network in behind):
-        problem = f"{endpoint.ip} lies behind the client, so the tunnel would lead through itself"
-        raise InvalidArgument("endpoint", f"{problem}; name its address outside of the tunnel")
+        problem = f"{endpoint.ip} is behind the client, so the tunnel would be routed through itself"
+        raise InvalidArgument("endpoint", f"{problem}; use the client's address outside the tunnel")
     return str(endpoint)
 
 

@@ -42,8 +42,8 @@ class AddressConflicts:
 
     def findings(self) -> list[Finding]:
         """Return a finding for each rival."""
-        problem = "another machine on {} claims the virtual IP {}, with the MAC address {}"
-        remedy = "remove the address there and from the DHCP server's range, or set wireguard.address to a free one"
+        problem = "another machine on {} claims the virtual IP {}, with MAC address {}"
+        remedy = "remove it from that machine and from the DHCP range, or set wireguard.address to a free one"
         return [
             Finding(Severity.WARNS, problem.format(self._device, self._address, mac.hex(":")), remedy)
             for mac in sorted(self._heard_s)

@@ -68,7 +68,7 @@ class ClientNetworks:
 def why_not_routable(network: Network) -> str | None:
     """Return why no gateway routes this network to a client, whatever its machine is like, or None."""
     if network.prefixlen < (IPV4_PREFIX_MIN if network.version == 4 else IPV6_PREFIX_MIN):
-        return "is so large that it would take the place of the default route"
+        return "is so large that it would override the default route"
     if network.is_multicast or network.is_link_local or network.is_loopback or not int(network.broadcast_address):
         return "cannot be routed"
     return None

@@ -63,7 +63,7 @@ class EntryReader:
             raise CommandError(f"the client's entry is damaged ({damage}); {advice}") from None
         if taken := client.peer.addresses.intersection(self._settings.tunnel_addresses):
             problem = f"the client's address {min(taken)} is in wireguard.tunnel_addresses"
-            raise CommandError(f"{problem}; add the client again with another one")
+            raise CommandError(f"{problem}; add the client again with a different address")
         return client
 
     def read_if_among(self, value: bytes, peers: Mapping[str, Peer]) -> ClientSetup | None:
@@ -79,7 +79,7 @@ class EntryReader:
             advice = "copy it from where the client was added or the key was rotated, and restart this gateway"
             raise CommandError(f"{self._settings.key} is not the key that this client expects; {advice}")
         if entry.key in PLACEHOLDER_KEYS:
-            raise ValueError("its key is that of the placeholder")
+            raise ValueError("its key is reserved for the placeholder peer")
         peer = Peer(
             check_key(entry.key),
             addresses=frozenset(str(one_address(text)) for text in entry.addresses),
@@ -98,7 +98,7 @@ class EntryReader:
 
 def _network(text: object) -> str:
     if not isinstance(text, str) or "%" in text:
-        raise ValueError(f"{text!r} is no network")
+        raise ValueError(f"{text!r} is not a network")
     return str(ip_network(text))
 
 
@@ -106,12 +106,12 @@ def _keepalive(seconds: object) -> int:
     if seconds is None:
         return 0
     if type(seconds) is not int or not 0 <= seconds <= KEEPALIVE_S_MAX:
-        raise ValueError(f"the keepalive is no number from 0 to {KEEPALIVE_S_MAX}")
+        raise ValueError(f"the keepalive is not a number from 0 to {KEEPALIVE_S_MAX}")
     return seconds
 
 
 def _dialled(text: str) -> Address:
     place = Address.parse(text)
     if "%" in place.host:
-        raise ValueError("the endpoint names a network device, which not every gateway has")
+        raise ValueError("the endpoint names a network device, which other gateways may not have")
     return place

@@ -203,7 +203,7 @@ class KernelPath:
         now = _device_numbers(self._settings)
         for name in (self._settings.device, self._settings.outer, self._settings.inner):
             if name not in now or now[name] != self._numbers.get(name):
-                raise NotReadyYet(f"{name} has gone or was made anew, and is not ready yet")
+                raise NotReadyYet(f"{name} was removed or recreated, and is not ready yet")
 
     # --- clients ------------------------------------------------------------------------------------------------------
     def peers(self) -> dict[str, Peer]:
@@ -374,7 +374,7 @@ class KernelPath:
         settings = self._settings
         links = kernel.links()
         if not links.keys() >= {settings.device, settings.outer}:
-            raise NotReadyYet(f"{settings.device} or {settings.outer} has gone")
+            raise NotReadyYet(f"{settings.device} or {settings.outer} no longer exists")
         self.own_addresses = addresses_to_spare(settings, links)
         self.lans = further_lans(settings, links.values())
         self.places = Places.of(settings, links)

@@ -161,7 +161,7 @@ class Device:
         except CommandError as problem:
             if not error_texts.says(problem, error_texts.PORT_IN_USE):
                 raise
-            advice = "stop the program that has it, or set wireguard.port on all gateways to a port that is free"
+            advice = "stop the program that uses it, or set wireguard.port to a free port on all gateways"
             raise CommandError(f"UDP port {self._port} is in use; {advice}") from None
         return changed
 

@@ -72,8 +72,8 @@ def warnings_of(dialled: Mapping[str, Address], virtual_ip: str) -> list[str]:
         who += f" and {len(names) - CLIENTS_SHOWN_MAX} more"
     places = sorted({f"IPv{a.version}" if a.is_unspecified else str(a) for a in set(dialled.values())})
     problem = (
-        f"clients dial this gateway's own address ({', '.join(places[:CLIENTS_SHOWN_MAX])}) and not the virtual IP "
+        f"clients dial this gateway's own address ({', '.join(places[:CLIENTS_SHOWN_MAX])}) instead of the virtual IP "
         f"{virtual_ip}, so they will not follow a failover: {who}"
     )
-    remedy = "correct the A or AAAA record, the forwarded port or the Endpoint that leads there, and reconnect them"
+    remedy = "correct the A or AAAA record, port forward or Endpoint that points there, and reconnect them"
     return [f"{problem}; {remedy}"]

@@ -53,7 +53,7 @@ class DeviceFilters(NamedTuple):
         if use == TUNNEL and (kernel.has_link(self.device) or kernel.links()[self.device].kind != "tun"):
             return f"the device {self.device} may still have clients"
         if port and is_port_in_use("udp" if protocol == "udp" else "tcp", int(port)):
-            return f"a program still listens at {protocol.upper()} port {port}"
+            return f"a program is still listening on {protocol.upper()} port {port}"
         return None
 
     def remove(self, filters: Collection[GateFilter]) -> None:

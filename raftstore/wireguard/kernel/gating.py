@@ -74,8 +74,8 @@ class Gating:
             try:
                 changed += self._restore_proxy_interface(self._gate, interface)
             except (GateError, InvalidArgument) as problem:
-                risk = f"{interface} has proxy_arp, and would claim clients' addresses if this gateway hung: {problem}"
-                findings.append(Finding(Severity.WARNS, risk, f"or switch proxy_arp off for {interface}"))
+                risk = f"{interface} has proxy_arp on, and would claim client addresses if this gateway hung: {problem}"
+                findings.append(Finding(Severity.WARNS, risk, f"or disable proxy_arp on {interface}"))
         self.findings = findings
         return changed
 
@@ -135,7 +135,7 @@ class Gating:
             return
         for filters, unfit in previous:
             if unneeded := [each for each in unfit if each.use == port or not filters.why_needed(each.use)]:
-                log.info("%s removes the gate of a former configuration from %s", self._node_id, filters.device)
+                log.info("%s is removing the gate of a previous configuration from %s", self._node_id, filters.device)
                 for each in unneeded:
                     self._gate.forget(filters.device, each.handle)
                 filters.remove(unneeded)

@@ -64,13 +64,13 @@ def check_device(settings: WireguardTable, node_id: str, read_links: ReadLinks =
     link = read_links().get(settings.device)
     if link is None or link.alias == ALIAS + node_id:
         return []
-    remedy = "set wireguard.device in cluster.conf to a name that is free"
+    remedy = "set wireguard.device in cluster.conf to an unused name"
     if link.alias.startswith(ALIAS):
         why = f"belongs to the gateway {link.alias.removeprefix(ALIAS)}"
-        remedy += f", or run `ip link del {quoted(link.name)}` if that one is gone for good"
+        remedy += f", or run `ip link del {quoted(link.name)}` if that gateway is gone for good"
     else:
         why = _why_foreign(link, settings)
-    return [Finding(Severity.REFUSES, f"the device {link.name} exists already and {why}", remedy)] if why else []
+    return [Finding(Severity.REFUSES, f"the device {link.name} already exists and {why}", remedy)] if why else []
 
 
 def _why_foreign(link: Link, settings: WireguardTable) -> str:
@@ -80,21 +80,21 @@ def _why_foreign(link: Link, settings: WireguardTable) -> str:
     server of `wg-quick` may have our key too, if it is about to be replaced, but it has an address.
     """
     if link.kind not in _WIREGUARD_KINDS:
-        return "is no WireGuard device"
+        return "is not a WireGuard device"
     if link.addresses:
         return f"has the address {link.addresses[0]}, so another program uses it"
     try:
         key = run("wg", "show", link.name, "public-key").strip()
     except CommandError as problem:
         if error_texts.says(problem, error_texts.NO_WIREGUARD_DEVICE):
-            return "is no WireGuard device"
+            return "is not a WireGuard device"
         raise
     if key == "(none)":
         return "has peers of another program" if run("wg", "show", link.name, "peers").strip() else ""
     with contextlib.suppress(OSError, ConfigError):
         if key == public_key(read_key(settings.key)):
             return ""
-    return f"has another key than {settings.key}"
+    return f"has a different key from {settings.key}"
 
 
 def check_links(settings: WireguardTable, read_links: ReadLinks = kernel.links) -> list[Finding]:
@@ -120,7 +120,7 @@ def _check_virtual_ip(settings: WireguardTable, links: Iterable[Link]) -> list[F
     """A routing daemon may announce it from a dummy device, for which the kernel answers no ARP on `outer`."""
     holders = [link for link in links if settings.address in (str(address.ip) for address in link.addresses)]
     problem = "the virtual IP {} is also an address of {}, so only this gateway gets packets"
-    remedy = "remove it there, because the gateway sets it by itself, or set wireguard.address to one that is free"
+    remedy = "remove it there, because the gateway adds it automatically, or set wireguard.address to a free address"
     return [
         Finding(Severity.WARNS, problem.format(settings.address, link.name), remedy)
         for link in holders
@@ -143,12 +143,8 @@ def _check_outer(settings: WireguardTable, links: Iterable[Link]) -> list[Findin
     if not lans or settings.outer in lans:
         return []
     interface, lan = next(iter(lans.items()))
-    problem = (
-        f"the virtual IP {address} lies in {lan}, the network of {interface}, but wireguard.outer is {settings.outer}"
-    )
-    remedy = (
-        f"set wireguard.outer to {interface} if clients come in there, and wireguard.inner to the card to the inside"
-    )
+    problem = f"the virtual IP {address} is in {lan} on {interface}, but wireguard.outer is {settings.outer}"
+    remedy = f"set wireguard.outer to {interface} if clients arrive there, and wireguard.inner to the inside interface"
     return [Finding(Severity.WARNS, problem, remedy)]
 
 
@@ -165,7 +161,7 @@ def check_port(settings: WireguardTable, node_id: str) -> list[Finding]:
             except CommandError as problem:
                 if link.alias == ALIAS + node_id:  # Of another device, `check_device` tells.
                     return [Finding(Severity.WAITS, str(problem), f"find out why `wg show {quoted(link.name)}` fails")]
-    remedy = "stop what `ss -ulpn` or `wg` shows there, or set wireguard.port on all gateways to a port that is free"
+    remedy = "stop whatever `ss -ulpn` or `wg` shows on it, or set wireguard.port to a free port on all gateways"
     return [Finding(Severity.REFUSES, f"UDP port {settings.port} is in use", remedy)]
 
 
@@ -192,7 +188,7 @@ def check_filters(settings: WireguardTable, read_links: ReadLinks = kernel.links
     for own in (address.ip for link in links.values() if link.name != settings.device for address in link.addresses):
         for clients in (text for text in settings.clients if own in ip_network(text)):
             problem = f"the range {clients} contains {own}, which is an address of this machine"
-            found.append(Finding(Severity.REFUSES, problem, "set wireguard.clients to a range that is free"))
+            found.append(Finding(Severity.REFUSES, problem, "set wireguard.clients to an unused range"))
     return found
 
 
@@ -208,7 +204,7 @@ def check_forwarding(settings: WireguardTable) -> list[Finding]:
     if not versions or settings.outer == settings.inner:
         return []
     problem = f"this machine forwards {' and '.join(versions)} between all its networks, with or without the gateway"
-    remedy = 'if it should not, switch that off, or see the page "Firewalls" of the manual'
+    remedy = 'if that is not intended, disable forwarding, or see "Firewalls" in the manual'
     return [Finding(Severity.NOTE, problem, remedy)]
 
 
@@ -230,7 +226,7 @@ def check_senders(settings: WireguardTable) -> list[Finding]:
 
 def check_client_ranges(settings: WireguardTable) -> list[Finding]:
     """Look whether inside hosts find the clients without a route. Whether they have one cannot be seen from here."""
-    problem = "the range {} is no part of the network of {}, so inside hosts need a route to it"
+    problem = "the range {} is not part of the network on {}, so inside hosts need a route to it"
     return [
         Finding(Severity.NOTE, problem.format(clients, settings.inner), route_remedy(clients))
         for clients in ranges_outside(settings)
@@ -239,7 +235,7 @@ def check_client_ranges(settings: WireguardTable) -> list[Finding]:
 
 def route_remedy(clients: Network) -> str:
     """Return what to do about a range that is no part of the inner network."""
-    route = f"run `ip route add {clients} dev LAN` on the router of the inner network, with its device for LAN"
+    route = f"run `ip route add {clients} dev LAN` on the router of the inner network, where LAN is its interface"
     return f"{route}, or set wireguard.clients to a free part of the inner network, or wireguard.masquerade to true"
 
 

@@ -51,7 +51,7 @@ def remove_leftovers(settings: WireguardTable, node_id: str) -> None:
 
 
 def _take(steps: Iterable[PlannedStep], node_id: str) -> None:
-    take_steps(steps, partial(log.info, "%s clears up after a former configuration: %s", node_id), dry_run=False)
+    take_steps(steps, partial(log.info, "%s is cleaning up after a previous configuration: %s", node_id), dry_run=False)
 
 
 def _leftover_steps(settings: WireguardTable, node_id: str) -> Iterator[PlannedStep]:

@@ -37,7 +37,7 @@ def check_masquerade(settings: WireguardTable) -> list[Finding]:
     """Look whether the program is installed that `masquerade` needs."""
     if not settings.masquerade or which("nft"):
         return []
-    problem = "wireguard.masquerade needs the command nft, which is not installed"
+    problem = "wireguard.masquerade needs the nft command, which is not installed"
     return [Finding(Severity.REFUSES, problem, "run `apt install nftables`")]
 
 
@@ -60,7 +60,7 @@ def restore_masquerade(
         run("nft", "-f", "-", text=f"add table {table}\ndelete table {table}\n{wanted}")
     except CommandError as problem:
         if error_texts.says(problem, error_texts.NOT_IN_NFTABLES):
-            advice = "wireguard.masquerade needs the kernel's modules nft_chain_nat, nft_masq, nft_ct and nft_fib_inet"
+            advice = "wireguard.masquerade needs the kernel modules nft_chain_nat, nft_masq, nft_ct and nft_fib_inet"
             raise CommandError(f"{problem}; {advice}") from None
         raise
     if _listing(table) != current:

@@ -40,9 +40,9 @@ def unreachable(settings: WireguardTable, hosts: Collection[Address]) -> dict[Ad
     routes = [route for line in said.splitlines() if line.endswith("]") for route in json.loads(line)]
     routed = {ip_address(route["dst"]) for route in routes}
     if _LOOPBACK not in routed:
-        raise CommandError(f"`ip route get {_LOOPBACK}` has failed, so the routes to clients cannot be checked")
+        raise CommandError(f"`ip route get {_LOOPBACK}` failed, so the routes to clients cannot be checked")
     found = {
-        host: f"no route leads to {host}; add one, such as a default route through {settings.outer}"
+        host: f"there is no route to {host}; add one, such as a default route through {settings.outer}"
         for host in hosts
         if host not in routed
     }

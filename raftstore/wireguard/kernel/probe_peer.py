@@ -239,7 +239,7 @@ class ProbePeer:
             run("tc", "filter", "replace", "dev", self._tunnel, *_FILTER, *program)
         except CommandError as problem:
             if self._logged != str(problem):
-                log.warning("%s lets probes make only a handshake: %s", self._node_id, problem)
+                log.warning("%s limits probes to the handshake: %s", self._node_id, problem)
             self._logged = str(problem)
             return False
         return True

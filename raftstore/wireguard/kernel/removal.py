@@ -39,7 +39,7 @@ def removal_steps(settings: WireguardTable, node_id: str, previous_sysctls: Mapp
     for interface in leftovers.interfaces_with_proxy_entries():
         yield from leftovers.proxy_steps(interface, ours[0] if ours else "")
     if not others and forwarding.has_remains():
-        yield PlannedStep("end the forwarding that the gateway has switched on", forwarding.end_forwarding)
+        yield PlannedStep("disable the forwarding that the gateway enabled", forwarding.end_forwarding)
     for device in masquerade.devices_with_table():
         if device not in others:
             yield leftovers.nat_step(device)

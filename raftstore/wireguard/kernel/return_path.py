@@ -72,7 +72,7 @@ class ReturnPathWatch:
 
     def findings(self) -> list[Finding]:
         """Return the ranges whose clients send to inside hosts in vain. Any thread may ask."""
-        problem = "clients in {} get no answer from inside hosts, and that range is no part of the network of {}"
+        problem = "clients in {} get no replies from inside hosts, and that range is not part of the network on {}"
         return [
             Finding(Severity.WARNS, problem.format(clients, self._inner), inspection.route_remedy(clients))
             for clients, polls in self._unanswered.items()

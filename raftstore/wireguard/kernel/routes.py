@@ -224,7 +224,7 @@ def _dump(version: int, table: int | None = None) -> dict[bytes, list[bytes]]:
     except FileNotFoundError:  # The table has never had a route.
         return {}
     except OSError as problem:
-        raise NotReadyYet(f"the kernel does not tell its IPv{version} routes: {problem}") from None
+        raise NotReadyYet(f"cannot read the kernel's IPv{version} routes: {problem}") from None
 
 
 def _group(messages: Iterable[bytes], address_bytes: int) -> dict[bytes, list[bytes]]:

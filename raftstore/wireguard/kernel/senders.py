@@ -114,7 +114,7 @@ class SenderWatch:
 
 def without_senders(problem: bpf.GateError) -> Finding:
     """Return what it means for the mode `balanced` that no `SenderWatch` can be made."""
-    consequence = "without eBPF, a client that the network sends to this gateway is silent for up to 15 s"
+    consequence = "without eBPF, a client that the network reroutes to this gateway stalls for up to 15 s"
     return Finding(Severity.WARNS, consequence, str(problem))
 
 

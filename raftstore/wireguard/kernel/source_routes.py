@@ -61,11 +61,11 @@ class SourceRoutes:
         rules = kernel.rules(self._version)
         table = self._free_table(rules)
         if table is None:
-            problem = f"others use all routing tables from {SOURCE_TABLES[0]} to {SOURCE_TABLES[-1]}"
-            return [Finding(Severity.WARNS, f"{problem}, so {self._consequence()}", "set one of them free")]
+            problem = f"all routing tables from {SOURCE_TABLES[0]} to {SOURCE_TABLES[-1]} are in use"
+            return [Finding(Severity.WARNS, f"{problem}, so {self._consequence()}", "free one of them")]
         copies = self._copies(table)
         if not any(copy.next_hops[0].device == self._outer for copy in copies):
-            problem = f"no IPv{self._version} route leads through {self._outer}, where the clients are"
+            problem = f"there is no IPv{self._version} route through {self._outer}, where the clients are"
             return [Finding(Severity.WARNS, problem, f"give {self._outer} an address, or set wireguard.outer")]
         if any(map(self._is_our_rule, rules)) and (place := self._misrouted(copies)):
             question = f"ip route get {place} ipproto 17 sport {self._port}"
@@ -81,7 +81,7 @@ class SourceRoutes:
         return any(self._is_our_rule(rule) and not rule.is_kept for rule in kernel.rules(self._version))
 
     def _consequence(self) -> str:
-        return f"handshake initiations do not leave from {self._source}, and clients behind NAT do not hear them"
+        return f"handshake initiations are not sent from {self._source}, and do not reach clients behind NAT"
 
     # --- the table ----------------------------------------------------------------------------------------------------
     def _is_our_route(self, route: KernelRoute) -> bool:

@@ -117,7 +117,7 @@ def _details() -> dict[int, _Details]:
             (number,) = _LINK.unpack_from(message)
             found[number] = _Details(*(text.rstrip(b"\0").decode(errors="replace") for text in texts))
     except OSError as problem:
-        raise NotReadyYet(f"the kernel does not tell its network devices: {problem}") from None
+        raise NotReadyYet(f"cannot list the network devices: {problem}") from None
     return found
 
 
@@ -188,7 +188,7 @@ def ensure_setting(name: str, value: int) -> list[str]:
             return []
         path.write_text(str(value))
     except FileNotFoundError:
-        raise NotReadyYet(f"there is no {path}; check the name of the network device") from None
+        raise NotReadyYet(f"{path} does not exist; check the name of the network device") from None
     except OSError as problem:
         advice = "run this as root, or set it before you start"
         raise CommandError(f"{path} cannot be set to {value} ({problem.strerror}); {advice}") from None

@@ -92,8 +92,8 @@ class Surroundings:
             if why := self.objection(network):
                 return f"the network {network} behind the client {why}; add the client again without it"
         if taken := peer.addresses & self._by_text.keys():
-            problem = f"the client's address {min(taken)} is that of {self._by_text[min(taken)]}"
-            return f"{problem}; remove the client, and add it again with another one"
+            problem = f"the client's address {min(taken)} belongs to {self._by_text[min(taken)]}"
+            return f"{problem}; remove the client, and add it again with a different address"
         return None
 
     def covers_a_host(self, peer: Peer) -> bool:

@@ -23,4 +23,4 @@ async def run_announce_program(
     except OSError as problem:
         raise CommandError(f"{path} cannot be started: {problem.strerror}") from None
     if status := await wait_or_kill(process):
-        raise CommandError(f"{path} has failed with exit status {status}; the node's log has what it printed")
+        raise CommandError(f"{path} failed with exit status {status}; see the node's log for its output")

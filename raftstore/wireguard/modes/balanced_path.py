@@ -60,7 +60,7 @@ class BalancedPath(KernelPath):
         except GateError as problem:
             self._watch_findings = [without_senders(problem)]
         except OSError as problem:
-            raise NotReadyYet(f"nobody can listen on {self._settings.outer}: {problem.strerror}") from None
+            raise NotReadyYet(f"cannot listen on {self._settings.outer}: {problem.strerror}") from None
 
     def close(self) -> None:
         """Also listen no more."""

@@ -165,5 +165,5 @@ def side_of(settings: WireguardTable, node_id: str, announce: str | None) -> Sha
     if settings.mode == FLOATING:
         return FloatingSide(settings, node_id, announce)
     if announce is not None:
-        raise InvalidArgument("announce", f'is for mode = "floating" in [wireguard], and the mode is "{settings.mode}"')
+        raise InvalidArgument("announce", f'needs mode = "floating" in [wireguard], but the mode is "{settings.mode}"')
     return BalancedSide(settings) if settings.mode == BALANCED else SharedSide(settings)

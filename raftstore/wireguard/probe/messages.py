@@ -45,21 +45,21 @@ class ProbeMessages(NamedTuple):
         source = of_version(self.probe_addresses, version) or "the clients' range"
         match probe.check.step:
             case "handshake":
-                remedy = "let the network and the firewall pass that UDP port, and compare the gateways' ports and keys"
-                return f"no initiation for {Place(str(self.outer), settings.port)} is answered", remedy
+                remedy = "open that UDP port in the network and the firewall, and compare the gateways' ports and keys"
+                return f"no handshake response from {Place(str(self.outer), settings.port)}", remedy
             case "tunnel":
-                remedy = f"let the firewall accept pings on {settings.device}"
-                return f"{of_version(self.pinged, version)} answers no ping from {source}", remedy
+                remedy = f"allow pings on {settings.device} in the firewall"
+                return f"{of_version(self.pinged, version)} does not answer pings from {source}", remedy
             case "forwarding":
                 remedy = "check the firewall and the routes, and whether the network filters source addresses"
                 observed = f"a datagram from {source} through the tunnel does not reach {probe.prober}"
                 return observed, self.explanation or remedy
             case "virtual_ip":
                 remedy = "check that the network delivers that address to its holder, and that no filter drops its port"
-                return f"no initiation for {Place(settings.address, settings.port)} is answered", remedy
+                return f"no handshake response from {Place(settings.address, settings.port)}", remedy
             case "return_path":
-                remedy = "let clients ping it, and give it a route back to them or set wireguard.masquerade"
-                return f"{settings.health_address} answers no ping through the tunnel", self.explanation or remedy
+                remedy = "allow clients to ping it, and give it a route back to them or set wireguard.masquerade"
+                return f"{settings.health_address} does not answer pings through the tunnel", self.explanation or remedy
 
 
 def _step(check: ProbeCheck) -> str:

@@ -151,7 +151,7 @@ def without_padding(padded: bytes) -> bytes | None:
 
 def _ip_packet(source: Address, target: Address, protocol: int, body: bytes) -> bytes:
     if source.version != target.version:
-        raise ValueError(f"{source} cannot send to {target}, which has another version of IP")
+        raise ValueError(f"{source} cannot send to {target}, which has a different IP version")
     if source.version == 6:
         return _IPV6_HEADER.pack(0x60, len(body), protocol, _HOP_LIMIT, source.packed, target.packed) + body
     start = (0x45, _IPV4_HEADER.size + len(body), _DONT_FRAGMENT, _HOP_LIMIT, protocol)

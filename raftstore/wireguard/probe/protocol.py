@@ -140,7 +140,7 @@ class Initiator:
         try:
             self._static_secret = self._private_key.exchange(self._gateway_key)
         except ValueError:
-            raise ValueError("no private key belongs to the gateway's public key") from None
+            raise ValueError("the gateway's public key is not a valid Curve25519 key") from None
         self._first_chaining_key = hash_of(_CONSTRUCTION)
         self._first_transcript = hash_of(hash_of(self._first_chaining_key, _IDENTIFIER), gateway_key)
         self._sending_mac1_key = hash_of(_LABEL_MAC1, gateway_key)

@@ -72,11 +72,11 @@ class ExportableTable:
         for field, value in _parts(whole):
             change: dict[str, Any] = {field: (*getattr(kept, field), value) if field in _LISTS else value}
             if objection := self._objection(kept._replace(**change)):
-                remarks.append(printable(f"a part of {name} is left out: {_PARTS[field]}: {objection}"))
+                remarks.append(printable(f"part of {name} is left out: {_PARTS[field]}: {objection}"))
             else:
                 kept = kept._replace(**change)
         if not (kept.addresses or kept.networks):
-            raise InvalidArgument("address", "it has no address or network that can be used")
+            raise InvalidArgument("address", "it has no usable address or network")
         self.remarks += remarks
         return kept
 

@@ -7,19 +7,19 @@ import re
 from raftstore.wireguard.server_files.model import LineError
 
 FOR_SQLITE = (
-    "this is a database, as wg-easy has one from version 15 on. Name its wg0.conf instead, which "
+    "this is a database, like the one in wg-easy 15 and later. Use its wg0.conf instead, which "
     "`docker exec wg-easy cat /etc/wireguard/wg0.conf` prints."
 )
 
-_SHOWCONF = "On its machine, `wg showconf DEVICE` prints a file that can be read. `wg` names the device."
+_SHOWCONF = "On that machine, `wg showconf DEVICE` prints a file that raftstore can read. `wg` shows the device name."
 _SIGNS = {
-    re.compile(r"^\[connection\]", re.MULTILINE): f"a file of NetworkManager. {_SHOWCONF}",
-    re.compile(r"^config (interface|wireguard_)|^network\.\w+=", re.MULTILINE): f"a file of OpenWrt. {_SHOWCONF}",
-    re.compile(r"^<(opnsense|pfsense)>", re.MULTILINE): f"a file of OPNsense or pfSense. {_SHOWCONF}",
-    re.compile(r"^interface: \S+\s+public key:", re.MULTILINE): f"what `wg show` prints. {_SHOWCONF}",
+    re.compile(r"^\[connection\]", re.MULTILINE): f"a NetworkManager file. {_SHOWCONF}",
+    re.compile(r"^config (interface|wireguard_)|^network\.\w+=", re.MULTILINE): f"an OpenWrt file. {_SHOWCONF}",
+    re.compile(r"^<(opnsense|pfsense)>", re.MULTILINE): f"an OPNsense or pfSense file. {_SHOWCONF}",
+    re.compile(r"^interface: \S+\s+public key:", re.MULTILINE): f"the output of `wg show`. {_SHOWCONF}",
     re.compile(r"^/interface[ /]wireguard", re.MULTILINE): (
-        "an export of MikroTik's RouterOS. There, `/interface/wireguard/wg-export [find name=DEVICE] file=wg0.conf` "
-        "writes a file that can be read."
+        "a MikroTik RouterOS export. There, `/interface/wireguard/wg-export [find name=DEVICE] file=wg0.conf` "
+        "writes a file that raftstore can read."
     ),
 }
 

@@ -33,7 +33,7 @@ def read_netdev(text: str, drop_ins: Mapping[str, str]) -> Server:
     drafts = []
     for section in _sections(text, drop_ins):
         if section.is_disabled:
-            server.note(section.line, "this section is commented out, so it is not taken over.")
+            server.note(section.line, "this section is commented out, so it is not imported.")
         elif section.title == "wireguardpeer":
             drafts.append(_read_peer(server, section))
         elif section.title in TITLES:
@@ -41,7 +41,7 @@ def read_netdev(text: str, drop_ins: Mapping[str, str]) -> Server:
                 _set(server, given, setting)
         elif section.title != "match":
             question = guess(f"[{section.title}]", ("[NetDev]", "[WireGuard]", "[WireGuardPeer]"))
-            raise LineError(section.line, f"the .netdev file of a WireGuard device has no such section.{question}")
+            raise LineError(section.line, f"unknown section for a WireGuard .netdev file.{question}")
     server.peers = resolve(server, drafts)
     return server
 
@@ -86,7 +86,7 @@ def _set(server: Server, given: dict[str, int], setting: Setting) -> None:
         note_repetition(server, given, setting)
     match setting.name:
         case "Kind" if setting.compact.lower() != "wireguard":
-            raise setting.wrong(f"this device is {shown_value(setting.value)}. Name the file of a WireGuard device.")
+            raise setting.wrong(f"this device is {shown_value(setting.value)}. Use the file of a WireGuard device.")
         case "Kind" | "Name" | "Description":
             pass
         case "MTUBytes":
@@ -107,10 +107,10 @@ def _read_peer(server: Server, section: Section) -> Draft:
         name = f"{setting.name}File" if setting.value.startswith(CREDENTIAL) else setting.name
         match name:
             case "PublicKeyFile":
-                raise setting.wrong("the key is in another file. Write it here as PublicKey, in a copy of this one.")
+                raise setting.wrong("the key is in another file. Copy this file, and put the key here as PublicKey.")
             case "PresharedKeyFile":
                 draft.peer.problem = (
-                    f"its preshared key is in another file; write it as PresharedKey in line {setting.line}"
+                    f"its preshared key is in another file; set it as PresharedKey on line {setting.line}"
                 )
             case "AllowedIPs" if not setting.value:
                 draft.peer.allowed_ips.clear()
@@ -126,7 +126,7 @@ def _read_peer(server: Server, section: Section) -> Draft:
 
 def _leave_out(server: Server, setting: Setting, known: Collection[str]) -> None:
     if setting.name in _ROUTING_KEYS:
-        replacement = "The gateways mark no packets, and put the routes to their clients into the main table."
-        server.note(setting.line, f"{setting.name} is not taken over. {replacement}")
+        replacement = "The gateways do not mark packets, and add their client routes to the main table."
+        server.note(setting.line, f"{setting.name} is not imported. {replacement}")
     else:
-        server.note(setting.line, f"this key is unknown here, and is left out.{guess(setting.name, known)}")
+        server.note(setting.line, f"this key is unknown, and is ignored.{guess(setting.name, known)}")

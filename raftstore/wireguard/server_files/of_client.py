@@ -16,7 +16,7 @@ from raftstore.wireguard.server_files.wg_quick import read_any_wg_quick
 
 CLIENT_FILE_BYTES_MAX = 2**20  # A larger file is refused. AllowedIPs may name the networks of thousands of sites.
 
-_NAME_ANOTHER = "Name the file of a client, as `raftstore wireguard add` prints it."
+_NAME_ANOTHER = "Use a client file, as printed by `raftstore wireguard add`."
 
 
 @dataclass(frozen=True)
@@ -50,16 +50,16 @@ def _refuse_placeholder(text: str) -> None:
     for number, line in numbered(text):
         if OWN_KEY_PLACEHOLDER in line.partition("#")[0]:
             advice = "Put the client's private key there, or add another client without --public-key."
-            raise LineError(number, f"{OWN_KEY_PLACEHOLDER} stands in place of the PrivateKey. {advice}")
+            raise LineError(number, f"PrivateKey is still the placeholder {OWN_KEY_PLACEHOLDER}. {advice}")
 
 
 def _as_client(source: str, device: Server) -> ClientFile:
     peers = [peer for peer in device.peers if not peer.is_disabled]
     if len(peers) != 1:
-        raise LineError(None, f"the file has {len(peers)} peers, and a client has one. {_NAME_ANOTHER}")
+        raise LineError(None, f"the file has {len(peers)} peers, but a client has exactly one. {_NAME_ANOTHER}")
     [gateway] = peers
     if device.private_key is None:
-        raise LineError(None, "[Interface] has no PrivateKey. Write the client's private key there.")
+        raise LineError(None, "[Interface] has no PrivateKey. Add the client's private key there.")
     if gateway.lost_parts:
         raise LineError(*gateway.lost_parts[0])
     if gateway.problem:

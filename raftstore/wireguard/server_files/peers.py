@@ -58,7 +58,7 @@ class Draft:
         """Add these items of a setting to the allowed IPs."""
         server.count_addresses(setting.line, len(items))
         if "" in items:
-            server.note(setting.line, f"{setting.name} has a comma too many. Is an address missing?")
+            server.note(setting.line, f"{setting.name} has an extra comma. Is an address missing?")
         addresses = []
         may_be_lost = _is_only_a_value(setting)
         for item in filter(None, items):
@@ -66,7 +66,7 @@ class Draft:
                 addresses.append(values.address(setting, item))
         for address in addresses:
             if address.ip != address.network.network_address:
-                advice = f"If you meant the one address, write {address.ip}/{address.max_prefixlen}."
+                advice = f"If you meant a single address, write {address.ip}/{address.max_prefixlen}."
                 server.note(setting.line, f"{address} means the whole network {address.network}. {advice}")
                 self.peer.written_addresses.append(address.ip)
             self.peer.allowed_ips.append(address.network)
@@ -97,7 +97,7 @@ def _is_only_a_value(setting: Setting) -> bool:
 def note_repetition(server: Server, given: dict[str, int], setting: Setting) -> None:
     """Enter a setting that has only one value into `given`, and warn if it was there."""
     if setting.name in given:
-        server.note(setting.line, f"{setting.name} stands in line {given[setting.name]} too. The later one counts.")
+        server.note(setting.line, f"{setting.name} is also set on line {given[setting.name]}. The last value wins.")
     given[setting.name] = setting.line
 
 
@@ -110,21 +110,19 @@ def resolve(server: Server, drafts: Sequence[Draft]) -> list[ServerPeer]:
         peer = draft.peer
         if not peer.is_disabled and peer.expires_at is not None and peer.expires_at <= time.time():
             peer.is_disabled = peer.has_expired = True
-            server.note(peer.line, "the expiry date of this peer has passed, so it counts as expired.")
+            server.note(peer.line, "the expiry date of this peer has passed, so it is treated as expired.")
         if peer.public_key == own_key:
-            server.note(
-                peer.line, "this peer has the server's own key. WireGuard leaves it out, and so does raftstore."
-            )
+            server.note(peer.line, "this peer has the server's own key. WireGuard ignores it, and so does raftstore.")
         elif not peer.is_disabled:
             enabled.configure(draft)
         else:
             if earlier := disabled.get(peer.public_key):
-                server.note(earlier.line, f"this disabled peer is left out, because line {peer.line} has its key too.")
+                server.note(earlier.line, f"this disabled peer is left out, because line {peer.line} has the same key.")
             disabled[peer.public_key] = replace(peer, allowed_ips=list(dict.fromkeys(peer.allowed_ips)))
     peers = enabled.peers()
     for key, peer in disabled.items():
         if key in peers:
-            server.note(peer.line, f"this disabled peer is left out, because line {peers[key].line} has its key too.")
+            server.note(peer.line, f"this disabled peer is left out, because line {peers[key].line} has the same key.")
     found = disabled | peers
     return [found[key] for key in dict.fromkeys(draft.peer.public_key for draft in drafts) if key in found]
 
@@ -144,7 +142,7 @@ class _Device:
         for network in peer.allowed_ips:
             previous = self._owners.get(network, peer)
             if previous is not peer:
-                text = f"the peer in line {previous.line} has {network} too, and loses it to this later one."
+                text = f"the peer on line {previous.line} also has {network}, and loses it to this later one."
                 self._server.note(draft.peer.line, text)
             self._owners[network] = peer
 
@@ -156,7 +154,7 @@ class _Device:
 
     def _update(self, peer: ServerPeer, draft: Draft) -> None:
         later = draft.peer
-        text = f"the peer in line {peer.line} has this key too. They are one peer, which has only the later AllowedIPs."
+        text = f"the peer on line {peer.line} has the same key. They are merged, and only the later AllowedIPs apply."
         self._server.note(later.line, text)
         for network in self._networks_of(peer):
             del self._owners[network]

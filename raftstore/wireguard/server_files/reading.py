@@ -60,7 +60,7 @@ def read_server_file(file: File) -> Server:
 def read_key_file(file: File, kind: KeyKind = "private") -> str:
     """Do what `read_key` does, for a file that somebody has named in a command."""
     if isinstance(file, (str, Path)) and str(file).endswith("=") and holds_key(str(file)):
-        raise ConfigError("this is a key, and not the name of a file. Put it into a file that only you may read.")
+        raise ConfigError("this is a key, not a file name. Put it in a file that only you can read.")
     return read_key(file, kind)
 
 
@@ -76,7 +76,7 @@ def _read_drop_ins(file: Path | str, text: str) -> dict[str, str]:
             if size > SERVER_FILE_BYTES_MAX:
                 raise too_many(None, SERVER_FILE_BYTES_MAX, "bytes with its drop-ins")
     except OSError as problem:
-        cause = f"{problem.filename} belongs to this device and may hold peers, but cannot be read: {problem.strerror}."
+        cause = f"{problem.filename} belongs to this device and may have peers, but cannot be read: {problem.strerror}."
         raise LineError(None, cause) from None
     _check_size("".join([text, *drop_ins.values()]))
     return drop_ins

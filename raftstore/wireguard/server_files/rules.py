@@ -18,21 +18,21 @@ _FIREWALL = re.compile(r"\b(ip6?tables|nft|ufw|firewall-cmd)\b")
 _OTHER_FILE = re.compile(r"\bnft (-f|--file)\b|tables-restore\b|^((ba)?sh|source) |^\S+\.(sh|bash|py)( |$)")
 _EFFECTS = {
     re.compile(r"\b(drop|reject|deny)\b", re.IGNORECASE): (
-        "denies packets. They pass at the gateways, until you put this rule into the firewall of each"
+        "denies packets. The gateways will allow them until you add this rule to each gateway's firewall"
     ),
     re.compile(r"\b(dnat|redirect)\b|--add-forward-port", re.IGNORECASE): (
-        "forwards a port. That ends, until you put this rule into the firewall of each gateway"
+        "forwards a port. That stops working until you add this rule to each gateway's firewall"
     ),
     re.compile(r"\bTCPMSS\b|\bmaxseg\b"): (
-        "clamps the MSS of TCP. That ends, until you put this rule into the firewall of each gateway"
+        "clamps the TCP MSS. That stops working until you add this rule to each gateway's firewall"
     ),
     re.compile(r"(?i:\bpostrouting\b).* (-j (RETURN|ACCEPT)|return|accept)\b"): (
-        "may spare packets from NAT. With `masquerade`, the gateways translate those too"
+        "may exempt packets from NAT. With `masquerade`, the gateways translate those too"
     ),
 }
 _OTHER_NAT = (
-    "translates nothing that clients send out of the tunnel, so `masquerade` does not replace it. That NAT ends, until "
-    "you put this rule into the firewall of each gateway"
+    "does not apply to client traffic leaving the tunnel, so `masquerade` does not replace it. That NAT stops until "
+    "you add this rule to each gateway's firewall"
 )
 _FIXED_SOURCE = re.compile(r"(?:--to-source|--to|\bsnat(?: ip6?)? to)[ =]([0-9A-Fa-f.:-]{2,91})")
 _SOME_PACKETS = re.compile(r" (-d|--destination|--dst|daddr|-p|--protocol|[sd]port|--mark|mark|--match-set) |! -[so] ")
@@ -61,16 +61,18 @@ def newly_translated_interfaces(server: Server, interfaces: Iterable[str]) -> It
         if not any(fnmatchcase(interface, each) for each in patterns)
     ]
     if rules and others:
-        effect = "`masquerade` translates that too, so hosts there see a gateway in the place of the clients"
-        yield Note(rules[0].line, f"the server's NAT leaves out what leaves by {' and '.join(others)}. {effect}.")
+        effect = "`masquerade` translates it, so hosts there see a gateway's address instead of the clients'"
+        yield Note(
+            rules[0].line, f"the server's NAT does not cover traffic leaving through {' and '.join(others)}. {effect}."
+        )
 
 
 def _effect(command: Command) -> str | None:
     text = command.text
     if len(text) > COMMAND_CHARS_MAX:
-        return "is too long to be examined. If it denies or forwards packets, give its rules to each gateway"
+        return "is too long to analyze. If it denies or forwards packets, add its rules to each gateway"
     if _OTHER_FILE.search(text):
-        return "runs another file. Look there for rules that deny or forward packets, and give them to each gateway"
+        return "runs another file. Check it for rules that deny or forward packets, and add them to each gateway"
     if not _FIREWALL.search(text) or DELETES.search(text):
         return None
     if not command.is_nat:
@@ -79,10 +81,10 @@ def _effect(command: Command) -> str | None:
         return next((effect for sign, effect in _EFFECTS.items() if sign.search(text)), None)
     effects = []
     if source := _FIXED_SOURCE.search(text):
-        advice = "Others may have that address on their access lists"
-        effects.append(f"gives clients the address {source[1]}, and `masquerade` one of the gateways. {advice}")
+        advice = "Other systems may have that address in their access lists"
+        effects.append(f"translates clients to {source[1]}, but `masquerade` uses a gateway address. {advice}")
     if _SOME_PACKETS.search(text):
-        effects.append("translates only some packets. `masquerade` translates the others too, also those to the LAN")
+        effects.append("translates only some packets. `masquerade` translates all of them, including those to the LAN")
     return ". It also ".join(effects) or None
 
 
@@ -99,8 +101,8 @@ def _untranslated_clients(server: Server, rules: Sequence[Command]) -> Iterator[
         ]
         if spared:
             whose = ", ".join(spared) if sources else f"IPv{version}"
-            effect = "`masquerade` translates them too, so other hosts see a gateway in the place of those clients"
-            yield Note(rules[0].line, f"the server's NAT leaves out the packets of {whose}. {effect}.")
+            effect = "`masquerade` translates them, so other hosts see a gateway's address instead of those clients'"
+            yield Note(rules[0].line, f"the server's NAT does not cover packets from {whose}. {effect}.")
 
 
 def _sources(rule: Command, version: int) -> list[Network]:

@@ -45,7 +45,7 @@ class Section:
         for number, text in self.lines:
             name, equals, value = text.partition("=")
             if not equals:
-                raise LineError(number, 'this is neither a heading, nor "Key = value", nor a comment behind "#".')
+                raise LineError(number, 'expected a section header, "Key = value", or a comment starting with "#".')
             name = "".join(name.split())
             yield Setting(number, spellings.get(name.lower(), name), value.strip())
 
@@ -90,7 +90,9 @@ class _Splitter:
         text = text[mark.end() :] if mark else text
         content, sign, comment = text.partition("#")
         if _ESCAPE in content.partition("=")[0] and not mark:
-            raise LineError(number, "the line holds a terminal's colour code. Copy the file itself.")
+            raise LineError(
+                number, "the line contains a terminal color code. Copy the file itself, not terminal output."
+            )
         if not text:
             self._blocks.append([])
         elif not content:
@@ -99,10 +101,8 @@ class _Splitter:
             self._begin(Section(number, title, is_disabled=mark is not None), sign + comment)
         elif mark is None:
             if self._enabled is None:
-                advice = "Remove it, or name a WireGuard configuration file."
-                raise LineError(
-                    number, f'only comments may stand before [Interface], and nothing before "{{". {advice}'
-                )
+                advice = "Remove it, or use a WireGuard configuration file."
+                raise LineError(number, f'only comments may come before [Interface], and nothing before "{{". {advice}')
             self._add(self._enabled, number, content)
         elif self.sections and self.sections[-1].is_disabled:
             self._add(self.sections[-1], number, content)

@@ -41,7 +41,7 @@ class Setting(NamedTuple):
     def wrong(self, problem: str) -> LineError:
         """Return the error for this setting."""
         if self.value.startswith(tuple(QUOTES)):
-            problem = "the value stands in quotes, which WireGuard does not allow. Remove them."
+            problem = "the value is in quotes, which WireGuard does not allow. Remove them."
         return LineError(self.line, f"{self.name}: {problem}")
 
 
@@ -51,7 +51,7 @@ def key(setting: Setting) -> str:
         return check_key(setting.compact)
     except InvalidArgument:
         found = why_no_key(setting.compact)
-        raise setting.wrong(f'the key {found}. A WireGuard key has 44, of which the last is "=".') from None
+        raise setting.wrong(f'the key {found}. A WireGuard key has 44 characters and ends in "=".') from None
 
 
 def secret_key(setting: Setting) -> str | None:
@@ -66,7 +66,7 @@ def number(setting: Setting, off: str | None = None) -> int | None:
         return None
     digits = _NUMBER.fullmatch(setting.compact)
     if digits is None or int(digits[1]) > NUMBER_MAX:
-        raise setting.wrong(f"{shown_value(setting.value)} is no number from 0 to {NUMBER_MAX}.")
+        raise setting.wrong(f"{shown_value(setting.value)} is not a number from 0 to {NUMBER_MAX}.")
     return int(digits[1]) or None
 
 
@@ -78,7 +78,7 @@ def address(setting: Setting, text: str) -> Interface:
     except ValueError:
         pass
     advice = "Write addresses like 10.8.0.2/32, with commas between them."
-    raise setting.wrong(f"{shown_value(text)} is no IP address or network. {advice}")
+    raise setting.wrong(f"{shown_value(text)} is not an IP address or network. {advice}")
 
 
 def words(setting: Setting) -> list[str]:
@@ -95,4 +95,4 @@ def endpoint(setting: Setting) -> str:
         if not holds_key(setting.compact) or "." in host:
             return str(read_endpoint(f"{host}:{port}", allows_zone=True))
     advice = "Write it like vpn.example.org:51820 or [2001:db8::1]:51820."
-    raise setting.wrong(f"{shown_value(setting.value)} is no host with a port. {advice}")
+    raise setting.wrong(f"{shown_value(setting.value)} is not a host and port. {advice}")

@@ -23,7 +23,7 @@ JSON_DEPTH_MAX = 16  # JSON with more levels is refused. wg-easy needs 3.
 _TAKEN = ("name", "address", "publicKey", "preSharedKey", "enabled", "expiredAt")
 _UNIMPORTANT = ("id", "privateKey", "createdAt", "updatedAt", "oneTimeLink", "oneTimeLinkExpiresAt")
 _TOKEN = re.compile(r'"[^"]*"|[{}\[\]:\n]')
-_TOO_DEEP = f"this JSON is nested more than {JSON_DEPTH_MAX} deep. Is it wg-easy's?"
+_TOO_DEEP = f"this JSON is nested more than {JSON_DEPTH_MAX} levels deep. Is it from wg-easy?"
 
 _Path = tuple[str, ...]
 
@@ -33,7 +33,7 @@ def read_wg_easy(text: str) -> Server:
     document = _parse(text)
     lines = _lines_of_keys(text)
     if not isinstance(document.get("server"), dict) or not isinstance(document.get("clients"), dict):
-        raise LineError(None, 'this JSON lacks "server" or "clients". Name the file wg0.json or wg0.conf of wg-easy.')
+        raise LineError(None, 'this JSON lacks "server" or "clients". Use wg0.json or wg0.conf from wg-easy.')
     if len(document["clients"]) > SERVER_SECTIONS_MAX:
         raise too_many(None, SERVER_SECTIONS_MAX, "clients")
     own = _Object(document["server"], ("server",), lines)
@@ -43,13 +43,13 @@ def read_wg_easy(text: str) -> Server:
     is_bare = address.version == 4 and "/" not in setting.value
     server.addresses = [ip_interface((address.ip, PREFIX_LENGTH)) if is_bare else address]
     if is_bare:
-        advice = "If that is wrong, give --clients."
+        advice = "If that is wrong, pass --clients."
         server.guesses["clients"] = (
-            f"wg-easy stores no range, so it is taken as {server.addresses[0].network}. {advice}"
+            f"wg-easy does not store the range, so {server.addresses[0].network} is assumed. {advice}"
         )
     server.has_nat = True
-    advice = "If WG_POST_UP has replaced those rules, read it yourself, and consider --no-masquerade."
-    server.guesses["masquerade"] = f"wg-easy stores no firewall rules, so its usual NAT is assumed. {advice}"
+    advice = "If WG_POST_UP overrides those rules, review it, and consider --no-masquerade."
+    server.guesses["masquerade"] = f"wg-easy does not store firewall rules, so its default NAT is assumed. {advice}"
     clients = [_Object(fields, ("clients", key), lines) for key, fields in document["clients"].items()]
     server.peers = resolve(server, [_read_client(server, client) for client in clients])
     return server
@@ -61,7 +61,7 @@ class _Object:
     def __init__(self, fields: object, path: _Path, lines: dict[_Path, int]) -> None:
         self.line = lines[path]
         if not isinstance(fields, dict):
-            raise LineError(self.line, "this client is no JSON object.")
+            raise LineError(self.line, "this client is not a JSON object.")
         self.fields: dict[str, Any] = fields
         self._path = path
         self._lines = lines
@@ -72,7 +72,7 @@ class _Object:
     def setting(self, name: str) -> Setting:
         value = self.fields.get(name)
         if not isinstance(value, str):
-            raise LineError(self.line_of(name), f"{name}: it is {'missing' if value is None else 'no text'}.")
+            raise LineError(self.line_of(name), f"{name}: it is {'missing' if value is None else 'not a string'}.")
         return Setting(self.line_of(name), name, value)
 
 
@@ -91,7 +91,7 @@ def _read_client(server: Server, client: _Object) -> Draft:
     draft.allow(server, address, values.words(address))
     for name, value in client.fields.items():
         if value and name not in _TAKEN + _UNIMPORTANT:
-            server.note(client.line_of(name), f"{shown(name)} is not taken over.")
+            server.note(client.line_of(name), f"{shown(name)} is not imported.")
     return draft
 
 
@@ -99,7 +99,7 @@ def _read_expiry(peer: ServerPeer, setting: Setting) -> None:
     """wg-easy disables a client when its date has come, and does not record that this was the reason."""
     peer.expires_at = read_date(setting.value)
     if peer.expires_at is None:
-        raise LineError(setting.line, f"{setting.name}: this is no date; {DATE_ADVICE}.")
+        raise LineError(setting.line, f"{setting.name}: this is not a date; {DATE_ADVICE}.")
     peer.has_expired = peer.is_disabled and peer.expires_at <= time.time()
 
 
@@ -109,12 +109,12 @@ def _parse(text: str) -> dict[str, Any]:
     except json.JSONDecodeError as problem:
         found = text[problem.pos : problem.pos + 1]
         hint = "" if found.isascii() else f" The character there is {character_name(found)}."
-        cause = f"this is no valid JSON: {problem.msg} (column {problem.colno}).{hint}"
+        cause = f"invalid JSON: {problem.msg} (column {problem.colno}).{hint}"
         raise LineError(problem.lineno, cause) from None
     except RecursionError:
         raise LineError(None, _TOO_DEEP) from None
     except ValueError:
-        raise LineError(None, "this JSON has a number of thousands of digits. Is it wg-easy's?") from None
+        raise LineError(None, "this JSON has a number with thousands of digits. Is it from wg-easy?") from None
     return document
 
 
@@ -144,7 +144,7 @@ def _lines_of_keys(text: str) -> dict[_Path, int]:
             case ":" if len(path) <= len(("clients", "id", "field")) and "[" not in brackets:
                 path[-1] = json.loads(text[last_text])
                 if earlier := lines.get(tuple(path)):
-                    raise LineError(line, f"{shown(path[-1])} stands in line {earlier} too. Keep one of them.")
+                    raise LineError(line, f"{shown(path[-1])} is also set on line {earlier}. Keep one of them.")
                 lines[tuple(path)] = line
             case _:
                 last_text = slice(*token.span())

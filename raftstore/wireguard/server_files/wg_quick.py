@@ -22,10 +22,10 @@ ANDROID_KEYS = ("ExcludedApplications", "IncludedApplications")  # The app write
 
 _ENDPOINT = re.compile(r"#\s*ENDPOINT\s+([\w.:\[\]-]{1,260})", re.ASCII)  # as Nyr/wireguard-install writes it
 _NOT_TAKEN_OVER = {  # the values that mean the default, and what replaces the others
-    "FwMark": (("0", "off"), "The gateways mark no packets, so rules that look for this mark will not match."),
-    "Table": (("", "auto", "main"), "The gateways put the routes to their clients into the main table."),
-    "DNS": (("",), "It sets the server's own resolver. `dns` in [wireguard] names servers for new clients."),
-    "SaveConfig": (("false",), "The cluster stores each change at once."),
+    "FwMark": (("0", "off"), "The gateways do not mark packets, so rules that test this mark will not match."),
+    "Table": (("", "auto", "main"), "The gateways add their client routes to the main table."),
+    "DNS": (("",), "It sets the server's own resolver. `dns` in [wireguard] sets the servers for new clients."),
+    "SaveConfig": (("false",), "The cluster saves every change immediately."),
 }
 
 
@@ -37,16 +37,16 @@ _KEY_FILE = re.compile(r"\bwg set .*\bprivate-key (/[\w%./-]+)")
 _PRESHARED_KEY = re.compile(r"\bpeer (\S+)(?= )(?:(?!\bpeer ).)* preshared-key ")
 
 _FOR_NAT = "`masquerade = true` in [wireguard] replaces its NAT, and `raftstore init --from` sets that."
-_FOR_OTHERS = "If the gateways need it, put it into ExecStartPost= of their systemd unit."
+_FOR_OTHERS = "If the gateways need it, add it as ExecStartPost= to their systemd unit."
 _REPLACEMENTS = {
     re.compile(r"\bprivate-key\b"): "The gateways read the private key from server.key.",
-    re.compile(r"\bpreshared-key\b"): "Write each preshared key into the section of its peer.",
-    re.compile(r"ip_forward|[./](forwarding|accept_ra)\b"): "The gateways switch forwarding on by themselves.",
+    re.compile(r"\bpreshared-key\b"): "Put each preshared key in its peer's section.",
+    re.compile(r"ip_forward|[./](forwarding|accept_ra)\b"): "The gateways enable forwarding automatically.",
     re.compile(r"proxy_arp|proxy_ndp|\bneigh\w* \w+ proxy\b"): "The gateways answer ARP and NDP for their clients.",
     re.compile(r"\b(ip6?tables|nft|ufw|firewall-cmd)\b"): (
-        "Put firewall rules into the firewall of each gateway, and check them with `raftstore doctor`."
+        "Add firewall rules to each gateway's own firewall, and check them with `raftstore doctor`."
     ),
-    re.compile(r"\bip (-[46] )?route\b"): "The gateways route the AllowedIPs of their clients by themselves.",
+    re.compile(r"\bip (-[46] )?route\b"): "The gateways route their clients' AllowedIPs automatically.",
 }
 
 
@@ -58,12 +58,12 @@ def read_wg_quick(text: str, device: str | None = None) -> Server:
     reader = _read(text)
     server = reader.finish(device)
     if setting := reader.android_setting:
-        raise setting.wrong("only the Android app knows this key, so this is the file of a client. Name the server's.")
+        raise setting.wrong("only the Android app uses this key, so this is a client file. Use the server's file.")
     if reader.is_of_a_client():
         raise LineError(
             server.peers[0].line,
-            "this looks like the file of a client, because its only peer is a server that it dials. Name the "
-            "server's file, such as /etc/wireguard/wg0.conf there.",
+            "this looks like a client file, because its only peer is a server that it dials. Use the "
+            "server's file, such as /etc/wireguard/wg0.conf on the server.",
         )
     return server
 
@@ -78,7 +78,7 @@ def _read(text: str) -> _WgQuickReader:
     reader.read_comments(text)
     sections = split_sections(numbered(text))
     if not sections:
-        raise LineError(None, "the file has neither [Interface] nor [Peer]. Name a WireGuard configuration file.")
+        raise LineError(None, "the file has neither [Interface] nor [Peer]. Use a WireGuard configuration file.")
     for section in sections:
         reader.read_section(section)
     return reader
@@ -98,7 +98,7 @@ class _WgQuickReader:
             if (endpoint := _ENDPOINT.fullmatch(line)) and not holds_key(line):
                 self._server.endpoint = endpoint[1]
             elif line.startswith("#") and title_of(line.lstrip("#")) == "peer":
-                self._server.note(number, "this peer is commented out, so it is not taken over.")
+                self._server.note(number, "this peer is commented out, so it is not imported.")
 
     def read_section(self, section: Section) -> None:
         if section.is_disabled:
@@ -110,7 +110,7 @@ class _WgQuickReader:
                 self._set(setting)
         else:
             question = guess(f"[{section.title}]", ("[Interface]", "[Peer]"))
-            raise LineError(section.line, f"WireGuard knows no such section.{question}")
+            raise LineError(section.line, f"unknown section.{question}")
 
     def finish(self, device: str | None = None) -> Server:
         server = self._server
@@ -118,13 +118,13 @@ class _WgQuickReader:
         self._read_hooks(Tunnel(server, device))
         for peer in server.peers:
             if line := self._loaded_keys.get(peer.public_key):
-                peer.problem = f"line {line} loads its preshared key; write it as PresharedKey, and remove that command"
+                peer.problem = f"line {line} loads its preshared key; set it as PresharedKey, and remove that command"
         if dialled := next((peer for peer in server.peers if peer.endpoint), None):
-            text = "an Endpoint may only tell where a client was last. Remove those that the gateways should not dial."
+            text = "an Endpoint may just be where a client was last seen. Remove any that gateways should not dial."
             if "SaveConfig" in self._given:
                 server.note(self._given["SaveConfig"], f"with SaveConfig, {text}")
             elif server.port and not server.addresses:
-                server.note(dialled.line, f"if `wg showconf` has printed this file, {text}")
+                server.note(dialled.line, f"if this file came from `wg showconf`, {text}")
         return server
 
     def _read_hooks(self, tunnel: Tunnel) -> None:
@@ -171,7 +171,7 @@ class _WgQuickReader:
             case name if name in ANDROID_KEYS:
                 self.android_setting = setting
             case name if name in PEER_KEYS:
-                raise setting.wrong("this belongs to a peer. Is the line [Peer] missing above it?")
+                raise setting.wrong("this belongs to a peer. Is a [Peer] line missing above it?")
             case _:
                 raise _unknown_key("[Interface]", setting, INTERFACE_KEYS)
 
@@ -184,7 +184,7 @@ class _WgQuickReader:
         defaults, replacement = _NOT_TAKEN_OVER[setting.name]
         if value not in defaults and setting.name not in self._given:
             self._given[setting.name] = setting.line
-            self._server.note(setting.line, f"{setting.name} is not taken over. {replacement}")
+            self._server.note(setting.line, f"{setting.name} is not imported. {replacement}")
 
     def _read_disabled(self, section: Section) -> None:
         """To `wg` these lines are comments, so a mistake in them does not make the file wrong."""
@@ -203,7 +203,7 @@ class _WgQuickReader:
             elif setting.name in PEER_KEYS:
                 draft.set(self._server, setting)
             elif setting.name in INTERFACE_KEYS:
-                raise setting.wrong("this belongs into [Interface], and stands in [Peer].")
+                raise setting.wrong("this belongs in [Interface], not in [Peer].")
             else:
                 raise _unknown_key("[Peer]", setting, PEER_KEYS)
         self._drafts.append(draft.finished())
@@ -212,7 +212,7 @@ class _WgQuickReader:
 def _unknown_key(heading: str, setting: Setting, known: Collection[str]) -> LineError:
     """Name the key only if it looks like words, because what stands before a "=" may be the end of a private key."""
     name = f": {setting.name}" if setting.value and _WORDS.fullmatch(setting.name) else ""
-    return LineError(setting.line, f"{heading} has no such key{name}.{guess(setting.name, known)}")
+    return LineError(setting.line, f"unknown key in {heading}{name}.{guess(setting.name, known)}")
 
 
 def _read_hook(server: Server, setting: Setting, tunnel: Tunnel) -> None:
@@ -221,7 +221,7 @@ def _read_hook(server: Server, setting: Setting, tunnel: Tunnel) -> None:
         return
     if setting.name.endswith("Down"):
         server.stop_commands += [Command(setting.line, text) for text in _commands(setting)]
-        advice = ["The gateways remove what they have set up by themselves."]
+        advice = ["The gateways clean up after themselves."]
     else:
         replaced = {
             command: _replacement(server, command[:COMMAND_CHARS_MAX], tunnel) for command in _commands(setting)
@@ -231,7 +231,7 @@ def _read_hook(server: Server, setting: Setting, tunnel: Tunnel) -> None:
             for text, how in replaced.items()
         ]
         advice = list(replaced.values())
-    text = f"{setting.name} is not taken over, and was not run: `{shown(setting.value)}`."
+    text = f"{setting.name} is not imported, and was not run: `{shown(setting.value)}`."
     server.note(setting.line, " ".join([text, *dict.fromkeys(advice)]))
 
 

@@ -27,7 +27,7 @@ def wg_quick_file(
 
 def _head(gateways: WireguardTable) -> Iterator[str]:
     yield f"# Written by `raftstore wireguard export`. Clients send to {gateways.public_endpoint}."
-    yield "# Stop the gateways before you start this server, and let that address lead to it."
+    yield "# Stop the gateways before you start this server, and point that address at it."
     if gateways.endpoint:
         endpoint = Address.parse(gateways.endpoint)
         yield f"# ENDPOINT {endpoint.host if endpoint.port == gateways.port else endpoint}"
@@ -43,7 +43,7 @@ def _interface(gateways: WireguardTable, private_key: str, peers: Sequence[Serve
         yield f"MTU = {gateways.mtu}"
     versions = {ip_network(text).version for text in gateways.clients}
     versions |= {network.version for peer in peers for network in peer.allowed_ips}
-    yield "# AppArmor may forbid wg-quick to switch forwarding on. Then make these settings in /etc/sysctl.d."
+    yield "# AppArmor may prevent wg-quick from enabling forwarding. If so, set these in /etc/sysctl.d."
     if 6 in versions:
         yield from map(_keep_learning_routes, dict.fromkeys((gateways.outer, gateways.inner)))
     yield from (_switch_on(_FORWARDING[version]) for version in sorted(versions))
@@ -59,7 +59,7 @@ def _with_prefix(text: str, ranges: Sequence[str]) -> str:
 def _switch_on(setting: str) -> str:
     """A container or AppArmor may forbid this. If the line failed, wg-quick would delete the device."""
     path = f"/proc/sys/net/{setting}"
-    return f"PostUp = grep -q 1 {path} || echo 1 > {path} || echo 'Set {path} to 1, or no packet may pass.' >&2"
+    return f"PostUp = grep -q 1 {path} || echo 1 > {path} || echo 'Set {path} to 1, or packets may be dropped.' >&2"
 
 
 def _keep_learning_routes(device: str) -> str:
@@ -85,7 +85,7 @@ def _neighbour_proxy(gateways: WireguardTable, peers: Sequence[ServerPeer]) -> I
     addresses = [address for address in singles if any(address in network for network in ranges)]
     if not addresses:
         return
-    yield f"# These lines answer ARP and NDP for the clients. Put this machine's inner device for {gateways.inner}."
+    yield f"# These lines answer ARP and NDP for the clients. Replace {gateways.inner} with this machine's LAN device."
     if any(address.version == 6 for address in addresses):
         yield _switch_on("ipv6/conf/all/proxy_ndp")
         yield _switch_on(f"ipv6/conf/{gateways.inner}/proxy_ndp")

@@ -25,9 +25,9 @@ def test_it_does_not_matter_how_a_key_was_saved(encoding):
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("# nothing\n", "standard input: this is no WireGuard key: it has 0 characters"),
-        (f"\n{KEY[:-1]}", "line 2: this is no WireGuard key: it has 43 characters"),
-        (f"{KEY}\n\n{key(2)}", "line 1: .* line 3 has more text"),
+        ("# nothing\n", "standard input: not a WireGuard key: it has 0 characters"),
+        (f"\n{KEY[:-1]}", "line 2: not a WireGuard key: it has 43 characters"),
+        (f"{KEY}\n\n{key(2)}", "line 1: .* line 3 has extra text"),
         (f"PublicKey = {KEY}", "labelled as a public key, but a private key is needed"),
         (KEY + "\n" * 70_000, "has more than 65,536 bytes"),
     ],

@@ -29,22 +29,22 @@ def roster():
 @pytest.mark.parametrize(
     ("fields", "problem"),
     [
-        ({"key": ALICE}, "alice has this key already"),
-        ({"key": BOB}, "bob (disabled) has this key already"),
-        ({"key": SERVER}, "this is the key of the gateways"),
+        ({"key": ALICE}, "alice already has this key"),
+        ({"key": BOB}, "bob (disabled) already has this key"),
+        ({"key": SERVER}, "this is the gateways' key"),
         ({"key": "secret"}, "44 characters"),
         ({"addresses": ()}, "needs an address or a network"),
         ({"addresses": ("10.8.0.1",)}, "10.8.0.1 is taken by the gateways in the tunnel"),
         ({"addresses": ("10.8.0.3/32",)}, "10.8.0.3 is taken by bob (disabled)"),
-        ({"addresses": ("10.9.0.1",)}, "outside of 10.8.0.0/24"),
+        ({"addresses": ("10.9.0.1",)}, "outside 10.8.0.0/24"),
         ({"addresses": ("fe80::1",)}, "overlaps fe80::/10"),
-        ({"addresses": ("alice",)}, "'alice' is no IP address"),
-        ({"addresses": ("fd00::8:5%eth0",)}, "is no IP address"),  # `wg` would refuse it, with all other clients.
+        ({"addresses": ("alice",)}, "'alice' is not an IP address"),
+        ({"addresses": ("fd00::8:5%eth0",)}, "is not an IP address"),  # `wg` would refuse it, with all other clients.
         ({"networks": ("10.8.0.2",)}, "10.8.0.2/32 is taken by alice"),
         ({"networks": ("192.168.7.9/24",)}, "192.168.7.0/24 is taken by alice"),
         ({"networks": ("::/0",)}, "is a default route"),
         ({"networks": ("128.0.0.0/1",)}, "is a default route"),
-        ({"networks": ("2000::/3",)}, "would take the place of the default route"),
+        ({"networks": ("2000::/3",)}, "would override the default route"),
         ({"networks": ("10.0.0.0/16",)}, "contains 10.0.0.1, the address of node vpn-1"),
         ({"networks": ("198.51.100.0/24",)}, "the address of all gateways"),
         ({"networks": ("fd00::%eth0/64",)}, "is no network"),
@@ -53,7 +53,7 @@ def roster():
         ({"label": "caf\udce9"}, "not valid UTF-8"),
         ({"endpoint": "site.example.org"}, "the host or the port is missing"),
         ({"endpoint": "[fe80::1%a\nb]:51820"}, "cannot be used"),
-        ({"endpoint": "172.16.0.1:51820", "networks": ("172.16.0.0/24",)}, "would lead through itself"),
+        ({"endpoint": "172.16.0.1:51820", "networks": ("172.16.0.0/24",)}, "would be routed through itself"),
         ({"keepalive": 65_536}, "use 1 to 65535 seconds"),
         ({"keepalive": -1}, "use 1 to 65535 seconds"),
     ],
@@ -69,7 +69,7 @@ def test_an_admitted_client_counts_like_those_of_the_table(roster):
     roster.admit("carol", CAROL)
     for name in ("alice", "bob", "carol"):
         assert name in roster
-        with pytest.raises(InvalidArgument, match="is a client already"):
+        with pytest.raises(InvalidArgument, match="already exists"):
             roster.admit(name, ClientEntry(new_key(), ("10.8.0.100",), SERVER))
     with pytest.raises(InvalidArgument, match="taken by carol"):
         roster.admit("dave", CAROL._replace(key=new_key()))

@@ -84,7 +84,7 @@ def test_a_sender_is_called_while_silent_clients_fill_the_window_and_the_others_
         begun_ns = SystemClock.now_ns()
         gateway.restore()
         assert gateway.path._engine.health.evidence._delayed_ns > begun_ns
-        assert "has set again" not in caplog.text and not received(idle)
+        assert "restored kernel state" not in caplog.text and not received(idle)
 
         gateway.run(gateway.path.release(keys[2]))
         monkeypatch.setattr(handshake_queue, "RESPONSE_TIMEOUT_S", 0.01)

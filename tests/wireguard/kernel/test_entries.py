@@ -335,7 +335,9 @@ def test_the_rule_of_the_guide_isolates_clients_across_gateways(site):
 
     chain = "chain c { type filter hook forward priority 0; iifname wg0 oifname wg0 drop; }"
     site.first.sh(f"nft 'table inet usual {{ {chain}; }}'")
-    assert findings() and all("apart only while one gateway serves both" in each.problem for each in findings())
+    assert findings() and all(
+        "from each other only while one gateway serves both" in each.problem for each in findings()
+    )
     site.first.sh("nft delete table inet usual")
 
     def talk_inside():

@@ -124,20 +124,20 @@ BOTH = "iifname wg0 accept; oifname wg0 accept"
 CHAINS = {
     f"policy drop; {ANSWERS}; iifname wg0 accept": "download stalls",
     'policy drop; ct state vmap { established : accept, invalid : drop }; iifname "wg*" accept': "download stalls",
-    f"policy drop; {ANSWERS}; iifname wg0 oifname outer accept": "lets no client",
+    f"policy drop; {ANSWERS}; iifname wg0 oifname outer accept": "blocks clients",
     "policy drop; iifname wg0 accept": "only each other",
-    "policy drop; iifname wg0 oifname inner accept": "drops the packets",
-    f"policy drop; {ANSWERS}; meta l4proto 1 accept; iifname docker0 accept": "drops the packets",
-    f"policy drop; {ANSWERS}; ip saddr 172.17.0.0/16 accept": "lets no client",  # Such a host could reach clients.
-    "policy accept; jump other; counter reject": "drops the packets",
-    "policy drop; goto other; accept": "drops the packets",
+    "policy drop; iifname wg0 oifname inner accept": "drops forwarded packets",
+    f"policy drop; {ANSWERS}; meta l4proto 1 accept; iifname docker0 accept": "drops forwarded packets",
+    f"policy drop; {ANSWERS}; ip saddr 172.17.0.0/16 accept": "blocks clients",  # Such a host could reach clients.
+    "policy accept; jump other; counter reject": "drops forwarded packets",
+    "policy drop; goto other; accept": "drops forwarded packets",
     f"policy drop; jump other; {BOTH}": None,
     "policy drop; ip saddr 10.20.0.0/16 accept": None,
     "policy drop; iifname wg0 tcp dport 443 accept; oifname wg0 tcp sport 443 accept": None,
     "policy drop; ip saddr @friends accept": None,
     "policy drop; meta mark 7 accept": None,
     "policy drop; ct state untracked accept": None,
-    f"policy accept; {ANSWERS}; ct status dnat accept; reject": "drops the packets",
+    f"policy accept; {ANSWERS}; ct status dnat accept; reject": "drops forwarded packets",
     "policy accept; ip6 saddr != fd00::/8 drop; ip saddr 10.20.128.7 drop; limit rate over 9/second drop": None,
 }
 
@@ -152,7 +152,7 @@ def test_only_what_nftables_certainly_drops_is_reported(lone):
         found = gateway.host.inside(lambda: inspection.check_firewall(gateway.settings))
         assert len(found) == (expected is not None), chain
         assert all(expected in finding.problem for finding in found), chain
-        assert all((f.severity is Severity.UNHEALTHY) == (expected == "drops the packets") for f in found), chain
+        assert all((f.severity is Severity.UNHEALTHY) == (expected == "drops forwarded packets") for f in found), chain
 
 
 @pytest.mark.parametrize(

@@ -88,7 +88,7 @@ def test_nft_is_needed_only_for_masquerade(lone, monkeypatch):
     monkeypatch.setattr(masquerade, "which", lambda program: None)
     monkeypatch.setattr(masquerade, "run", None)
     assert restore(lone.first, masquerade=False) == check_masquerade(lone.first.settings) == []
-    with pytest.raises(CommandError, match=r"wireguard\.masquerade needs the command nft.*apt install nftables"):
+    with pytest.raises(CommandError, match=r"wireguard\.masquerade needs the nft command.*apt install nftables"):
         restore(lone.first)
 
 

@@ -34,12 +34,12 @@ def set_key(key, device="wg0"):
 @pytest.mark.parametrize(
     ("script", "device", "why"),
     [
-        (f"{set_key(new_key())} peer {PEER} allowed-ips 192.168.77.0/24", "wg0", "has another key"),
+        (f"{set_key(new_key())} peer {PEER} allowed-ips 192.168.77.0/24", "wg0", "has a different key"),
         (f"{set_key(SERVER_KEY)}; ip address add 192.0.2.1/24 dev wg0", "wg0", "has the address 192.0.2.1/24"),
         (f"wg set wg0 peer {PEER}", "wg0", "has peers of another program"),
         (f"{set_key(SERVER_KEY)}; ip link set wg0 alias raftstore-vpn-9", "wg0", "belongs to the gateway vpn-9"),
-        ("ip link add br0 type bridge", "br0", "is no WireGuard device"),
-        ("ip tuntap add tun0 mode tun", "tun0", "is no WireGuard device"),
+        ("ip link add br0 type bridge", "br0", "is not a WireGuard device"),
+        ("ip tuntap add tun0 mode tun", "tun0", "is not a WireGuard device"),
     ],
     ids=["key", "address", "peers", "gateway", "bridge", "tun"],
 )
@@ -47,7 +47,7 @@ def test_a_foreign_device_is_refused_before_anything_is_changed(lone, script, de
     gateway = lone.first
     gateway.sh(script)
     before = gateway.sh(STATE)
-    with pytest.raises(CommandError, match=rf"{device} exists already and {why}.*wireguard\.device") as refusal:
+    with pytest.raises(CommandError, match=rf"{device} already exists and {why}.*wireguard\.device") as refusal:
         gateway.start(device=device)
     assert not isinstance(refusal.value, NotReadyYet)
     assert gateway.sh(STATE) == before
@@ -62,11 +62,11 @@ def test_a_device_that_another_program_makes_in_place_of_ours_stays_as_it_is(lon
     wait_until(lambda: "wg0" not in gateway.sh("ip link"))
     gateway.device = make_device(gateway.host)
     gateway.sh(f"wg set wg0 peer {PEER} allowed-ips 10.20.128.1; ip link set wg0 up; ip route add 10.20.128.1 dev wg0")
-    with pytest.raises(NotReadyYet, match="wg0 has gone or was made anew"):
+    with pytest.raises(NotReadyYet, match="wg0 was removed or recreated"):
         gateway.restore()
-    with pytest.raises(CommandError, match="exists already"):
+    with pytest.raises(CommandError, match="already exists"):
         gateway.run(gateway.path.prepare())
-    assert "exists already" in gateway.problem()
+    assert "already exists" in gateway.problem()
     gateway.run(gateway.path.release(PEER))
     assert PEER in gateway.sh("wg show wg0 peers") and "10.20.128.1" in gateway.sh("ip route show dev wg0")
     assert gateway.claimed() == set()

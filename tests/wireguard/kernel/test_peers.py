@@ -144,7 +144,7 @@ def test_names_are_looked_up_again_and_hold_nobody_up(lone, monkeypatch):
         client.come_to(gateway)
         poll_until(gateway, gateway.path.warnings)
         [warning] = gateway.path.warnings()
-        assert "site.example of a client cannot be looked up" in warning
+        assert "cannot resolve the client endpoint site.example" in warning
         records["site.example"] = ["fd01::77", "203.0.113.77"]
         poll_until(gateway, lambda: gateway.peers()[client.key].endpoint == f"203.0.113.77:{LISTENS}")
         records["site.example"] = [NEAR]

@@ -172,7 +172,7 @@ def test_a_virtual_ip_in_the_network_of_another_card_is_named(lone):
         return [finding.problem for finding in found]
 
     assert problems(outer="inner") == [
-        "the virtual IP 203.0.113.100 lies in 203.0.0.0/16, the network of outer, but wireguard.outer is inner"
+        "the virtual IP 203.0.113.100 is in 203.0.0.0/16 on outer, but wireguard.outer is inner"
     ]
     assert problems() == problems(address="192.0.2.1") == problems(outer="inner", mode="balanced") == []
     lone.first.start(outer="inner")

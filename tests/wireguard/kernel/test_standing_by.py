@@ -152,7 +152,7 @@ def test_the_old_server_keeps_its_address_until_the_bootstrap(lone, caplog, mode
     gateway.members = ["127.0.0.1:7400"]
     gateway.run(gateway.path.endpoints())
     assert f"src {address} " in gateway.sh(f"ip route get {NEAR[':' in address]} ipproto 17 sport {PORT}")
-    assert "has set again" not in caplog.text
+    assert "restored kernel state" not in caplog.text
 
 
 @pytest.mark.parametrize(("version", "place"), [(0, "203.0.113.2:7400"), (0, "vpn-2.test:7400"), (1, "[fd01::2]:7400")])
@@ -237,7 +237,7 @@ def test_a_route_that_cannot_be_copied_is_left_out(lone, caplog):
     for _ in range(2):
         gateway.restore()
     assert "10.8.0.0/24" not in gateway.sh("ip route show table 5182")
-    assert gateway.problem() is None and "has set again" not in caplog.text
+    assert gateway.problem() is None and "restored kernel state" not in caplog.text
     assert f"src {SHARED[0]} " in gateway.sh(f"ip route get 203.0.113.201 ipproto 17 sport {PORT}")
 
 

@@ -63,10 +63,10 @@ def refusal(monkeypatch):
 
 MISTAKES = {
     "has no PrivateKey": without("PrivateKey"),
-    "line 2: YOUR-PRIVATE-KEY stands in place": FILE.replace(PRIVATE, "YOUR-PRIVATE-KEY"),
+    "line 2: PrivateKey is still the placeholder": FILE.replace(PRIVATE, "YOUR-PRIVATE-KEY"),
     "line 2: PrivateKey: the key has 43 characters": FILE.replace(PRIVATE, PRIVATE[:-1]),
     "has no PublicKey": without("PublicKey"),
-    "no private key belongs": FILE.replace(GATEWAY, "A" * 43 + "="),
+    "not a valid Curve25519 key": FILE.replace(GATEWAY, "A" * 43 + "="),
     "has no Endpoint": without("Endpoint"),
     "has 0 peers": FILE.partition("[Peer]")[0],
     "has 2 peers": f"{FILE}[Peer]\nPublicKey = {public_key(new_key())}\n",
@@ -112,4 +112,4 @@ def test_the_keys_of_the_android_app_are_ignored(line):
 @pytest.mark.parametrize("section", ["[Interface]", "[Peer]"])
 def test_an_unknown_key_is_named(refusal, section):
     text = FILE.replace(f"{section}\n", f"{section}\nBlockUntunneled = true\n")
-    assert f"{section} has no such key: BlockUntunneled." in refusal(text, "-").output
+    assert f"unknown key in {section}: BlockUntunneled." in refusal(text, "-").output

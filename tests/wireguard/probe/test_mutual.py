@@ -141,7 +141,7 @@ def test_a_broken_standby_lowers_no_rank_but_its_own_and_returns_the_virtual_ip(
 def test_a_rule_that_cannot_be_read_is_found_although_the_probes_were_established(net):
     _, standby = net.holder_and_standby()
     firewall(net, standby, "input", "ct state established accept", f"meta mark 0 udp dport {PORT} drop")
-    assert f"no initiation for {own_address(standby)}:{PORT}" in wait_for_alarm(net, standby, "handshake")
+    assert f"no handshake response from {own_address(standby)}:{PORT}" in wait_for_alarm(net, standby, "handshake")
 
 
 def test_another_port_or_key_fails_the_handshake(net):

@@ -136,7 +136,7 @@ def test_an_import_stores_the_clients_and_no_secret(gateways):
 
 def test_no_line_of_the_file_is_run(gateways, tmp_path):
     result = gateways.import_(f"{INTERFACE}PostUp = touch {tmp_path}/ran\n{peer(2)}")
-    assert result.exit_code == 0 and "line 5: PostUp is not taken over" in result.stderr
+    assert result.exit_code == 0 and "line 5: PostUp is not imported" in result.stderr
     assert not (tmp_path / "ran").exists()
 
 
@@ -169,7 +169,7 @@ def test_clients_that_exist_stay_as_they_are(gateways):
     result = gateways.import_(INTERFACE + "".join(peer(i, f"# p{i}") for i in range(2, 8)), "-o", "json")
     found = json.loads(result.stdout)
     assert (result.exit_code, found["added"], found["present"]) == (6, ["p7"], ["p2"])
-    reasons = {"p3": "differs in AllowedIPs", "p4": "is disabled", "p5": "a client already", "p6": "taken by p5"}
+    reasons = {"p3": "differs in AllowedIPs", "p4": "is disabled", "p5": "already exists", "p6": "taken by p5"}
     assert found["left_out"].keys() == reasons.keys()
     for name, reason in reasons.items():
         assert reason in found["left_out"][name] and f"{name} is left out: line " in result.stderr
@@ -179,15 +179,15 @@ def test_clients_that_exist_stay_as_they_are(gateways):
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        ("AllowedIPs = 172.16.0.0/24, 172.16.300.0/24", "is no IP address"),
+        ("AllowedIPs = 172.16.0.0/24, 172.16.300.0/24", "is not an IP address"),
         ("AllowedIPs = 172.16.0.0/24, 0.0.0.0/0", "is a default route"),
         ("AllowedIPs = fe80::2/128, 172.16.0.0/24", "no gateway can route"),
         ("AllowedIPs = 172.16.0.0/24, 203.0.113.0/24", "the address of all gateways"),
         ("AllowedIPs = 172.16.0.0/24, 172.17.0.0/24", "is taken by bob"),
         ("AllowedIPs = 172.16.0.0/24, 192.0.2.1", "is taken by the gateways"),
-        ("Endpoint = 203.0.113.256:51820\nAllowedIPs = 172.16.0.0/24", "is no host with a port"),
-        ("Endpoint = 172.16.0.1:51820\nAllowedIPs = 172.16.0.0/24", "lies behind the client"),
-        ("PersistentKeepalive = 25s\nAllowedIPs = 172.16.0.0/24", "is no number"),
+        ("Endpoint = 203.0.113.256:51820\nAllowedIPs = 172.16.0.0/24", "is not a host and port"),
+        ("Endpoint = 172.16.0.1:51820\nAllowedIPs = 172.16.0.0/24", "is behind the client"),
+        ("PersistentKeepalive = 25s\nAllowedIPs = 172.16.0.0/24", "is not a number"),
     ],
 )
 def test_a_part_that_cannot_be_taken_costs_only_that_part(gateways, line, reason):
@@ -415,7 +415,7 @@ def export_with(gateways, value):
 )
 def test_an_export_leaves_out_a_stored_part_that_cannot_be_used(gateways, field, wrong, kept, part):
     exported, said = export_with(gateways, SITE._replace(**{field: wrong}).pack())
-    assert said.startswith(f"a part of odd is left out: {part}: ") and said.count("\n") == 1
+    assert said.startswith(f"part of odd is left out: {part}: ") and said.count("\n") == 1
     assert (exported, "") == export_with(gateways, SITE._replace(**{field: kept}).pack())
 
 
@@ -543,7 +543,7 @@ def test_each_option_of_init_reaches_the_file(tmp_path, source):
     ("sample", "options", "problems"),
     [
         ("sites-key-elsewhere.conf", (), ["--address IP", "--key FILE", "/etc/wireguard/%i.key"]),
-        ("sites-key-elsewhere.conf", (*MACHINES, "--key", SECRET), ["this is a key, and not the name of a file"]),
+        ("sites-key-elsewhere.conf", (*MACHINES, "--key", SECRET), ["this is a key, not a file name"]),
         ("begin-peer.conf", (), ["--address IP", "vpn.example.org"]),
         ("begin-peer.conf", (*MACHINES, "--key", "key"), ["another private key than --key"]),
     ],

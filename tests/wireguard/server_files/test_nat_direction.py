@@ -41,7 +41,7 @@ def test_a_rule_that_translates_nothing_from_the_tunnel_is_named_and_not_taken_o
     server = read(with_rules(rule))
     assert (server.has_nat, server.nat_device) == (False, None)
     [note] = changes_for_packets(server)
-    assert note.text.startswith(f"`{rule}` translates nothing that clients send out of the tunnel")
+    assert note.text.startswith(f"`{rule}` does not apply to client traffic leaving the tunnel")
 
 
 @pytest.mark.parametrize(

@@ -30,11 +30,11 @@ def init(directory, name, *options):
     ("name", "said"),
     [
         ("guest-is-kept-out.conf", REJECT),
-        ("nat-to-a-fixed-address.conf", "gives clients the address 198.51.100.77"),
-        ("showconf.conf", "an Endpoint may only tell where a client was last"),
-        ("server.nmconnection", "a file of NetworkManager. On its machine, `wg showconf DEVICE`"),
-        ("openwrt.uci", "a file of OpenWrt. On its machine, `wg showconf DEVICE`"),
-        ("wg-easy.db", "Name its wg0.conf instead"),
+        ("nat-to-a-fixed-address.conf", "translates clients to 198.51.100.77"),
+        ("showconf.conf", "an Endpoint may just be where a client was last seen"),
+        ("server.nmconnection", "a NetworkManager file. On that machine, `wg showconf DEVICE`"),
+        ("openwrt.uci", "an OpenWrt file. On that machine, `wg showconf DEVICE`"),
+        ("wg-easy.db", "Use its wg0.conf instead"),
     ],
 )
 def test_import_says_it(name, said):
@@ -51,10 +51,10 @@ def test_a_peer_in_a_drop_in_moves_in():
         ("drop-ins.netdev", "the file names no network card, so it is eth0"),
         ("drop-ins.netdev", "eth0 is taken for the card to the inside"),
         ("drop-ins.netdev", "new ones dial the virtual IP"),
-        ("../samples/wg-easy.wg0json", "it is taken as 192.0.2.0/24"),
-        ("../samples/wg-easy.wg0json", "its usual NAT is assumed"),
+        ("../samples/wg-easy.wg0json", "192.0.2.0/24 is assumed"),
+        ("../samples/wg-easy.wg0json", "its default NAT is assumed"),
         ("guest-is-kept-out.conf", REJECT),
-        ("nat-to-a-fixed-address.conf", "gives clients the address 198.51.100.77"),
+        ("nat-to-a-fixed-address.conf", "translates clients to 198.51.100.77"),
         ("nat-to-an-upstream-vpn.conf", "If clients come in by another card, give that as --outer"),
     ],
 )
@@ -67,13 +67,13 @@ def test_init_names_a_card_on_which_there_was_no_nat_and_a_lost_part(tmp_path, d
     file = tmp_path / "wg0.conf"
     file.write_text(f"{INTERFACE}PostUp = {NAT} {device} -j MASQUERADE\n{peer(2, '# oak', 'Endpoint = nowhere')}")
     said = init(tmp_path, file, "--inner", "eth1")
-    assert ("line 5: the server's NAT leaves out what leaves by eth1." in said) == is_named
+    assert ("line 5: the server's NAT does not cover traffic leaving through eth1." in said) == is_named
     assert "a part of oak will be left out: line 8: Endpoint: " in said
 
 
 def test_no_command_is_shortened():
     command = f"iptables -A FORWARD -m comment --comment '{'a long one ' * 300}' -j DROP"
-    assert changes(command)[0].startswith(f"`{command}` is too long to be examined")
+    assert changes(command)[0].startswith(f"`{command}` is too long to analyze")
     assert f"`{command}`" in read(f"{INTERFACE}PostDown = {command}\n").notes[0].text
 
 
@@ -85,8 +85,8 @@ def test_an_address_without_a_length_leaves_room_for_new_clients(tmp_path):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        (f"interface: wg0\n  public key: {key(1)}\n", "what `wg show` prints"),
-        ('<?xml version="1.0"?>\n<opnsense>\n</opnsense>\n', "a file of OPNsense"),
+        (f"interface: wg0\n  public key: {key(1)}\n", "the output of `wg show`"),
+        ('<?xml version="1.0"?>\n<opnsense>\n</opnsense>\n', "an OPNsense"),
         (f'# by RouterOS\n/interface wireguard\nadd name=wg0 private-key="{SECRET}"\n', "/wg-export"),
     ],
 )
@@ -107,10 +107,10 @@ def changes(commands, peers=None):
         ("ufw route deny in on %i", "denies packets"),
         ("iptables -P FORWARD DROP", "denies packets"),
         ("iptables -t nat -A PREROUTING -p tcp --dport 80 -j DNAT --to 192.0.2.2", "forwards a port"),
-        ("iptables -t mangle -A FORWARD -p tcp -j TCPMSS --clamp-mss-to-pmtu", "clamps the MSS"),
-        (f"{NAT} -d 10.0.0.0/8 -j RETURN", "may spare packets from NAT"),
+        ("iptables -t mangle -A FORWARD -p tcp -j TCPMSS --clamp-mss-to-pmtu", "clamps the TCP MSS"),
+        (f"{NAT} -d 10.0.0.0/8 -j RETURN", "may exempt packets from NAT"),
         (f"{NAT} ! -d 10.0.0.0/8 -j MASQUERADE", "translates only some packets"),
-        ("nft add rule ip nat postrouting snat to 198.51.100.7", "gives clients the address 198.51.100.7"),
+        ("nft add rule ip nat postrouting snat to 198.51.100.7", "translates clients to 198.51.100.7"),
         ("/etc/wireguard/up.sh %i", "runs another file"),
         ("iptables-restore -n /etc/rules", "runs another file"),
         (f"iptables -A FORWARD -m comment --comment '{'a long one ' * 30}' -j DROP", "denies packets"),
@@ -129,8 +129,8 @@ def test_rules_that_the_gateways_replace_change_nothing():
 def test_clients_that_nat_left_out_are_named():
     site = f"[Peer]\nPublicKey = {key(3)}\nAllowedIPs = 192.0.2.3/32, 172.16.7.0/24, 2001:db8::3/128\n"
     of_network, of_version = changes(f"{NAT} -s 192.0.2.0/24 -j MASQUERADE", site)
-    assert "leaves out the packets of 172.16.7.0/24. " in of_network
-    assert "leaves out the packets of IPv6. " in of_version
+    assert "does not cover packets from 172.16.7.0/24. " in of_network
+    assert "does not cover packets from IPv6. " in of_version
 
 
 def test_a_quoted_rule_shows_no_key():
@@ -141,7 +141,7 @@ def test_a_quoted_rule_shows_no_key():
 def test_nat_into_the_tunnel_does_not_switch_masquerade_on(tmp_path):
     said = init(tmp_path, "nat-into-the-tunnel.conf")
     assert not ClusterConfig.load(tmp_path / "gw" / "cluster.conf").wireguard.masquerade
-    assert "--to-source 10.8.0.1` translates nothing that clients send out of the tunnel" in said
+    assert "--to-source 10.8.0.1` does not apply to client traffic leaving the tunnel" in said
 
 
 def test_a_wrong_value_shows_its_invisible_character():

@@ -92,7 +92,7 @@ def test_case_spaces_and_comments_count_as_little_as_for_wg():
 
 def test_each_duplicate_gets_a_warning():
     notes = read_server_file(FOLDER / "duplicates.conf").notes
-    expected = {4: "later one counts", 12: "loses it", 23: "has this key too", 31: "whole network", 33: "own key"}
+    expected = {4: "last value wins", 12: "loses it", 23: "has the same key", 31: "whole network", 33: "own key"}
     assert [note.line for note in notes] == list(expected)
     assert all(expected[note.line] in note.text for note in notes)
 
@@ -155,17 +155,17 @@ def test_a_disabled_peer_harms_no_other():
     ("line", "problem"),
     [
         ("AlowedIPs = 192.0.2.9", "Did you mean AllowedIPs?"),
-        ("AllowedIPs = 192.0.2.9, -192.0.2.2/32", "is no IP address"),
-        ("AllowedIPs = 192.0.2.9[Peer]", "is no IP address"),
-        (f"Endpoint = example.org:1 PresharedKey = {SECRET}", "is no host with a port"),
-        (f"PersistentKeepalive = 25 {SECRET[:-1]}", "is no number"),
+        ("AllowedIPs = 192.0.2.9, -192.0.2.2/32", "is not an IP address"),
+        ("AllowedIPs = 192.0.2.9[Peer]", "is not an IP address"),
+        (f"Endpoint = example.org:1 PresharedKey = {SECRET}", "is not a host and port"),
+        (f"PersistentKeepalive = 25 {SECRET[:-1]}", "is not a number"),
         (f"PresharedKey = {SECRET[1:]}", "has 43 characters"),
-        (f"PrivateKey = {SECRET}", "belongs into [Interface]"),
-        (f"AllowedIPs = 192.0.2.9PresharedKey = {SECRET}", "is no IP address"),
-        (f"PresharedKey {SECRET}", "has no such key"),
-        (SECRET[:-1], "neither a heading"),
-        (f'PresharedKey = "{SECRET}"', "stands in quotes"),
-        ("\x1b[32m[Peer]\x1b[0m", "a terminal's colour code"),
+        (f"PrivateKey = {SECRET}", "belongs in [Interface]"),
+        (f"AllowedIPs = 192.0.2.9PresharedKey = {SECRET}", "is not an IP address"),
+        (f"PresharedKey {SECRET}", "unknown key in"),
+        (SECRET[:-1], "expected a section header"),
+        (f'PresharedKey = "{SECRET}"', "is in quotes"),
+        ("\x1b[32m[Peer]\x1b[0m", "a terminal color code"),
         ("[Pear]", "Did you mean [Peer]?"),
         ("[Peer]", "has no PublicKey"),
         ("\0", "no text"),
@@ -184,12 +184,12 @@ def test_an_error_names_file_and_line(tmp_path, line, problem):
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        ("AllowedIPs = 192.0.2.300/32", '"192.0.2.300/32" is no IP address'),
-        ("AllowedIPs = 192.0.2.0/255.255.255.0", "is no IP address"),
+        ("AllowedIPs = 192.0.2.300/32", '"192.0.2.300/32" is not an IP address'),
+        ("AllowedIPs = 192.0.2.0/255.255.255.0", "is not an IP address"),
         ("AllowedIPs = 192.0.2.8 192.0.2.9", "with commas between them"),
-        ("Endpoint = 203.0.113.256:51820", "is no host with a port"),
-        ("Endpoint = example.org", "is no host with a port"),
-        ("PersistentKeepalive = 65536", "is no number"),
+        ("Endpoint = 203.0.113.256:51820", "is not a host and port"),
+        ("Endpoint = example.org", "is not a host and port"),
+        ("PersistentKeepalive = 65536", "is not a number"),
     ],
 )
 def test_a_wrong_part_of_a_peer_costs_only_that_part(line, problem):
@@ -204,7 +204,7 @@ def test_a_wrong_part_of_a_peer_costs_only_that_part(line, problem):
 def test_a_comma_too_many_costs_nothing():
     server = read(f"{INTERFACE}{peer(2)}AllowedIPs = 192.0.2.9,\n")
     assert (len(server.peers[0].allowed_ips), server.peers[0].lost_parts) == (2, [])
-    assert "line 8: AllowedIPs has a comma too many" in notes_of(server)
+    assert "line 8: AllowedIPs has an extra comma" in notes_of(server)
 
 
 def test_the_drop_ins_of_a_netdev_are_read_in_their_order(tmp_path):
@@ -221,7 +221,7 @@ def test_the_drop_ins_of_a_netdev_are_read_in_their_order(tmp_path):
         (folder / ignored).write_text(netdev_peer(5))
     server = read_server_file(path)
     assert [(each.public_key, each.label) for each in server.peers] == [(key(2), None), (key(3), "oak"), (key(4), None)]
-    assert server.port == 2 and "line 2 of wg0.netdev.d/b.conf: ListenPort stands in line 2 too" in notes_of(server)
+    assert server.port == 2 and "line 2 of wg0.netdev.d/b.conf: ListenPort is also set on line 2" in notes_of(server)
     assert str(server.peers[2].lost_parts[0]).startswith("line 6 of wg0.netdev.d/b.conf: Endpoint: ")
 
     (folder / "e.conf").write_text(f"PresharedKey={SECRET}\n")
@@ -258,8 +258,8 @@ def test_no_damage_shows_a_secret_or_gives_a_traceback(sample):
         ("iptables -t nat -A POSTROUTING ! -o wg0 -j SNAT --to 198.51.100.1", True, "masquerade = true"),
         ("""nft add rule ip nat postrouting oifname "enp1s0" masquerade""", "enp1s0", "masquerade = true"),
         ("firewall-cmd --add-masquerade", True, "masquerade = true"),
-        ("iptables -t nat -A POSTROUTING -o %i -j MASQUERADE", False, "firewall of each gateway"),
-        ("sysctl -w net.ipv4.ip_forward=1", False, "switch forwarding on"),
+        ("iptables -t nat -A POSTROUTING -o %i -j MASQUERADE", False, "each gateway's own firewall"),
+        ("sysctl -w net.ipv4.ip_forward=1", False, "enable forwarding"),
         (f"wg set %i private-key <(echo {SECRET})", False, "server.key"),
         ("/usr/local/bin/up \x1b[2J", False, "ExecStartPost="),
     ],
@@ -268,7 +268,7 @@ def test_a_command_is_listed_with_what_replaces_it(command, nat, replacement):
     server = read(f"{INTERFACE}PostUp = {command}\n")
     assert (server.nat_device or server.has_nat) == nat
     said = notes_of(server)
-    assert said.startswith("line 5: PostUp is not taken over") and replacement in said
+    assert said.startswith("line 5: PostUp is not imported") and replacement in said
     assert said.isprintable() and not shows_a_piece_of(SECRET, said)
 
 
@@ -288,7 +288,7 @@ def test_networkd_has_rules_of_its_own():
         "AllowedIPs=192.0.2.2 \\\n  192.0.2.3\n"
     )
     assert (server.private_key, server.key_file, server.port) == (None, "/etc/systemd/network/wg0.key", None)
-    assert "line 6: RouteTable is not taken over" in notes_of(server)
+    assert "line 6: RouteTable is not imported" in notes_of(server)
     [found] = server.peers
     assert (found.label, list(map(str, found.allowed_ips))) == ("oak", ["192.0.2.2/32", "192.0.2.3/32"])
 
@@ -298,12 +298,12 @@ def test_networkd_has_rules_of_its_own():
     [
         ('"192.0.2.3"', "3", "line 22: address: "),
         ('"enabled": false', '"enabled": "no"', "line 28: enabled: "),
-        ('"name": "maple",', '"name": "maple"', "line 11: this is no valid JSON"),
+        ('"name": "maple",', '"name": "maple"', "line 11: invalid JSON"),
         ('{\n  "server"', '// backup\n{\n  "server"', 'line 1: .* nothing before "{"'),
-        ('"maple"', "\u201cmaple\u201d", "line 10: this is no valid JSON: .* U.201C .left double quotation mark"),
-        ('"name": "maple",', '"name": "maple",\n"name": "oak",', "line 11: name stands in line 10 too"),
-        ('"maple"', "[" * 20 + "]" * 20, "line 10: this JSON is nested more than 16 deep"),
-        ('"maple"', "9" * 5_000, "a number of thousands of digits"),
+        ('"maple"', "\u201cmaple\u201d", "line 10: invalid JSON: .* U.201C .left double quotation mark"),
+        ('"name": "maple",', '"name": "maple",\n"name": "oak",', "line 11: name is also set on line 10"),
+        ('"maple"', "[" * 20 + "]" * 20, "line 10: this JSON is nested more than 16 levels deep"),
+        ('"maple"', "9" * 5_000, "a number with thousands of digits"),
         ('"clients"', '"peers"', 'lacks "server" or "clients"'),
     ],
 )
@@ -326,7 +326,7 @@ def test_json_may_be_one_line():
 @pytest.mark.parametrize("own", ["", "ListenPort = 51820\nDNS = 192.0.2.1\n"])
 def test_the_file_of_a_client_is_named_as_such(own):
     server = f"[Peer]\nPublicKey = {key(1)}\nEndpoint = vpn.example.org:51820\nAllowedIPs = 0.0.0.0/0\n"
-    with pytest.raises(ConfigError, match="looks like the file of a client"):
+    with pytest.raises(ConfigError, match="looks like a client file"):
         read(f"[Interface]\nPrivateKey = {PRIVATE}\nAddress = 192.0.2.2\n{own}{server}")
 
 

@@ -21,7 +21,7 @@ IN_PROCESS_MAX_CHARS = 100_000
 
 _DNS_PORT = 53
 _POLICY = "to-vpn"  # what the advice calls its policy of firewalld
-_GUIDE = 'the page "Firewalls" of the manual shows how to keep that'
+_GUIDE = 'see "Firewalls" in the manual to make that permanent'
 # Another release of a program may print what is not expected here. That must not keep a gateway from serving.
 _UNREADABLE = (CommandError, ValueError, LookupError, TypeError, AttributeError)
 _NFTABLES = 0  # in place of the IP version of a listing by iptables
@@ -131,7 +131,7 @@ def _own_addresses(settings: WireguardTable) -> list[Network]:
 
 
 def _unread(problem: Exception) -> Finding:
-    remedy = 'compare them with the page "Firewalls" of the manual yourself'
+    remedy = 'check them by hand against "Firewalls" in the manual'
     return Finding(Severity.NOTE, f"the firewall's rules cannot be read: {problem}", remedy)
 
 
@@ -160,7 +160,7 @@ def _port_findings(
     port = settings.port
     packets = [Packet("input", settings.outer, "", EVERYWHERE[to.version], to, "udp", "new", port) for to in receivers]
     if drop := _drop(tables, packets):
-        problem = f"{drop} drops what clients send to UDP port {port}"
+        problem = f"{drop} drops client packets to UDP port {port}"
         yield Finding(Severity.UNHEALTHY, problem, f"run {_port_rule(drop, 'udp', port, settings.outer)}; {_GUIDE}")
 
     # A load balancer may send its health checks to any address of the gateway, and through either device.
@@ -206,20 +206,20 @@ def _forward_findings(
     inwards = to_clients(exits, "new") or from_clients(exits, "established")
     severity = Severity.WARNS
     if drop := inwards and outwards:
-        problem = f"drops the packets that are forwarded for {clients}"
+        problem = f"drops forwarded packets for {clients}"
         if from_clients([tunnel], "new", clients) and not _reach_the_gateway(tables, settings, clients):
             severity = Severity.UNHEALTHY
         elif beyond := _networks_beyond(settings, clients.version):
-            problem = f"lets no client of {clients} reach {beyond[0]}, which wireguard.networks names"
+            problem = f"blocks clients in {clients} from reaching {beyond[0]}, which is in wireguard.networks"
         else:
             severity = Severity.NOTE  # That may be meant. What imported clients send into the tunnel is not known.
-            problem = f"lets the clients of {clients} reach only each other or the gateway"
+            problem = f"lets clients in {clients} reach only each other or the gateway"
     elif drop := from_clients([settings.inner], "new") or to_clients([settings.inner], "established"):
-        problem = f"lets no client of {clients} connect to a host behind {settings.inner}"
+        problem = f"blocks clients in {clients} from connecting to hosts behind {settings.inner}"
         if str(anywhere) in settings.networks:  # The clients may be meant to reach only the Internet.
             severity = Severity.NOTE
     elif not settings.masquerade and (drop := to_clients([settings.inner], "new")):  # With NAT only answers arrive.
-        problem = f"lets only answers through to {clients}, so a download stalls when its client moves here"
+        problem = f"lets only replies through to {clients}, so a download stalls when its client moves here"
     else:
         return
     yield Finding(severity, f"{drop} {problem}", f"run {_forward_rules(drop, settings)}; {_GUIDE}")
@@ -241,12 +241,14 @@ def _between_gateways_findings(
     within = drop_of(tunnel, tunnel)
     across = drop_of(tunnel, inner) or drop_of(inner, tunnel)
     if across and not within:
-        problem = f"{across} lets clients of {clients} reach each other only while one gateway serves both"
+        problem = f"{across} lets clients in {clients} reach each other only while one gateway serves both"
         remedy = f"accept packets for {clients} from {tunnel} to {inner} and from {inner} to {tunnel}, in any state"
         yield Finding(Severity.WARNS, problem, f"{remedy}; {_GUIDE}")
     elif within and not across:
-        problem = f"{within} keeps clients of {clients} apart only while one gateway serves both"
-        yield Finding(Severity.WARNS, problem, f"drop all from {tunnel} to {clients}, whatever its way out; {_GUIDE}")
+        problem = f"{within} isolates clients in {clients} from each other only while one gateway serves both"
+        yield Finding(
+            Severity.WARNS, problem, f"drop everything from {tunnel} to {clients}, on any output interface; {_GUIDE}"
+        )
 
 
 def _reach_the_gateway(tables: Sequence[RuleTable], settings: WireguardTable, clients: Network) -> bool:
