@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+import os
 import socket
 import tempfile
 from collections.abc import Iterator
@@ -23,46 +23,34 @@ def temporary(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         yield Path(directory)
 
 
-def test_a_setting_that_cannot_work_is_named(temporary: Path) -> None:
+async def test_a_setting_that_cannot_work_is_named(temporary: Path) -> None:
     """This holds for nodes in this process and for nodes in processes of their own."""
-
-    async def start() -> None:
+    with pytest.raises(ConfigError, match="lease_ttl_ms"):
         async with local_cluster(1, timing={"lease_ttl_ms": 1}):
             pass
-
-    with pytest.raises(ConfigError, match="lease_ttl_ms"):
-        asyncio.run(start())
     with pytest.raises(ConfigError, match="lease_ttl_ms"):
         LocalProcesses(1, timing={"lease_ttl_ms": 1})
-    assert list(temporary.iterdir()) == []
+    assert os.listdir(temporary) == []
 
 
 @pytest.mark.parametrize("size", [2, 4])
-def test_nodes_that_are_never_ready_say_why(temporary: Path, monkeypatch: pytest.MonkeyPatch, size: int) -> None:
+async def test_nodes_that_are_never_ready_say_why(temporary: Path, monkeypatch: pytest.MonkeyPatch, size: int) -> None:
     """All nodes give up at the same time, and no error of their stops hides the reason."""
     monkeypatch.setattr("raftstore.local.START_TIMEOUT_MS", 200)
-
-    async def start() -> None:
+    with pytest.raises(RaftstoreError, match="Use 1, 3, 5 or 7"):
         async with local_cluster(size):
             pass
-
-    with pytest.raises(RaftstoreError, match="Use 1, 3, 5 or 7"):
-        asyncio.run(start())
-    assert list(temporary.iterdir()) == []
+    assert os.listdir(temporary) == []
 
 
-def test_a_node_that_ends_at_its_start_is_named_with_its_log(temporary: Path) -> None:
+async def test_a_node_that_ends_at_its_start_is_named_with_its_log(temporary: Path) -> None:
     """Another program uses the node's port."""
     cluster = LocalProcesses(1)
     peer = cluster.config.node("vpn-1").peer
-
-    async def start() -> None:
+    with socket.create_server(peer), pytest.raises(NodeFailed, match=f"vpn-1 has ended(.|\n)*{peer}"):
         async with cluster:
             pass
-
-    with socket.create_server(peer), pytest.raises(NodeFailed, match=f"vpn-1 has ended(.|\n)*{peer}"):
-        asyncio.run(start())
-    assert list(temporary.iterdir()) == []
+    assert os.listdir(temporary) == []
 
 
 @pytest.fixture

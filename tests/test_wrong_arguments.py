@@ -1,6 +1,5 @@
 """A value that no operation takes is refused with its cause, and with a form that works."""
 
-import asyncio
 import re
 import time
 
@@ -36,12 +35,12 @@ def test_a_clock_fits_into_a_nonce_in_microseconds(nonce):
         op.validate((*before, time.time_ns() // 1000))
 
 
-def test_a_value_of_the_table_that_is_no_bytes_is_named_with_its_type():
+async def test_a_value_of_the_table_that_is_no_bytes_is_named_with_its_type():
     problem = "the value of 'client/alice' has the type str, but must be bytes or None"
     with pytest.raises(InvalidArgument, match=problem):
         ops.change_table.validate((0, [("bob", None), ("client/alice", "10.0.0.7")]))
     with pytest.raises(InvalidArgument, match=problem):
-        asyncio.run(Client("unix:unused.sock").change_table(0, {"client/alice": "10.0.0.7"}))
+        await Client("unix:unused.sock").change_table(0, {"client/alice": "10.0.0.7"})
 
 
 def test_one_is_singular():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import Any
 
@@ -85,7 +84,7 @@ def test_exit_status(monkeypatch: pytest.MonkeyPatch, kept: bool, status: int) -
     assert ("NO" in result.output) is not kept
 
 
-def test_failed_scene() -> None:
+async def test_failed_scene() -> None:
     """A scene that cannot continue counts as a broken promise. The promises before it stay in the table."""
 
     class Failing(Demo):
@@ -102,7 +101,7 @@ def test_failed_scene() -> None:
             raise AssertionError("a scene after the failed one")
 
     stage = Failing(FakeCluster({}), str, str)  # type: ignore[arg-type]
-    promises = asyncio.run(stage.run())
+    promises = await stage.run()
     assert [(kept, evidence) for _, kept, evidence in promises[:2]] == [(True, "seen"), (False, "waited in vain")]
 
 
@@ -139,9 +138,9 @@ def answers(*values: int | None) -> Callable[[], int | None]:
         (answers(1), answers(None), False),
     ],
 )
-def test_watcher(first: Callable[[], int | None], second: Callable[[], int | None], seen: bool) -> None:
+async def test_watcher(first: Callable[[], int | None], second: Callable[[], int | None], seen: bool) -> None:
     """The watcher notices two owners at the same moment. A handover between its questions is not such a case."""
     watcher = Watcher(FakeCluster({"vpn-1": first, "vpn-2": second}))  # type: ignore[arg-type]
-    asyncio.run(watcher.look("alice"))
+    await watcher.look("alice")
     assert bool(watcher.overlaps) is seen
     assert watcher.checks == 1

@@ -415,7 +415,7 @@ def test_audit_verify_of_nothing_is_an_error(tmp_path: Path) -> None:
     assert cli("audit", "verify", str(tmp_path / "none.jsonl")).exit_code == 1
 
 
-def test_a_node_that_is_not_ready_soon_says_why(
+async def test_a_node_that_is_not_ready_soon_says_why(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Otherwise the log of a node that waits for `raftstore bootstrap` or for other nodes would be silent."""
@@ -425,7 +425,7 @@ def test_a_node_that_is_not_ready_soon_says_why(
     waits = {"ready": False, "not_ready": "it waits for others", "is_witness": False}
     answers = [waits] * LATE_POLLS + [{"ready": True}]
     node: Any = SimpleNamespace(node_id="vpn-1", status=lambda: answers.pop(0))
-    asyncio.run(asyncio.wait_for(_notify_when_ready(node), WAIT_S))
+    await asyncio.wait_for(_notify_when_ready(node), WAIT_S)
     assert "vpn-1 is not ready yet: it waits for others" in caplog.text
 
 

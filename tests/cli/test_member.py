@@ -460,10 +460,10 @@ def test_the_level_rises_when_all_nodes_run_a_newer_release(begun: FakeCluster) 
     assert begun.json("config", "show")["settings"]["level"] == 2
 
 
-def test_a_witness_is_ready_without_a_lease() -> None:
+async def test_a_witness_is_ready_without_a_lease() -> None:
     """Otherwise its service manager would wait for ever, because a witness never gets a lease."""
     status = {"ready": False, "not_ready": "it never is", "is_witness": True}
     answers = [status | {"quorum": False}, status | {"quorum": True}]
     node: Any = SimpleNamespace(node_id="vpn-3", status=lambda: answers.pop(0))
-    asyncio.run(_notify_when_ready(node))
+    await _notify_when_ready(node)
     assert answers == []

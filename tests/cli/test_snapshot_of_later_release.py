@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import struct
 from pathlib import Path
@@ -151,10 +150,10 @@ def test_other_commands_refuse_the_file(cluster, file, later):
 
 
 @pytest.mark.parametrize("later", LATER_FILES)
-def test_a_program_gets_format_error_and_keeps_the_file(cluster, serve, file, later):
+async def test_a_program_gets_format_error_and_keeps_the_file(cluster, serve, file, later):
     serve(LATER_FILES[later])
     with pytest.raises(FormatError, match="use the newer release"):
-        asyncio.run(manage.save_backup(manage.Cluster(cluster.path), file))
+        await manage.save_backup(manage.Cluster(cluster.path), file)
     assert file.read_bytes() == LATER_FILES[later]
 
 

@@ -215,24 +215,24 @@ def test_a_script_gets_the_refusal_as_json(gateways):
     ],
     ids=str,
 )
-def test_a_procedure_refuses_an_empty_argument(gateways, given):
+async def test_a_procedure_refuses_an_empty_argument(gateways, given):
     with pytest.raises(InvalidArgument, match="is empty") as refusal:
-        asyncio.run(manage.add_wireguard_client(manage.Cluster(gateways.path), "guest", **given))
+        await manage.add_wireguard_client(manage.Cluster(gateways.path), "guest", **given)
     assert refusal.value.field in given and table(gateways) == {}
 
 
-def test_other_procedures_refuse_one_too(gateways):
+async def test_other_procedures_refuse_one_too(gateways):
     cluster = manage.Cluster(gateways.path)
     with pytest.raises(InvalidArgument, match="is empty"):
-        asyncio.run(manage.set_wireguard_client(cluster, "guest", public_key="", label="x"))
+        await manage.set_wireguard_client(cluster, "guest", public_key="", label="x")
     with pytest.raises(InvalidArgument, match="is empty"):
-        asyncio.run(manage.add_member(cluster, "vpn-4", "127.0.0.4:7400", public_address=""))
+        await manage.add_member(cluster, "vpn-4", "127.0.0.4:7400", public_address="")
 
 
 @pytest.mark.parametrize("procedure", [manage.revoke_certificates, manage.share_revocations, manage.forget_revocations])
-def test_an_empty_name_is_neither_nobody_nor_everybody(gateways, procedure):
+async def test_an_empty_name_is_neither_nobody_nor_everybody(gateways, procedure):
     with pytest.raises(InvalidArgument, match="names: is empty"):
-        asyncio.run(procedure(manage.Cluster(gateways.path), ""))
+        await procedure(manage.Cluster(gateways.path), "")
 
 
 @pytest.mark.parametrize("field", ["cert_path", "key_path"])

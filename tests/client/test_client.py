@@ -87,16 +87,12 @@ WRONG_CALLS: dict[str, tuple[str, Callable[[Any], Awaitable[object]]]] = {
 
 
 @pytest.mark.parametrize("call", WRONG_CALLS)
-def test_a_wrong_argument_is_refused_before_anything_is_sent(tmp_path: Path, call: str) -> None:
+async def test_a_wrong_argument_is_refused_before_anything_is_sent(tmp_path: Path, call: str) -> None:
     """Nobody listens there, so a request would raise Unreachable."""
     field, make = WRONG_CALLS[call]
-
-    async def main() -> None:
+    with pytest.raises(InvalidArgument) as invalid:
         async with Client(f"unix:{tmp_path}/nobody") as client:
             await make(client)
-
-    with pytest.raises(InvalidArgument) as invalid:
-        asyncio.run(main())
     assert invalid.value.field == field
 
 

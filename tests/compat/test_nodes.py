@@ -12,7 +12,7 @@ import urllib.request
 
 import pytest
 
-from raftstore import BlockingNode, InvalidArgument, Node, Reason, SessionState
+from raftstore import BlockingNode, InvalidArgument, Reason, SessionState
 from raftstore.client import Client, Forbidden
 from raftstore.local import LocalNode
 from raftstore.store.node.environment import PRODUCTION
@@ -205,16 +205,12 @@ def test_commands_use_plain_tcp_and_say_so_once(shared):
 # ---- how a node is started
 
 
-def test_surroundings_are_the_environment(tmp_path):
+async def test_surroundings_are_the_environment(tmp_path):
     config = write_cluster(tmp_path, loopback_nodes(["vpn-1"]))
     with pytest.warns(DeprecationWarning, match="Use environment"):
         node = LocalNode(config, "vpn-1", surroundings=dataclasses.replace(PRODUCTION, entropy=bytes))
-
-    async def main(node: Node):
-        async with node:
-            return await node.create()
-
-    assert asyncio.run(main(node)).session_id.endswith("0" * 24)
+    async with node:
+        assert (await node.create()).session_id.endswith("0" * 24)
 
 
 def test_run_insecure_needs_no_certificates(tmp_path):

@@ -107,7 +107,7 @@ def test_a_running_gateway_starts_programs_only_after_a_change(host, config, mon
     assert "10.30.0.0/24 is not part of the network" in objections()
 
 
-def test_an_objection_counts_from_the_second_look_until_it_is_mended(monkeypatch):
+async def test_an_objection_counts_from_the_second_look_until_it_is_mended(monkeypatch):
     for name in ("EVERY_S", "CONFIRM_AFTER_S", "WHILE_PROBLEM_S"):
         monkeypatch.setattr(watch, name, 0)
     full = [Check("disk", Verdict.PROBLEM, f"{free} MiB free") for free in (3, 2, 1)]
@@ -120,15 +120,12 @@ def test_an_objection_counts_from_the_second_look_until_it_is_mended(monkeypatch
             raise found
         return found
 
-    async def main():
-        told = asyncio.Queue()
-        watching = asyncio.create_task(watch.watch(find, told.put_nowait))
-        details = [" ".join(row["detail"] for row in await told.get()) for _ in range(count)]
-        watching.cancel()
-        return details
-
     failed = "the machine cannot be examined: KeyError('a bug')"
-    assert asyncio.run(main()) == ["", "", "", "2 MiB free", "1 MiB free", "", "", failed, ""]
+    told = asyncio.Queue()
+    watching = asyncio.create_task(watch.watch(find, told.put_nowait))
+    details = [" ".join(row["detail"] for row in await told.get()) for _ in range(count)]
+    watching.cancel()
+    assert details == ["", "", "", "2 MiB free", "1 MiB free", "", "", failed, ""]
 
 
 def gateway(*objections, **keys):

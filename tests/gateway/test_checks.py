@@ -1,7 +1,5 @@
 """When a check counts as failed, and when it passes again."""
 
-import asyncio
-
 import pytest
 
 from raftstore.gateway.checks import Fault, HealthCheck
@@ -33,11 +31,11 @@ def test_only_consecutive_attempts_count(fall, rise, attempts, results):
         (["a", "b", "c", "d"], Fault("c", Fitness.UNABLE), 1),
     ],
 )
-def test_a_run_ends_as_soon_as_the_result_is_clear(problems, fault, left):
+async def test_a_run_ends_as_soon_as_the_result_is_clear(problems, fault, left):
     check = HealthCheck(fall=3, rank=Fitness.UNABLE)
 
     async def attempt():
         return problems.pop(0)
 
-    asyncio.run(check.run(attempt, interval_s=0))
+    await check.run(attempt, interval_s=0)
     assert (check.fault, len(problems)) == (fault, left)

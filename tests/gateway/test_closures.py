@@ -1,6 +1,5 @@
 """A gateway counts how often and how long its gate was shut while it had clients."""
 
-import asyncio
 import time
 
 import pytest
@@ -71,20 +70,16 @@ class InProcess(Gateway):
         return dict.fromkeys(self.peers)
 
 
-def test_a_pause_that_only_the_gate_has_noticed_shows_in_the_status_the_metrics_and_the_log(caplog):
+async def test_a_pause_that_only_the_gate_has_noticed_shows_in_the_status_the_metrics_and_the_log(caplog):
     """The node has a thread of its own, so it keeps its lease while the gateway's loop stands still."""
-
-    async def main():
-        async with local_cluster(1, timing=TIMING) as nodes, InProcess(nodes["vpn-1"]) as gateway:
-            await change(gateway.node, {"client/alice": b"key"})
-            await until(lambda: "alice" in gateway.peers and gateway.gate.allows("alice"))
-            deadline_ns = gateway.gate.deadline_ns
-            await until(lambda: gateway.gate.deadline_ns > deadline_ns)  # A look has seen alice.
-            time.sleep(max(0, gateway.gate.deadline_ns - now()) / 1e9 + 0.2)  # noqa: ASYNC251 - the pause
-            await until(lambda: gateway.gate.allows("alice"))
-            return gateway.node.status()
-
-    status = asyncio.run(main())
+    async with local_cluster(1, timing=TIMING) as nodes, InProcess(nodes["vpn-1"]) as gateway:
+        await change(gateway.node, {"client/alice": b"key"})
+        await until(lambda: "alice" in gateway.peers and gateway.gate.allows("alice"))
+        deadline_ns = gateway.gate.deadline_ns
+        await until(lambda: gateway.gate.deadline_ns > deadline_ns)  # A look has seen alice.
+        time.sleep(max(0, gateway.gate.deadline_ns - now()) / 1e9 + 0.2)  # noqa: ASYNC251 - the pause
+        await until(lambda: gateway.gate.allows("alice"))
+        status = gateway.node.status()
     closures = status["gate_closures"]
     assert closures["longest_ms"] >= 200
     metrics = {metric.name: metric.samples[0].value for metric in gateway_metrics(status) if metric.samples}

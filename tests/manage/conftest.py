@@ -1,6 +1,5 @@
-"""Runs a test with a cluster of real nodes."""
+"""Gives a test a cluster of real nodes."""
 
-import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
@@ -9,12 +8,12 @@ from tests.support.site import Site
 
 
 @pytest.fixture
-def run(tmp_path):
-    """Run a test with a cluster that serves."""
+def running(tmp_path):
+    """A context manager for a `Site` whose cluster serves."""
 
     @asynccontextmanager
-    async def running(size, public_addresses, settings):
-        site = Site(tmp_path, size, public_addresses, settings)
+    async def running(size=3, public_addresses=None, **settings):
+        site = Site(tmp_path, size, public_addresses or {}, settings)
         try:
             for node_id in site.config.node_ids:
                 await site.start(node_id)
@@ -25,11 +24,4 @@ def run(tmp_path):
         finally:
             await site.stop(*site.nodes)
 
-    def run(test, size=3, public_addresses=None, **settings):
-        async def whole():
-            async with running(size, public_addresses or {}, settings) as site:
-                await test(site)
-
-        asyncio.run(whole())
-
-    return run
+    return running

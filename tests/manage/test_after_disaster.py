@@ -21,10 +21,9 @@ pytestmark = pytest.mark.slow
 NAMELESS_UID = 1_000_680_000
 
 
-def test_status_names_the_directories_that_have_no_seat(run):
+async def test_status_names_the_directories_that_have_no_seat(running):
     """Two nodes got their seats for directories below a mount point, and now run on their volumes again."""
-
-    async def story(site):
+    async with running() as site:
         directories = {name: site.config_of(name).node(name).data_dir for name in ("vpn-2", "vpn-3")}
         for name, directory in directories.items():
             await site.stop(name)
@@ -43,21 +42,20 @@ def test_status_names_the_directories_that_have_no_seat(run):
         assert f"have no seat: {directories['vpn-2']} of vpn-2, {directories['vpn-3']} of vpn-3." in said
         assert "network" not in said
 
-    run(story)
 
-
-def test_a_port_counts_as_a_node_only_after_a_handshake(run, tmp_path, monkeypatch):
+def test_a_port_counts_as_a_node_only_after_a_handshake(running, tmp_path, monkeypatch):
     """vpn-2 first runs, and is then a silent port, as behind a proxy. The user has no name, and the data is linked."""
     monkeypatch.setattr(recovery, "HANDSHAKE_TIMEOUT_S", 30.0)
 
-    async def story(site):
-        await manage.save_backup(site.cluster, tmp_path / "backup")
-        await site.stop("vpn-1", "vpn-3")
-        config = site.config_of("vpn-1")
-        with pytest.raises(RaftstoreError, match=r"still answer: vpn-2\."):
-            await asyncio.to_thread(manage.recover_cluster, config, "vpn-1", confirm=CONFIRMATION)
+    async def recover_while_it_runs():
+        async with running() as site:
+            await manage.save_backup(site.cluster, tmp_path / "backup")
+            await site.stop("vpn-1", "vpn-3")
+            config = site.config_of("vpn-1")
+            with pytest.raises(RaftstoreError, match=r"still answer: vpn-2\."):
+                await asyncio.to_thread(manage.recover_cluster, config, "vpn-1", confirm=CONFIRMATION)
 
-    run(story)
+    asyncio.run(recover_while_it_runs())
     config = ClusterConfig.load(tmp_path / "vpn-1/cluster.conf")
     link, real = config.node("vpn-1").data_dir, tmp_path / "disk/vpn-1"
     real.parent.mkdir()

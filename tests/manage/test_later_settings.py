@@ -1,7 +1,5 @@
 """`audit.client_addresses` came with protocol level 2. Earlier releases must never meet it unless somebody chose it."""
 
-import asyncio
-
 import pytest
 
 from raftstore import Binding, manage
@@ -55,13 +53,13 @@ def test_a_file_that_differs_from_the_default_in_force_is_told(tmp_path):
         ("", 2, {CLIENT_ADDRESSES: "omit"}, "omit"),
     ],
 )
-def test_the_file_counts_for_it_at_the_moment_that_the_level_is_raised(tmp_path, more, level, changes, held):
+async def test_the_file_counts_for_it_at_the_moment_that_the_level_is_raised(tmp_path, more, level, changes, held):
     nodes = FakeCluster(tmp_path)
     nodes.maps.append(first_map()._replace(level=level))
     nodes.path.write_text(nodes.path.read_text() + more)
     nodes.start()
     try:
-        changed = asyncio.run(manage.change_settings(manage.Cluster(nodes.path), changes))
+        changed = await manage.change_settings(manage.Cluster(nodes.path), changes)
     finally:
         nodes.close()
     assert changes.items() <= manage.settings_of(changed).items()
@@ -84,11 +82,8 @@ def test_a_restored_cluster_goes_on_omitting_although_the_file_does_not_say_so(t
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])
 @pytest.mark.parametrize(("choice", "remote"), [("record", "198.51.100.7:1"), ("omit", "")])
-def test_a_program_finds_the_address_in_the_events_of_its_node(strategy, choice, remote):
-    async def run():
-        async with local_cluster(1, strategy=strategy, audit={"client_addresses": choice}) as nodes:
-            (node,) = nodes.values()
-            await node.create(binding=Binding("t1", "udp", "198.51.100.7:1"))
-            return await anext(event["remote"] async for event in node.events() if event["session_id"])
-
-    assert asyncio.run(run()) == remote
+async def test_a_program_finds_the_address_in_the_events_of_its_node(strategy, choice, remote):
+    async with local_cluster(1, strategy=strategy, audit={"client_addresses": choice}) as nodes:
+        (node,) = nodes.values()
+        await node.create(binding=Binding("t1", "udp", "198.51.100.7:1"))
+        assert await anext(event["remote"] async for event in node.events() if event["session_id"]) == remote

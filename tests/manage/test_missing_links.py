@@ -1,7 +1,5 @@
 """`raftstore status` ends with 6 if a missing connection leaves the majority dependent on one node."""
 
-import asyncio
-
 import pytest
 
 from raftstore.manage.causes import Condition
@@ -81,17 +79,17 @@ def test_a_node_that_is_gone_is_no_missing_connection():
     assert causes_in(views_of("abc", "ac bc") | {"c": Unanswered("refused")}) == ["node_away"]
 
 
-def test_a_connection_that_comes_a_moment_after_a_start_is_no_alarm():
+async def test_a_connection_that_comes_a_moment_after_a_start_is_no_alarm():
     cluster = Scripted(views_of("abc", "bc"), views_of("abc", ""))
-    assert asyncio.run(check_health(cluster)).verdict.condition is Condition.OK
+    assert (await check_health(cluster)).verdict.condition is Condition.OK
 
 
-def test_a_connection_that_stays_away_is_reported(monkeypatch):
+async def test_a_connection_that_stays_away_is_reported(monkeypatch):
     monkeypatch.setattr("raftstore.manage.links.CONNECT_WAIT_S", 0.3)
-    assert asyncio.run(check_health(Scripted(views_of("abc", "bc")))).causes == ["link_missing"]
+    assert (await check_health(Scripted(views_of("abc", "bc")))).causes == ["link_missing"]
 
 
-def test_a_watcher_waits_only_once_for_the_same_connection():
+async def test_a_watcher_waits_only_once_for_the_same_connection():
     cut = views_of("abc", "bc")
     cluster = Scripted(cut)
-    assert (asyncio.run(ask_until_settled(cluster, previous=cut)), cluster.asked) == (cut, 1)
+    assert (await ask_until_settled(cluster, previous=cut), cluster.asked) == (cut, 1)

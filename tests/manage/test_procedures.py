@@ -1,7 +1,5 @@
 """A program calls the operator's procedures without the command line. tests/cli has the details of each."""
 
-import asyncio
-
 import pytest
 
 from raftstore import InvalidArgument, RaftstoreError, Reason, Rejected, Unavailable, manage
@@ -27,86 +25,86 @@ def test_every_public_name_exists_and_is_documented():
     assert not hasattr(manage, "remove_members")
 
 
-def test_the_health_check_names_a_lost_node_and_what_helps(nodes):
+async def test_the_health_check_names_a_lost_node_and_what_helps(nodes):
     cluster = manage.Cluster(nodes.path)
-    assert asyncio.run(manage.check_health(cluster)).verdict.condition is manage.Condition.OK
+    assert (await manage.check_health(cluster)).verdict.condition is manage.Condition.OK
     nodes.stop("vpn-3")
-    health = asyncio.run(manage.check_health(cluster))
+    health = await manage.check_health(cluster)
     assert health.verdict.condition is manage.Condition.DEGRADED
     assert health.verdict.command == "raftstore failover --from vpn-3"
     assert [row.state for row in health.rows] == ["serves", "serves", "gone"]
     assert isinstance(health.views["vpn-3"], manage.Unanswered)
 
 
-def test_a_silent_cluster_is_a_verdict_for_the_health_check_and_an_error_for_a_change(nodes):
+async def test_a_silent_cluster_is_a_verdict_for_the_health_check_and_an_error_for_a_change(nodes):
     nodes.stop()
     cluster = manage.Cluster(nodes.path)
-    assert asyncio.run(manage.check_health(cluster)).verdict.condition is manage.Condition.ERROR
+    assert (await manage.check_health(cluster)).verdict.condition is manage.Condition.ERROR
     with pytest.raises(manage.NoNodeAnswersError) as raised:
-        asyncio.run(manage.update_member(cluster, "vpn-2", weight=3))
+        await manage.update_member(cluster, "vpn-2", weight=3)
     assert [reason.split()[0] for reason in raised.value.reasons] == ["vpn-1", "vpn-2", "vpn-3"]
 
 
-def test_a_lost_member_is_replaced(nodes):
+async def test_a_lost_member_is_replaced(nodes):
     nodes.gone.add("vpn-3")
     nodes.stop("vpn-3")
-    added = asyncio.run(manage.add_member(manage.Cluster(nodes.path), "vpn-4", "127.0.0.1:7409", weight=2))
+    added = await manage.add_member(manage.Cluster(nodes.path), "vpn-4", "127.0.0.1:7409", weight=2)
     assert added.cluster_map.member("vpn-4").weight == 2
     assert "raftstore run --node vpn-4" in added.next_steps
-    removed = asyncio.run(manage.remove_member(manage.Cluster(nodes.path), "vpn-3", lost=True))
+    removed = await manage.remove_member(manage.Cluster(nodes.path), "vpn-3", lost=True)
     assert removed.sessions_left == 3
     assert removed.cluster_map == nodes.maps[-1]
     assert manage.Cluster(nodes.path).config.node_ids == removed.cluster_map.node_ids == ("vpn-1", "vpn-2", "vpn-4")
 
 
-def test_a_refusal_is_an_error_of_raftstore_and_changes_nothing(nodes):
+async def test_a_refusal_is_an_error_of_raftstore_and_changes_nothing(nodes):
     cluster = manage.Cluster(nodes.path)
     with pytest.raises(manage.RefusedError, match="vpn-2 still runs") as raised:
-        asyncio.run(manage.remove_member(cluster, "vpn-2", lost=True))
+        await manage.remove_member(cluster, "vpn-2", lost=True)
     assert isinstance(raised.value, RaftstoreError)
     with pytest.raises(InvalidArgument, match="Write HOST:PORT"):
-        asyncio.run(manage.add_member(cluster, "vpn-4", "no port"))
+        await manage.add_member(cluster, "vpn-4", "no port")
     with pytest.raises(InvalidArgument, match="Write HOST:PORT"):
-        asyncio.run(manage.update_member(cluster, "vpn-2", address="no port"))
+        await manage.update_member(cluster, "vpn-2", address="no port")
     assert nodes.maps == [first_map()]
 
 
-def test_changed_settings_are_read_back(nodes):
+async def test_changed_settings_are_read_back(nodes):
     cluster = manage.Cluster(nodes.path)
-    asyncio.run(manage.change_settings(cluster, {"sessions.sessions_max": 500}))
-    assert manage.settings_of(asyncio.run(manage.read_cluster_map(cluster)))["sessions.sessions_max"] == 500
+    await manage.change_settings(cluster, {"sessions.sessions_max": 500})
+    assert manage.settings_of(await manage.read_cluster_map(cluster))["sessions.sessions_max"] == 500
 
 
-def test_a_wireguard_client_comes_and_goes(nodes):
+async def test_a_wireguard_client_comes_and_goes(nodes):
     table = '[wireguard]\naddress = "198.51.100.10"\nclients = ["10.0.0.8/29"]\nnetworks = ["10.0.0.0/24"]\n'
     nodes.path.write_text(nodes.path.read_text() + table)
     (nodes.path.parent / "server.key").write_text(new_key() + "\n")
     cluster = manage.Cluster(nodes.path)
-    added = asyncio.run(manage.add_wireguard_client(cluster, "carol"))
+    added = await manage.add_wireguard_client(cluster, "carol")
     assert "PrivateKey" in added.configuration
-    [listed] = asyncio.run(manage.list_wireguard_clients(cluster))
+    [listed] = await manage.list_wireguard_clients(cluster)
     assert (listed.client, listed.public_key, listed.gateway) == ("carol", added.public_key, None)
-    asyncio.run(manage.remove_wireguard_client(cluster, "carol"))
-    assert asyncio.run(manage.list_wireguard_clients(cluster)) == []
+    await manage.remove_wireguard_client(cluster, "carol")
+    assert await manage.list_wireguard_clients(cluster) == []
 
 
-def test_a_removal_does_not_wait_for_ever_for_another_drain(nodes, monkeypatch):
+async def test_a_removal_does_not_wait_for_ever_for_another_drain(nodes, monkeypatch):
     async def refuse(**_):
         raise Rejected(Reason.NODE_DRAINING)
 
     monkeypatch.setattr(nodes.nodes["vpn-3"], "drain", refuse)
     monkeypatch.setattr("raftstore.manage.maintenance.OTHER_DRAIN_MAX_S", 0.3)
     with pytest.raises(Rejected, match="NODE_DRAINING"):
-        asyncio.run(manage.remove_member(manage.Cluster(nodes.path), "vpn-3"))
+        await manage.remove_member(manage.Cluster(nodes.path), "vpn-3")
     assert "vpn-3" in nodes.maps[-1].node_ids
 
 
-def test_a_change_gives_up_if_the_leader_changes_seats_all_the_time(nodes, monkeypatch):
+async def test_a_change_gives_up_if_the_leader_changes_seats_all_the_time(nodes, monkeypatch):
     async def be_faster(_wanted):
         nodes.maps.append(nodes.maps[-1]._replace(version=nodes.maps[-1].version + 1))
         raise Unavailable(Reason.CHANGE_REFUSED, "somebody else was faster")
 
     monkeypatch.setattr(nodes.nodes["vpn-1"], "change_map", be_faster)
     with pytest.raises(Unavailable, match="somebody else was faster"):
-        asyncio.run(manage.update_member(manage.Cluster(nodes.path), "vpn-2", weight=3))
+        await manage.update_member(manage.Cluster(nodes.path), "vpn-2", weight=3)
     assert len(nodes.maps) > 2

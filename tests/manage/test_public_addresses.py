@@ -26,8 +26,8 @@ async def all_know(site, addresses):
     await until(lambda: known() == [addresses] * len(site.nodes), f"all nodes know {addresses}")
 
 
-def test_commands_set_show_and_remove_them(run):
-    async def test(site):
+async def test_commands_set_show_and_remove_them(running):
+    async with running(public_addresses={"vpn-1": FIRST}) as site:
         await all_know(site, {"vpn-1": FIRST})
         told = await site.type("member", "update", "vpn-2", "--public-address", "[2001:DB8::2]:443")
         assert told.stdout.startswith(f"vpn-2 has the public address {SECOND} now. "), told.output
@@ -47,8 +47,6 @@ def test_commands_set_show_and_remove_them(run):
         await all_know(site, {})
         assert in_file(site) == {}
 
-    run(test, public_addresses={"vpn-1": FIRST})
-
 
 async def test_the_leader_refuses_addresses_that_help_no_client(monkeypatch):
     monkeypatch.setattr("raftstore.store.node.cluster_changes.REFUSED_TIMES", 1)
@@ -65,10 +63,11 @@ async def test_the_leader_refuses_addresses_that_help_no_client(monkeypatch):
 
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])
-def test_at_level_2_the_cluster_serves_and_takes_them_when_the_level_is_raised(run, monkeypatch, caplog, strategy):
+async def test_at_level_2_the_cluster_serves_and_takes_them_when_the_level_is_raised(
+    running, monkeypatch, caplog, strategy
+):
     monkeypatch.setattr("raftstore.store.core.core.LEVEL_MAX", 2)
-
-    async def test(site):
+    async with running(1, {"vpn-1": FIRST}, strategy=strategy) as site:
         node = site.nodes["vpn-1"]
         await node.create()
         assert node.cluster_map().public_address("vpn-1") is None
@@ -88,11 +87,9 @@ def test_at_level_2_the_cluster_serves_and_takes_them_when_the_level_is_raised(r
         assert (await site.type("config", "set", "level", "3")).exit_code == 0
         await all_know(site, {"vpn-1": FIRST})
 
-    run(test, 1, {"vpn-1": FIRST}, strategy=strategy)
 
-
-def test_a_sticky_node_knows_those_of_all_nodes_and_follows_its_file(run):
-    async def test(site):
+async def test_a_sticky_node_knows_those_of_all_nodes_and_follows_its_file(running):
+    async with running(2, {"vpn-1": FIRST, "vpn-2": SECOND}, strategy="sticky") as site:
         await all_know(site, {"vpn-1": FIRST, "vpn-2": SECOND})
         node = site.nodes["vpn-1"]
         with pytest.raises(Unavailable, match=r"takes the public addresses from its cluster\.conf"):
@@ -105,11 +102,9 @@ def test_a_sticky_node_knows_those_of_all_nodes_and_follows_its_file(run):
         await site.serving("vpn-1")
         await all_know(site, {"vpn-2": "x:2"})
 
-    run(test, 2, {"vpn-1": FIRST, "vpn-2": SECOND}, strategy="sticky")
 
-
-def test_a_restore_keeps_those_for_which_the_file_has_no_other(run):
-    async def test(site):
+async def test_a_restore_keeps_those_for_which_the_file_has_no_other(running):
+    async with running(public_addresses={"vpn-1": FIRST}) as site:
         # The file on the machine of vpn-1 does not hear of these changes.
         await manage.update_member(site.cluster, "vpn-1", public_address="x:1")
         await manage.update_member(site.cluster, "vpn-2", public_address=SECOND)
@@ -125,5 +120,3 @@ def test_a_restore_keeps_those_for_which_the_file_has_no_other(run):
             await site.start(node_id)
         await site.serving(*site.nodes)
         await all_know(site, {"vpn-1": FIRST, "vpn-2": SECOND})
-
-    run(test, public_addresses={"vpn-1": FIRST})

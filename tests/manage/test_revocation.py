@@ -22,8 +22,8 @@ from tests.support.site import Site
 pytestmark = pytest.mark.slow
 
 
-def test_all_nodes_refuse_a_revoked_holder_also_after_a_stop(run):
-    async def test(site):
+async def test_all_nodes_refuse_a_revoked_holder_also_after_a_stop(running):
+    async with running() as site:
         await site.stop("vpn-3")
         await site.serving("vpn-1", "vpn-2")
         async with site.client("alice", "vpn-2") as connected:
@@ -50,11 +50,9 @@ def test_all_nodes_refuse_a_revoked_holder_also_after_a_stop(run):
         assert await site.refusing("alice") == ["vpn-3"], "it knows that without a majority"
         assert await site.refusing("operator") == []
 
-    run(test)
 
-
-def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(run):
-    async def test(site):
+async def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(running):
+    async with running() as site:
         leader = site.nodes["vpn-1"].status()["leader"]
         others = sorted(site.nodes.keys() - {leader})
         session = await site.nodes[leader].create("client")
@@ -88,11 +86,9 @@ def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(run):
         await site.serving(*site.nodes)
         assert await site.nodes[leader].get("meanwhile") is not None
 
-    run(test)
 
-
-def test_without_a_majority_the_file_counts_and_is_committed_later(run, monkeypatch):
-    async def test(site):
+async def test_without_a_majority_the_file_counts_and_is_committed_later(running, monkeypatch):
+    async with running() as site:
         await site.stop("vpn-2", "vpn-3")
         await until(lambda: site.nodes["vpn-1"].status()["leader"] is None)
         with monkeypatch.context() as patch:
@@ -120,11 +116,9 @@ def test_without_a_majority_the_file_counts_and_is_committed_later(run, monkeypa
         await until(lambda: not any("alice" in node.cluster_map().revoked for node in site.nodes.values()))
         assert await site.refusing("alice") == ["vpn-1"], "the cluster cannot undo a line of the file"
 
-    run(test)
 
-
-def test_other_changes_and_other_roles_leave_them_alone(run):
-    async def test(site):
+async def test_other_changes_and_other_roles_leave_them_alone(running):
+    async with running(1) as site:
         node = site.nodes["vpn-1"]
         revoked = (await manage.revoke_certificates(site.cluster, ["alice"])).before
         async with site.client("operator", "vpn-1") as client:
@@ -143,13 +137,10 @@ def test_other_changes_and_other_roles_leave_them_alone(run):
         assert (await manage.revoke_certificates(site.cluster, ["alice"])).problem is None
         assert await site.refusing("new/alice") == ["vpn-1"], "even if all that has happened within a second"
 
-    run(test, 1)
 
-
-def test_operators_revoke_themselves_only_with_the_key_of_the_ca(run, monkeypatch):
+async def test_operators_revoke_themselves_only_with_the_key_of_the_ca(running, monkeypatch):
     monkeypatch.setattr(server, "REVOKED_LOOK_S", 600)  # Otherwise the node may hang up before its answer.
-
-    async def test(site):
+    async with running(1) as site:
         (site.here / "ca.key").rename(site.root / "ca.key")
         done = await manage.revoke_certificates(site.cluster, ["operator", "alice"])
         assert "let another operator revoke it" in done.problem and done.confirmed == []
@@ -164,11 +155,9 @@ def test_operators_revoke_themselves_only_with_the_key_of_the_ca(run, monkeypatc
         await asyncio.to_thread(subprocess.run, renew, check=True, timeout=60)
         assert await site.refusing("operator") == []
 
-    run(test, 1)
 
-
-def test_they_outlast_a_restore_and_a_recovery_and_reach_a_new_disk_in_a_snapshot(run):
-    async def test(site):
+async def test_they_outlast_a_restore_and_a_recovery_and_reach_a_new_disk_in_a_snapshot(running):
+    async with running() as site:
         await manage.revoke_certificates(site.cluster, ["alice"])
         await manage.save_backup(site.cluster, site.root / "backup")
         await site.stop(*site.nodes)
@@ -187,11 +176,9 @@ def test_they_outlast_a_restore_and_a_recovery_and_reach_a_new_disk_in_a_snapsho
         await site.start("vpn-2")
         assert await site.refusing("alice") == ["vpn-2"]
 
-    run(test)
 
-
-def test_a_new_member_with_a_revoked_name_joins_and_refuses_the_others(run):
-    async def test(site):
+async def test_a_new_member_with_a_revoked_name_joins_and_refuses_the_others(running):
+    async with running(1) as site:
         await manage.revoke_certificates(site.cluster, ["alice", "vpn-2"])
         (site.here / "revoked").unlink()  # as if that was typed on another machine
         peer, api = free_ports(2)
@@ -206,11 +193,9 @@ def test_a_new_member_with_a_revoked_name_joins_and_refuses_the_others(run):
         await site.serving("vpn-2")
         assert await site.refusing("alice") == ["vpn-1", "vpn-2"]
 
-    run(test, 1)
 
-
-def test_a_list_that_is_too_long_stays_in_the_file(run):
-    async def test(site):
+async def test_a_list_that_is_too_long_stays_in_the_file(running):
+    async with running(1) as site:
         names = [f"{number:064}" for number in range(REVOKED_NAMES_MAX + 1)]
         assert f"can hold {REVOKED_NAMES_MAX}" in (await manage.revoke_certificates(site.cluster, names)).problem
         assert (await manage.share_revocations(site.cluster, names[1:])).problem is None
@@ -219,11 +204,9 @@ def test_a_list_that_is_too_long_stays_in_the_file(run):
         await manage.forget_revocations(site.cluster, names[1:2])
         assert (await manage.share_revocations(site.cluster, names[:1])).problem is None
 
-    run(test, 1)
 
-
-def test_each_sticky_node_is_asked(run):
-    async def test(site):
+async def test_each_sticky_node_is_asked(running):
+    async with running(2, strategy="sticky") as site:
         await site.stop("vpn-2")
         done = await manage.revoke_certificates(site.cluster, ["alice"])
         assert (done.confirmed, done.unconfirmed) == (["vpn-1"], ["vpn-2"]) and "vpn-2 is sticky" in done.problem
@@ -233,26 +216,21 @@ def test_each_sticky_node_is_asked(run):
         assert (await manage.share_revocations(site.cluster)).confirmed == ["vpn-1", "vpn-2"]
         assert await site.refusing("alice") == ["vpn-1", "vpn-2"]
 
-    run(test, 2, strategy="sticky")
 
-
-def test_at_level_1_only_the_file_is_written(run, monkeypatch):
+async def test_at_level_1_only_the_file_is_written(running, monkeypatch):
     monkeypatch.setattr("raftstore.store.core.core.LEVEL_MAX", 1)
-
-    async def test(site):
+    async with running(1) as site:
         done = await manage.revoke_certificates(site.cluster, ["alice"])
         assert "raftstore config set level 2" in done.problem and done.unconfirmed == ["vpn-1"]
         assert read_revoked(site.config.ca_path) == done.before and site.nodes["vpn-1"].cluster_map().version == 1
         assert (await site.type("cert", "revoke", "--from-file", "--require-cluster")).exit_code == 1
 
-    run(test, 1)
-
 
 @pytest.mark.parametrize(
     ("lines", "problem"), [("", "does not revoke anybody"), ("alice 2999-01-01", "has come"), ("a b", "Mend that")]
 )
-def test_only_clear_lines_whose_time_has_come_are_committed(tmp_path, lines, problem):
+async def test_only_clear_lines_whose_time_has_come_are_committed(tmp_path, lines, problem):
     site = Site(tmp_path, 1, {}, {})
     (site.here / "revoked").write_text(lines)
     with pytest.raises(manage.ProcedureError, match=problem):
-        asyncio.run(manage.share_revocations(site.cluster))
+        await manage.share_revocations(site.cluster)

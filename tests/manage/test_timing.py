@@ -1,6 +1,5 @@
 """`config set timing`, and what `raftstore status` says about a timing that is too fast."""
 
-import asyncio
 import json
 
 import pytest
@@ -16,10 +15,9 @@ VOTERS = ["vpn-1", "witness"]
 CLOSURES = {"count": 16, "total_ms": 22_000, "longest_ms": 2_100, "last_ago_ms": 360_000}
 
 
-def test_a_running_cluster_changes_between_all_timings(run):
+async def test_a_running_cluster_changes_between_all_timings(running):
     """With one node the leader refuses no timing, however busy the machine is."""
-
-    async def test(site):
+    async with running(size=1) as site:
         node = site.nodes["vpn-1"]
         for timing in (DEDICATED, BUSY, DISTANT, DEDICATED, DISTANT, BUSY, DEDICATED):
             await site.serving("vpn-1")
@@ -35,8 +33,6 @@ def test_a_running_cluster_changes_between_all_timings(run):
         assert json.loads((await site.type("config", "show", "-o", "json")).stdout)["timing"] is None
         await until(lambda: node._runtime._watchdog._stall_max_ns == 3 * 10**9, "the watchdog follows")
 
-    run(test, size=1)
-
 
 @pytest.fixture
 def fake(tmp_path):
@@ -46,19 +42,25 @@ def fake(tmp_path):
     nodes.close()
 
 
-@pytest.mark.parametrize("name", ["shared", "500", ""])
+def test_an_empty_name_is_refused(fake):
+    result = fake.run("config", "set", "timing", "")
+    assert result.exit_code == 2
+    assert "is empty" in result.stderr
+
+
+@pytest.mark.parametrize("name", ["shared", "500"])
 def test_an_unknown_name_is_refused_with_the_known_ones(fake, name):
     result = fake.run("config", "set", "timing", name)
     assert result.exit_code == 2
     assert "Use one of: dedicated, busy, distant" in result.stderr
 
 
-def test_a_cluster_below_level_3_is_told_the_command_that_works(fake):
+async def test_a_cluster_below_level_3_is_told_the_command_that_works(fake):
     fake.maps.append(first_map()._replace(level=2))
     cluster = manage.Cluster(fake.path)
     with pytest.raises(manage.RefusedError, match=r"raftstore config set level 3 timing busy$"):
-        asyncio.run(manage.change_settings(cluster, {"timing": "busy"}))
-    changed = asyncio.run(manage.change_settings(cluster, {"level": 3, "timing": "busy"}))
+        await manage.change_settings(cluster, {"timing": "busy"})
+    changed = await manage.change_settings(cluster, {"level": 3, "timing": "busy"})
     assert BUSY.settings.items() <= manage.settings_of(changed).items()
 
 

@@ -7,34 +7,34 @@ import pytest
 from raftstore.testing.waiting import WaitFailed, until, wait_until
 
 
-def test_the_first_true_answer_is_returned():
+async def test_the_first_true_answer_is_returned():
     answers = iter([None, 0, "first", "", "second", None, "third"])
 
     async def ask():
         return next(answers)
 
     assert wait_until(lambda: next(answers)) == "first"
-    assert asyncio.run(until(lambda: next(answers))) == "second"
-    assert asyncio.run(until(ask)) == "third"
+    assert await until(lambda: next(answers)) == "second"
+    assert await until(ask) == "third"
 
 
-def test_a_wait_in_vain_says_what_it_was_for():
+async def test_a_wait_in_vain_says_what_it_was_for():
     with pytest.raises(WaitFailed, match=r"^This did not happen within 0.01 s: pigs fly$"):
         wait_until(lambda: False, "pigs fly", within_s=0.01)
     with pytest.raises(ValueError, match=r"^This did not happen within 0.01 s: pigs fly$"):
-        asyncio.run(until(lambda: False, "pigs fly", within_s=0.01, error=ValueError))
+        await until(lambda: False, "pigs fly", within_s=0.01, error=ValueError)
 
 
-def test_the_bound_also_ends_a_call_that_hangs():
+async def test_the_bound_also_ends_a_call_that_hangs():
     with pytest.raises(WaitFailed):
-        asyncio.run(until(asyncio.Event().wait, within_s=0.01))
+        await until(asyncio.Event().wait, within_s=0.01)
 
 
-def test_only_the_named_exceptions_are_forgiven():
+async def test_only_the_named_exceptions_are_forgiven():
     problems = [KeyError("forgiven"), TimeoutError("of the call itself")]
 
     def ask():
         raise problems.pop(0)
 
     with pytest.raises(TimeoutError, match="of the call itself"):
-        asyncio.run(until(ask, forgiven=(KeyError,)))
+        await until(ask, forgiven=(KeyError,))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import io
 from pathlib import Path
@@ -111,22 +110,22 @@ async def no_limits(_directory: Path) -> dict[str, float]:
     return {}
 
 
-def test_a_trial_that_fails_is_named_and_its_target_is_not_measured(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_trial_that_fails_is_named_and_its_target_is_not_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     """A failed trial is neither left out nor counted as a success."""
     monkeypatch.setattr(parts.limits, "measure", no_limits)
     monkeypatch.setattr(parts, "TRIALS", {"outage": MadeUp()})
-    found = asyncio.run(parts.run_parts(NO_COMPARISON, {}, [MadeUp(is_broken=True)], lambda _text: None))
+    found = await parts.run_parts(NO_COMPARISON, {}, [MadeUp(is_broken=True)], lambda _text: None)
     assert found["problems"] == ["outage: n1 said nothing\nand more"]
     assert [(one.target, one.measured, one.note) for one in found["findings"]] == [
         ("4", None, "it failed: n1 said nothing")
     ]
 
 
-def test_a_trial_that_nobody_asked_for_has_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_trial_that_nobody_asked_for_has_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
     """`targets` says what is missing from it, and one that ran brings its own rows."""
     monkeypatch.setattr(parts.limits, "measure", no_limits)
     monkeypatch.setattr(parts, "TRIALS", {"outage": MadeUp(), "other": MadeUp("other", target="5")})
-    found = asyncio.run(parts.run_parts(NO_COMPARISON, {}, [MadeUp()], lambda _text: None))
+    found = await parts.run_parts(NO_COMPARISON, {}, [MadeUp()], lambda _text: None)
     assert found["trials"] == {"outage": {"kills": 50}}
     assert [(one.target, one.is_met) for one in found["findings"]] == [("4", True), ("5", None)]
 

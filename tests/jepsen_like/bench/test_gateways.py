@@ -55,7 +55,7 @@ def test_the_cost_of_probes_is_the_difference_of_two_sites(tmp_path):
     assert found.measured == pytest.approx((sum(with_probes) - sum(without)) / 3)
 
 
-def test_the_last_route_tells_the_time_although_each_dump_misses_a_peer(monkeypatch):
+async def test_the_last_route_tells_the_time_although_each_dump_misses_a_peer(monkeypatch):
     """A peer is out of its device for a moment whenever its handshake initiation is repeated."""
     clock = SimpleNamespace(now_s=0.0)
     routes = iter([0, 1, 2, 2, 2, 2])
@@ -73,7 +73,7 @@ def test_the_last_route_tells_the_time_although_each_dump_misses_a_peer(monkeypa
         peers=lambda node_id: next(dumps),
         processes={"vpn-1": SimpleNamespace(is_running=True)},
     )
-    assert asyncio.run(gateway_site.GatewaySite.all_served_at(site, ["vpn-1"])) == 2.0
+    assert await gateway_site.GatewaySite.all_served_at(site, ["vpn-1"]) == 2.0
     assert clock.now_s == 3.0
 
 

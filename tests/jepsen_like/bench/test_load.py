@@ -84,16 +84,12 @@ def run(target: Dictionary, kind: str, callers: int) -> dict[str, Any]:
     return asyncio.run(work())
 
 
-def test_callers_go_through_all_sessions_of_a_working_set_evenly() -> None:
+async def test_callers_go_through_all_sessions_of_a_working_set_evenly() -> None:
     """No two callers share a session, so nothing is refused."""
     target = Dictionary()
-
-    async def work() -> dict[str, Any]:
-        load = BenchLoad(target)
-        await load.prepare(100)
-        return await load.run("transition-many", 4, SECONDS)
-
-    told = asyncio.run(work())
+    load = BenchLoad(target)
+    await load.prepare(100)
+    told = await load.run("transition-many", 4, SECONDS)
     assert (len(target.versions), told["refused"]) == (100, 0)
     assert 1 < min(target.versions.values()) >= max(target.versions.values()) - 2
 
@@ -153,11 +149,11 @@ def test_owns_is_asked_without_any_waiting() -> None:
 
 
 @pytest.mark.parametrize("target", [Wire, Http, Redis, Stock])
-def test_who_answers_over_the_network_has_no_owns(target: type) -> None:
+async def test_who_answers_over_the_network_has_no_owns(target: type) -> None:
     """`owns` is answered from memory, so a peer over the network cannot have it, and the load says so."""
     peer: Any = object.__new__(target)
     with pytest.raises(ValueError, match=r"no owns\(\)"):
-        asyncio.run(BenchLoad(peer).run("owns", 1, 0.1))
+        await BenchLoad(peer).run("owns", 1, 0.1)
 
 
 def test_a_state_has_the_stated_size() -> None:

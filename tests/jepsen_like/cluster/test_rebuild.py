@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import signal
@@ -129,14 +128,14 @@ async def test_a_node_that_ends_for_another_reason_is_not_rebuilt(tmp_path: Path
         assert len(cluster.surprises) == 1 and "no such luck" in cluster.surprises[0]
 
 
-def test_a_node_that_ends_while_it_is_stopped_is_judged_at_once(tmp_path: Path) -> None:
+async def test_a_node_that_ends_while_it_is_stopped_is_judged_at_once(tmp_path: Path) -> None:
     """A removed node may end by itself just before the signal. When it is a member again, that would be a surprise."""
     cluster = Shells(tmp_path)
     cluster.removed.add("n1")
     cluster.start("n1")
     child = cluster.processes["n1"]
     child.resume = lambda: (os.kill(child.pid, signal.SIGKILL), child.wait())  # The stop begins with this call.
-    asyncio.run(cluster.stop("n1"))
+    await cluster.stop("n1")
     cluster.removed.clear()
     cluster.note_ends()
     assert cluster.surprises == []

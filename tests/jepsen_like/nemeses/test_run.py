@@ -104,13 +104,13 @@ def test_a_fault_that_cannot_be_is_left_out_and_told(monkeypatch: pytest.MonkeyP
         (Packet.name, {"delay_ms": 0, "jitter_ms": 0, "loss": 0.2}, "on loopback packets can only be delayed"),
     ],
 )
-def test_a_run_names_each_fault_that_never_happened(name: str, detail: Detail, why: str) -> None:
+async def test_a_run_names_each_fault_that_never_happened(name: str, detail: Detail, why: str) -> None:
     """One has struck nothing, one was not planned, and one is impossible on this machine."""
     cluster = MagicMock(**{"is_running.return_value": False, "hosts.kind": "loopback"})
     told: list[str] = []
     run = Run(Plan(nemeses=[name, "partition", "power"]), print, impossible={"power": "it needs root rights"})
     run.nemeses = Nemeses(cluster, [[Planned(0.0, 0.01, name, detail)]], lambda: 1.0, lambda f, _: told.append(f))
-    asyncio.run(run.nemeses.run())
+    await run.nemeses.run()
     assert (told, run.nemeses.done) == (["fault", "skipped"], {})
     remark = run._own_verdict().remark
     assert f"`{name}` never happened: {why}" in remark

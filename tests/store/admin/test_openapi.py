@@ -89,12 +89,10 @@ def test_the_document_is_valid_openapi(api):
     OpenAPIV30SpecValidator(api).validate()
 
 
-def test_exactly_the_routes_of_the_server_are_described(api, tmp_path):
-    async def main():
-        async with serving(tmp_path, debug_faults=True) as served:
-            return {(route.method, route.resource.canonical) for route in served.server._runner.app.router.routes()}
-
-    assert {route for route in asyncio.run(main()) if route[0] != "HEAD"} == operations(api).keys()
+async def test_exactly_the_routes_of_the_server_are_described(api, tmp_path):
+    async with serving(tmp_path, debug_faults=True) as served:
+        routes = {(route.method, route.resource.canonical) for route in served.server._runner.app.router.routes()}
+    assert {route for route in routes if route[0] != "HEAD"} == operations(api).keys()
 
 
 def test_each_operation_has_a_role_a_summary_an_answer_and_errors(api):
@@ -181,16 +179,14 @@ async def test_the_node_makes_the_document_once_and_serves_others_meanwhile(api,
         (ChangeUnknown("why"), 504),
     ],
 )
-def test_each_outcome_is_described(api, tmp_path, error, status):
+async def test_each_outcome_is_described(api, tmp_path, error, status):
     async def fail(*arguments, **options):
         raise error
 
-    async def main():
-        async with serving(tmp_path) as served:
-            served.node.create = fail
-            return await conforming(api, served, "POST", "/v1/sessions/{session_id}/create", "/v1/sessions/s/create")
-
-    assert asyncio.run(main()) == status
+    async with serving(tmp_path) as served:
+        served.node.create = fail
+        answered = await conforming(api, served, "POST", "/v1/sessions/{session_id}/create", "/v1/sessions/s/create")
+    assert answered == status
 
 
 @pytest.mark.parametrize(
@@ -204,12 +200,9 @@ def test_each_outcome_is_described(api, tmp_path, error, status):
         (("POST", "/v1/table"), {"data": b" " * 70_000}, 413),
     ],
 )
-def test_each_refusal_of_the_server_is_described(api, tmp_path, request_, options, status):
-    async def main():
-        async with serving(tmp_path) as served:
-            return await conforming(api, served, *request_, **options)
-
-    assert asyncio.run(main()) == status
+async def test_each_refusal_of_the_server_is_described(api, tmp_path, request_, options, status):
+    async with serving(tmp_path) as served:
+        assert await conforming(api, served, *request_, **options) == status
 
 
 def statuses_at(api, node, socket, requests):

@@ -113,18 +113,14 @@ async def test_a_rejection_carries_the_session_as_it_stands(tmp_path: Path) -> N
         assert (body["session"]["owner"], body["session"]["state_version"]) == ("vpn-1", 1)
 
 
-def test_a_bug_of_the_node_is_a_500_without_its_details(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_bug_of_the_node_is_a_500_without_its_details(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The traceback goes to the node's log and not to the caller."""
-
-    async def main() -> None:
+    with caplog.at_level(logging.ERROR):
         async with serving(tmp_path) as served:
             served.node.failure = RuntimeError("secret detail")
             status, body = await served.call("POST", "/v1/sessions/s/create", {})
             assert (status, body["outcome"]) == (500, "error")
             assert "secret" not in str(body)
-
-    with caplog.at_level(logging.ERROR):
-        asyncio.run(main())
     assert "secret detail" in caplog.text
 
 
@@ -339,10 +335,9 @@ async def test_callers_beyond_the_bound_are_refused_while_the_others_go_on(tmp_p
     assert node.running_peak == 50
 
 
-def test_a_caller_who_hangs_up_does_no_harm(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_caller_who_hangs_up_does_no_harm(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A caller may hang up at any moment. The node finishes a complete request, and the log stays empty."""
-
-    async def main() -> None:
+    with caplog.at_level(logging.WARNING):
         node = FakeNode()
         node.hold = asyncio.Event()
         async with serving(tmp_path, node) as served:
@@ -359,9 +354,6 @@ def test_a_caller_who_hangs_up_does_no_harm(tmp_path: Path, caplog: pytest.LogCa
             await until(lambda: "s" in node.sessions)
             await until(lambda: served.server.connections == 0)
             assert (await served.call("GET", "/v1/sessions/s"))[0] == 200
-
-    with caplog.at_level(logging.WARNING):
-        asyncio.run(main())
     assert caplog.text == ""
 
 

@@ -1,7 +1,5 @@
 """A node tells when its certificate ends, wherever an operator may look."""
 
-import asyncio
-
 from raftstore import local_cluster
 
 
@@ -17,8 +15,8 @@ async def test_a_node_says_when_its_certificate_ends() -> None:
         assert ("certificate", True, f"expires on {end:%Y-%m-%d}") in node.ready()
 
 
-def test_a_node_says_whom_it_refuses_and_which_line_is_unclear(caplog) -> None:
-    async def main() -> None:
+async def test_a_node_says_whom_it_refuses_and_which_line_is_unclear(caplog) -> None:
+    with caplog.at_level("INFO", "raftstore.transport"):
         async with local_cluster(1) as nodes:
             node = nodes["vpn-1"]
             node.config.ca_path.with_name("revoked").write_text("alice, bob\n")
@@ -27,6 +25,3 @@ def test_a_node_says_whom_it_refuses_and_which_line_is_unclear(caplog) -> None:
             (problem,) = status["revoked_problems"]
             assert status["revoked"] == ["alice", "bob"] and "revoked: line 1: " in problem
             assert problem in caplog.text and "refuses the revoked certificates of alice, bob" in caplog.text
-
-    with caplog.at_level("INFO", "raftstore.transport"):
-        asyncio.run(main())

@@ -18,17 +18,17 @@ from tests.support.node_parts import ME, REQUESTS
 from tests.support.virtual_cluster import BINDING
 
 
-def test_a_drain_shares_the_sessions_among_the_live_nodes() -> None:
+async def test_a_drain_shares_the_sessions_among_the_live_nodes() -> None:
     """The node is marked as draining first, so that no new session comes."""
     node = SteppedNode()
     node.create(*"abcdefgh")
-    progress = asyncio.run(Drain(node).run(node.requests, None))
+    progress = await Drain(node).run(node.requests, None)
     assert node.kinds[0] == "drain"
     assert (progress["moved"], progress["failed"], progress["remaining"]) == (8, 0, 0)
     assert {node.rig.record(s).owner for s in "abcdefgh"} == {"vpn-2", "vpn-3"}
 
 
-def test_a_drain_spreads_sessions_that_move_at_the_same_time() -> None:
+async def test_a_drain_spreads_sessions_that_move_at_the_same_time() -> None:
     """All of them begin before the first one has moved."""
 
     class SlowNode(SteppedNode):
@@ -38,11 +38,11 @@ def test_a_drain_spreads_sessions_that_move_at_the_same_time() -> None:
 
     node = SlowNode()
     node.create("a", "b", "c", "d")
-    asyncio.run(Drain(node).run(node.requests, None))
+    await Drain(node).run(node.requests, None)
     assert sorted(node.rig.record(s).owner for s in "abcd") == ["vpn-2", "vpn-2", "vpn-3", "vpn-3"]
 
 
-def test_a_drain_moves_a_session_that_changed_meanwhile() -> None:
+async def test_a_drain_moves_a_session_that_changed_meanwhile() -> None:
     """The drain tries again with the new version."""
     node = SteppedNode()
     node.create("s")
@@ -54,26 +54,28 @@ def test_a_drain_moves_a_session_that_changed_meanwhile() -> None:
         return await node.execute(request)
 
     node.give_up = give_up
-    asyncio.run(Drain(node).run(node.requests, None))
+    await Drain(node).run(node.requests, None)
     assert node.kinds.count("freeze") == 2 and node.rig.record("s").owner == "vpn-3"
 
 
 @pytest.mark.parametrize("step", ["freeze", "transfer"])
-def test_a_drain_chooses_another_target_if_the_first_begins_to_drain(step: str) -> None:
+async def test_a_drain_chooses_another_target_if_the_first_begins_to_drain(step: str) -> None:
     node = SteppedNode()
     node.create("a", "b")
     node.before[step] = [("vpn-2", ops.drain)]
-    progress = asyncio.run(Drain(node).run(node.requests, None))
+    progress = await Drain(node).run(node.requests, None)
     assert (progress["moved"], progress["failed"]) == (2, 0)
     assert {node.rig.record(s).owner for s in "ab"} == {"vpn-3"}
 
 
 @pytest.mark.parametrize("is_resumed", [True, False])
-def test_a_drain_waits_for_a_session_that_is_just_arriving(is_resumed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_drain_waits_for_a_session_that_is_just_arriving(
+    is_resumed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Another node is drained at the same time. If the session stays frozen, it counts as failed."""
     node = SteppedNode()
     node.create("s")
-    asyncio.run(migrate(node, node.requests, "s", 1, "vpn-2", "MIGRATION", None))
+    await migrate(node, node.requests, "s", 1, "vpn-2", "MIGRATION", None)
     node.rig.by("vpn-2", ops.resume, "s", 3, BINDING)
     node.rig.by("vpn-2", ops.freeze, "s", 4, "DRAIN", ME)
     node.rig.by("vpn-2", ops.transfer, "s", 5)
@@ -89,22 +91,22 @@ def test_a_drain_waits_for_a_session_that_is_just_arriving(is_resumed: bool, mon
             await node.execute(node.requests.make(ops.resume, ("s", 6, BINDING)))
         return await running
 
-    progress = asyncio.run(main())
+    progress = await main()
     assert (progress["moved"], progress["failed"]) == (is_resumed, not is_resumed)
     assert (node.rig.record("s").owner != ME) == is_resumed
 
 
-def test_a_drain_needs_a_live_target() -> None:
+async def test_a_drain_needs_a_live_target() -> None:
     """Without a live target the node is not even marked as draining."""
     node = SteppedNode()
     node.create("s")
     node.dead = {"vpn-2", "vpn-3"}
     with pytest.raises(Rejected) as refused:
-        asyncio.run(Drain(node).run(node.requests, None))
+        await Drain(node).run(node.requests, None)
     assert refused.value.reason is Reason.NODE_NOT_LIVE and node.kinds == []
 
 
-def test_what_a_drain_could_not_move_is_counted_and_named() -> None:
+async def test_what_a_drain_could_not_move_is_counted_and_named() -> None:
     """The other sessions move. The progress shows the last problem."""
     node = SteppedNode()
     node.create("a", "b")
@@ -115,18 +117,18 @@ def test_what_a_drain_could_not_move_is_counted_and_named() -> None:
         return await node.execute(request)
 
     node.give_up = give_up
-    progress = asyncio.run(Drain(node).run(node.requests, None))
+    progress = await Drain(node).run(node.requests, None)
     assert progress["failed"] == 1 and progress["moved"] == 1
     assert progress["last_problem"] == "a: NOT_RELEASED"
 
 
-def test_sessions_that_cannot_move_keep_their_time() -> None:
+async def test_sessions_that_cannot_move_keep_their_time() -> None:
     """The drain reports how many sessions are left and when the last one ends. It ends none of them earlier."""
     node = SteppedNode()
     node.create("a", "b")
     assert node.rig.do(REQUESTS.renew("a", 1, 90_000, None)).reason is None
     emptying = StickyDrain(node)
-    progress = asyncio.run(emptying.run(node.requests, None))
+    progress = await emptying.run(node.requests, None)
     assert node.kinds == ["drain"]
     last_ms = node.rig.record("b").expires_at_ms
     assert last_ms > node.rig.record("a").expires_at_ms
@@ -150,7 +152,7 @@ async def test_sessions_that_cannot_move_are_ended_at_a_time_that_is_given() -> 
     assert {name: reason for name, _, reason in node.rig.news.fenced_log} == expected
 
 
-def test_sessions_that_fail_at_once_do_not_hold_up_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sessions_that_fail_at_once_do_not_hold_up_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a node with very many sessions would stall, and lose those that stay."""
     monkeypatch.setattr("raftstore.store.node.session_lists.SESSIONS_AT_ONCE", 1)
     node = SteppedNode()
@@ -163,5 +165,5 @@ def test_sessions_that_fail_at_once_do_not_hold_up_the_event_loop(monkeypatch: p
         raise Unavailable(Reason.NO_QUORUM)
 
     node.give_up = give_up
-    assert asyncio.run(Drain(node).run(node.requests, None))["failed"] == 2
+    assert (await Drain(node).run(node.requests, None))["failed"] == 2
     assert order[:3] == ["a", "other work", "b"]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import random
 import threading
@@ -171,7 +170,7 @@ def test_a_disk_that_hangs_does_not_hold_up_the_loop_that_receives_a_snapshot(tm
     rig.store.close()
 
 
-def test_a_node_starts_again_whatever_numbers_an_entry_held(tmp_path: Path) -> None:
+async def test_a_node_starts_again_whatever_numbers_an_entry_held(tmp_path: Path) -> None:
     """The log, and then a snapshot, hold the largest possible numbers. The node still serves after a restart."""
     config, last = config_in(tmp_path), ops.NUMBER_MAX
     long_ms = 31_536_000_000
@@ -205,5 +204,5 @@ def test_a_node_starts_again_whatever_numbers_an_entry_held(tmp_path: Path) -> N
             assert (await node.get("long")).owner == "vpn-1"
 
     for with_snapshot in (False, True):
-        asyncio.run(poison(with_snapshot=with_snapshot))
-        asyncio.run(serves(f"after-{with_snapshot}"))
+        await poison(with_snapshot=with_snapshot)
+        await serves(f"after-{with_snapshot}")

@@ -80,14 +80,12 @@ def test_the_cluster_begins_by_itself_and_only_once(tmp_path, size):
     assert cluster_id_of(config) == first
 
 
-def test_bootstrap_right_after_the_start_succeeds_at_every_node(tmp_path):
-    async def main(config):
-        async with running(config) as nodes:
-            maps = await asyncio.gather(*(node.bootstrap() for node in nodes))
-            assert {found.cluster_id for found in maps} == {await serve(nodes)}
-            assert await nodes[1].bootstrap() == maps[1]
-
-    asyncio.run(main(init(tmp_path)))
+async def test_bootstrap_right_after_the_start_succeeds_at_every_node(tmp_path):
+    config = init(tmp_path)
+    async with running(config) as nodes:
+        maps = await asyncio.gather(*(node.bootstrap() for node in nodes))
+        assert {found.cluster_id for found in maps} == {await serve(nodes)}
+        assert await nodes[1].bootstrap() == maps[1]
 
 
 def wiped(config):
@@ -123,17 +121,14 @@ def with_fewer_nodes(config):
 @pytest.mark.parametrize(
     "change", [wiped, copied_from_another_node, of_another_format, running_elsewhere, with_fewer_nodes]
 )
-def test_only_an_operator_begins_a_cluster_unless_all_marks_fit(tmp_path, caplog, change):
+async def test_only_an_operator_begins_a_cluster_unless_all_marks_fit(tmp_path, caplog, change):
     caplog.set_level("INFO")
-
-    async def main(configs):
-        async with running(*configs) as nodes:
-            await until(lambda: "does not bootstrap the cluster by itself" in caplog.text)
-            assert {node.status()["role"] for node in nodes} == {"new"}
-            await nodes[0].bootstrap()
-            await serve(nodes)
-
-    asyncio.run(main(change(init(tmp_path))))
+    configs = change(init(tmp_path))
+    async with running(*configs) as nodes:
+        await until(lambda: "does not bootstrap the cluster by itself" in caplog.text)
+        assert {node.status()["role"] for node in nodes} == {"new"}
+        await nodes[0].bootstrap()
+        await serve(nodes)
 
 
 def test_marks_that_come_back_begin_no_second_cluster(tmp_path):
@@ -192,13 +187,11 @@ def test_init_leaves_no_marks_for_sticky_nodes_or_several_machines(tmp_path, opt
     assert not (tmp_path / "data").exists()
 
 
-def test_every_kind_of_new_cluster_begins_at_the_highest_level(tmp_path):
-    async def main(config):
-        async with running(config) as nodes:
-            await serve(nodes)
-            assert {node.cluster_map().level for node in nodes} == {LEVEL_MAX}
-        for strategy in ("shared", "sticky"):
-            async with local_cluster(3, strategy=strategy) as local:
-                assert {node.cluster_map().level for node in local.values()} == {LEVEL_MAX}
-
-    asyncio.run(main(init(tmp_path)))
+async def test_every_kind_of_new_cluster_begins_at_the_highest_level(tmp_path):
+    config = init(tmp_path)
+    async with running(config) as nodes:
+        await serve(nodes)
+        assert {node.cluster_map().level for node in nodes} == {LEVEL_MAX}
+    for strategy in ("shared", "sticky"):
+        async with local_cluster(3, strategy=strategy) as local:
+            assert {node.cluster_map().level for node in local.values()} == {LEVEL_MAX}

@@ -121,7 +121,7 @@ def test_without_a_leader_nothing_was_changed() -> None:
     assert refused.value.reason is Reason.NO_QUORUM
 
 
-def test_a_founder_that_was_not_ready_is_told_again_to_begin() -> None:
+async def test_a_founder_that_was_not_ready_is_told_again_to_begin() -> None:
     """It ignores the order until it is connected with all others, and this node cannot know whether it is."""
     node = Asking(LOST)
     orders: list[str] = []
@@ -133,7 +133,7 @@ def test_a_founder_that_was_not_ready_is_told_again_to_begin() -> None:
 
     node.machine.cluster_map = None
     node.core.membership = SimpleNamespace(why_no_bootstrap=lambda: None, bootstrap=bootstrap)
-    assert asyncio.run(cluster_changes.bootstrap(node.core, "somebody")) == FIRST
+    assert await cluster_changes.bootstrap(node.core, "somebody") == FIRST
 
 
 def without_applied_map(problem: str, *, has_begun: bool, in_log: ClusterMap | None = None) -> Asking:
@@ -147,25 +147,21 @@ def without_applied_map(problem: str, *, has_begun: bool, in_log: ClusterMap | N
     return node
 
 
-def test_a_cluster_begins_only_once() -> None:
+async def test_a_cluster_begins_only_once() -> None:
     """A second order succeeds and orders nothing, even at a node that has no majority since its start."""
-    assert asyncio.run(cluster_changes.bootstrap(Asking(LOST).core, "somebody")) == FIRST
+    assert await cluster_changes.bootstrap(Asking(LOST).core, "somebody") == FIRST
     node = without_applied_map("it belongs to a cluster already", has_begun=True, in_log=FIRST)
-    assert asyncio.run(cluster_changes.bootstrap(node.core, "somebody")) == FIRST
+    assert await cluster_changes.bootstrap(node.core, "somebody") == FIRST
 
 
-def test_a_node_that_is_about_to_hear_of_the_cluster_waits_for_it() -> None:
+async def test_a_node_that_is_about_to_hear_of_the_cluster_waits_for_it() -> None:
     """The founder may have begun a moment ago."""
     node = without_applied_map("a belongs to a cluster already", has_begun=True)
-
-    async def main() -> ClusterMap:
-        asyncio.get_running_loop().call_soon(setattr, node.machine, "cluster_map", FIRST)
-        return await cluster_changes.bootstrap(node.core, "somebody")
-
-    assert asyncio.run(main()) == FIRST
+    asyncio.get_running_loop().call_soon(setattr, node.machine, "cluster_map", FIRST)
+    assert await cluster_changes.bootstrap(node.core, "somebody") == FIRST
 
 
 @pytest.mark.parametrize(("problem", "has_begun"), [("a belongs to a cluster already", True), ("4 votes", False)])
-def test_a_node_outside_of_any_cluster_says_why_none_can_begin(problem: str, has_begun: bool) -> None:
+async def test_a_node_outside_of_any_cluster_says_why_none_can_begin(problem: str, has_begun: bool) -> None:
     with pytest.raises(Unavailable, match=problem):
-        asyncio.run(cluster_changes.bootstrap(without_applied_map(problem, has_begun=has_begun).core, "somebody"))
+        await cluster_changes.bootstrap(without_applied_map(problem, has_begun=has_begun).core, "somebody")

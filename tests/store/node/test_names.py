@@ -1,7 +1,5 @@
 """The audit trail of every node says for whom a node has asked, through all steps of a longer procedure."""
 
-import asyncio
-
 import pytest
 
 from raftstore import local_cluster
@@ -9,7 +7,7 @@ from raftstore.errors import InvalidArgument
 from tests.support.virtual_cluster import BINDING
 
 
-def test_every_step_names_whoever_has_asked() -> None:
+async def test_every_step_names_whoever_has_asked() -> None:
     """Without a name, the node's own program has asked. A hand-over names the node that wants the session."""
 
     async def main() -> list[tuple[str, str, str | None]]:
@@ -31,7 +29,7 @@ def test_every_step_names_whoever_has_asked() -> None:
                     return found
         raise AssertionError
 
-    assert asyncio.run(main()) == [
+    assert await main() == [
         ("SessionCreated", "vpn-1", None),
         ("Frozen", "vpn-1", "alice"),
         ("OwnerChanged", "vpn-1", "alice"),

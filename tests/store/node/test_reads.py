@@ -127,7 +127,7 @@ async def test_a_call_does_not_wait_for_ever_for_a_node_that_stands_still(
         node._bridge.inbox.post = post  # type: ignore[method-assign]
 
 
-def test_a_node_that_stands_still_takes_a_bounded_number_of_requests(tmp_path: Path) -> None:
+async def test_a_node_that_stands_still_takes_a_bounded_number_of_requests(tmp_path: Path) -> None:
     """Operations, coroutines and quick questions count alike. The node takes requests again when its loop turns."""
     stands, may_go_on = threading.Event(), threading.Event()
 
@@ -135,7 +135,7 @@ def test_a_node_that_stands_still_takes_a_bounded_number_of_requests(tmp_path: P
         stands.set()
         may_go_on.wait(PATIENCE_S)
 
-    async def main() -> None:
+    try:
         async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
             node._bridge.loop.call_soon_threadsafe(stand_still)
             await until(stands.is_set)
@@ -150,8 +150,5 @@ def test_a_node_that_stands_still_takes_a_bounded_number_of_requests(tmp_path: P
             may_go_on.set()
             await asyncio.gather(*taken, return_exceptions=True)
             assert await node.list_sessions() is not None
-
-    try:
-        asyncio.run(main())
     finally:
         may_go_on.set()

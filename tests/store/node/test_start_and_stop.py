@@ -201,15 +201,14 @@ async def test_a_disk_that_fails_during_a_stop_is_reported_and_stops_nobody(tmp_
         assert (await again.get("s")).state_version == 1
 
 
-def test_a_disk_that_hangs_during_a_stop_keeps_nobody_from_stopping(
+async def test_a_disk_that_hangs_during_a_stop_keeps_nobody_from_stopping(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The directory stays locked, because the write that hangs may still complete."""
     monkeypatch.setattr(worker, "CLOSE_MAX_S", 0.1)
     monkeypatch.setattr("raftstore.store.node.runtime.STOP_STEP_MS", 100)
     answers = threading.Event()
-
-    async def main() -> None:
+    try:
         disk = DiskThatFails()
         node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True, environment=Environment(disk=lambda: disk))
         await node.start()
@@ -218,14 +217,11 @@ def test_a_disk_that_hangs_during_a_stop_keeps_nobody_from_stopping(
         await node.stop()
         with pytest.raises(StorageError, match="in use"):
             await LocalNode(node.config, "vpn-1", insecure=True).start(wait_ms=None)
-
-    try:
-        asyncio.run(main())
     finally:
         answers.set()
 
 
-def test_readers_of_audit_files_that_hang_keep_nobody_from_stopping(
+async def test_readers_of_audit_files_that_hang_keep_nobody_from_stopping(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They wait for one thread of their own, and leave those to the node that its event loop has."""
@@ -236,7 +232,8 @@ def test_readers_of_audit_files_that_hang_keep_nobody_from_stopping(
         answers.wait()
         return iter(())
 
-    async def main() -> None:
+    monkeypatch.setattr(AuditTrail, "read", read)
+    try:
         async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
             node._runtime.core.replica.recent_events = RecentEvents()
             readers = [asyncio.ensure_future(anext(node.events())) for _ in range(40)]
@@ -247,10 +244,6 @@ def test_readers_of_audit_files_that_hang_keep_nobody_from_stopping(
             for reader in readers:
                 with pytest.raises(Unavailable):
                     await reader
-
-    monkeypatch.setattr(AuditTrail, "read", read)
-    try:
-        asyncio.run(main())
     finally:
         answers.set()
 

@@ -44,7 +44,7 @@ def three_nodes(directory: Path, **settings) -> ClusterConfig:
     return ClusterConfig.from_dict(data, base_dir=directory)
 
 
-def test_the_answers_of_a_shared_cluster_have_the_declared_keys_and_types(tmp_path):
+async def test_the_answers_of_a_shared_cluster_have_the_declared_keys_and_types(tmp_path):
     config = three_nodes(tmp_path)
 
     async def main():
@@ -63,7 +63,7 @@ def test_the_answers_of_a_shared_cluster_have_the_declared_keys_and_types(tmp_pa
             for node in nodes:
                 await node.stop()
 
-    statuses = asyncio.run(main())
+    statuses = await main()
     assert statuses[0]["last_event_ms"]["made_up"] <= statuses[0]["wall_ms"]
     for status in statuses:
         assert status.keys() == Status.__annotations__.keys() - GatewayStatus.__annotations__.keys()
@@ -72,13 +72,10 @@ def test_the_answers_of_a_shared_cluster_have_the_declared_keys_and_types(tmp_pa
         assert served <= {metric.name for metric in describe_metrics()}  # The manual lists these.
 
 
-def test_the_status_of_a_draining_sticky_node_has_the_declared_keys_and_types(tmp_path):
-    async def main():
-        async with LocalNode(three_nodes(tmp_path, strategy="sticky"), "vpn-1", insecure=True) as node:
-            await node.drain()
-            return node.status()
-
-    status = asyncio.run(main())
+async def test_the_status_of_a_draining_sticky_node_has_the_declared_keys_and_types(tmp_path):
+    async with LocalNode(three_nodes(tmp_path, strategy="sticky"), "vpn-1", insecure=True) as node:
+        await node.drain()
+        status = node.status()
     assert status["drain"] is not None
     assert conforms(status, Status)
 

@@ -1,6 +1,5 @@
 """A session carries a small value for its next owner, and only those who may steer the session see it."""
 
-import asyncio
 import copy
 import logging
 import pickle
@@ -67,12 +66,9 @@ async def test_a_session_that_begins_again_has_only_the_value_of_that_call():
                 await node.create("t", value=wrong)
 
 
-def test_as_a_tuple_a_session_with_a_value_is_like_any_other():
-    async def main():
-        async with local_cluster(1) as nodes:
-            return await nodes["vpn-1"].create("s", value=KEY)
-
-    session = asyncio.run(main())
+async def test_as_a_tuple_a_session_with_a_value_is_like_any_other():
+    async with local_cluster(1) as nodes:
+        session = await nodes["vpn-1"].create("s", value=KEY)
     plain = Session(*session)
     assert (len(session), session, repr(session), plain.value) == (14, plain, repr(plain), None)
     copies = session._replace(epoch=9), copy.copy(session), pickle.loads(pickle.dumps(session))

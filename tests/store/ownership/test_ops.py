@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 from typing import Any
 
@@ -107,7 +106,7 @@ def test_the_bounds_themselves_are_allowed(field: ops.Field, values: list[Any]) 
         field.validate(value)
 
 
-def test_the_methods_of_a_session_take_the_fields_of_their_operations() -> None:
+async def test_the_methods_of_a_session_take_the_fields_of_their_operations() -> None:
     """`SessionOps` passes the arguments on by position, so each method must take them in the order of the fields."""
 
     class Told(SessionOps):
@@ -120,7 +119,7 @@ def test_the_methods_of_a_session_take_the_fields_of_their_operations() -> None:
         given = {name: f"the {name}" for name in inspect.signature(method).parameters}
         if name == "attach":
             given["create"] = False  # The method checks this one itself.
-        assert asyncio.run(method(**given)) == (ops.revive_with_value if name == "create" else op, given)
+        assert await method(**given) == (ops.revive_with_value if name == "create" else op, given)
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 70_000])

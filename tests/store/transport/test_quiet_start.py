@@ -19,7 +19,7 @@ from tests.support.links import NOWHERE, QUICK, make, running
     ("event", "warning"),
     [(LinkEvent.HANDSHAKE_ABORTED, "ended before the first message"), (LinkEvent.DIAL_FAILED, "cannot reach")],
 )
-def test_a_failure_is_a_warning_only_if_it_lasts(caplog, monkeypatch, event, warning):
+async def test_a_failure_is_a_warning_only_if_it_lasts(caplog, monkeypatch, event, warning):
     now_ns = 0
     monkeypatch.setattr(SystemClock, "now_ns", lambda self: now_ns)
 
@@ -40,4 +40,4 @@ def test_a_failure_is_a_warning_only_if_it_lasts(caplog, monkeypatch, event, war
 
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.setblocking(False)
-        asyncio.run(main(server))
+        await main(server)

@@ -74,15 +74,15 @@ def program(tmp_path, text):
     return str(path)
 
 
-def test_the_program_gets_address_node_and_epoch_and_its_output_reaches_no_message(tmp_path, capfd):
+async def test_the_program_gets_address_node_and_epoch_and_its_output_reaches_no_message(tmp_path, capfd):
     path = program(tmp_path, '#!/bin/sh\necho "$@" secret\nexit $3\n')
-    asyncio.run(run_announce_program(path, "192.0.2.1", "vpn-1", 0))
+    await run_announce_program(path, "192.0.2.1", "vpn-1", 0)
     with pytest.raises(CommandError, match="announce failed with exit status 7") as failed:
-        asyncio.run(run_announce_program(path, "192.0.2.1", "vpn-1", 7))
+        await run_announce_program(path, "192.0.2.1", "vpn-1", 7)
     assert "secret" not in str(failed.value)
     assert capfd.readouterr().out == "192.0.2.1 vpn-1 0 secret\n192.0.2.1 vpn-1 7 secret\n"
     with pytest.raises(CommandError, match="announce cannot be started: No such file"):
-        asyncio.run(run_announce_program(program(tmp_path, "#!/no/such/shell\n"), "192.0.2.1", "vpn-1", 1))
+        await run_announce_program(program(tmp_path, "#!/no/such/shell\n"), "192.0.2.1", "vpn-1", 1)
 
 
 async def test_the_program_is_told_whether_a_run_is_a_repetition(tmp_path):
