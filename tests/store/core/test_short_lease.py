@@ -195,3 +195,23 @@ def test_a_short_lease_that_the_network_cannot_keep_is_refused():
 def test_a_short_lease_must_fit_the_logged_one(short_lease_ms):
     with pytest.raises(ConfigError, match=r"short_lease_ms.*between 100 and half of lease_ttl_ms"):
         make_config(timing={"lease_ttl_ms": LOGGED_MS, "short_lease_ms": short_lease_ms})
+
+
+@pytest.mark.parametrize("sender", ["own", "for another process", "of another cluster"])
+def test_a_promise_counts_only_for_this_process_and_from_this_cluster(sender):
+    """The timestamp in a foreign promise is from another clock. Here it is an hour ahead of the holder's."""
+    holder, voters = one_and_others(settled_world(1), is_leader=False)
+    core = holder.cor
+    before_ns = core.short_lease.pulses.until_ns()
+    promise = {
+        "type": "pulse_response",
+        "incarnation": core.incarnation + (sender == "for another process"),
+        "sent_ns": core.clock.now_ns() + 3_600_000 * MS,
+        "lease": 1,
+        "is_promised": 1,
+    }
+    for voter in voters:
+        if sender == "of another cluster":
+            core.raft.peers[voter.node_id].cluster_id = "another"
+        core.short_lease.receive(voter.node_id, promise)
+    assert (core.short_lease.pulses.until_ns() > before_ns) == (sender == "own")
