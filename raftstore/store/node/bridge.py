@@ -31,6 +31,7 @@ Deliver = Callable[[Any], None]
 
 INBOX_MAX = 65_536  # So many requests may wait for the node's loop. The next one is refused with OVERLOADED.
 CALL_WAIT_S = 10.0  # how long `Bridge.call` waits for the node's thread
+CLOSE_GRACE_S = 0.5  # how long `Bridge.close` lets pending tasks notice that the node has stopped
 
 
 class Inbox:
@@ -189,7 +190,7 @@ class Bridge:
     async def close(self) -> None:
         """End the node's thread, if it has one, and answer everybody who still waits."""
         if self._thread is not None:
-            self._thread.stop()
+            self._thread.stop(CLOSE_GRACE_S)
             await asyncio.wrap_future(self._thread.ended)
 
     def _answer_all(self, _ended: ThreadFuture[None]) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftstore import ops
+from raftstore import Node, ops
 from raftstore.errors import OutcomeUnknown, StorageError, Unavailable
 from raftstore.local import LocalNode
 from raftstore.store.audit.trail import AuditTrail
@@ -304,3 +304,15 @@ def test_the_api_is_imported_before_the_node_runs(tmp_path: Path) -> None:
         "print('aiohttp' in sys.modules, raftstore.Node(config, 'vpn-1', api=True) and 'aiohttp' in sys.modules)"
     )
     assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True) == "False True\n"
+
+
+async def test_a_stop_lets_waiting_calls_finish_before_it_closes_the_loop(tmp_path: Path) -> None:
+    """A task that is still pending when its loop closes makes asyncio log "Task was destroyed but it is pending"."""
+    node = Node(config_in(tmp_path), "vpn-1", insecure=True)  # Nobody bootstraps it, so it never becomes ready.
+    await node.start(wait_ms=None)
+    waiting = asyncio.create_task(node.wait_ready(60_000))
+    await asyncio.sleep(0)  # The call reaches the node's loop before the stop does.
+    await node.stop()
+    with pytest.raises(Unavailable):
+        await waiting
+    assert asyncio.all_tasks(node._bridge.loop) == set()
