@@ -31,7 +31,7 @@ def test_a_fit_machine_has_no_problem_and_stays_as_it_is(host: Namespace, config
     ("fault", "name", "words"),
     [
         ("ip link del eth0", "devices", "there is no network device eth0"),
-        ("ip link add wg0 type bridge", "devices", "wg0 exists already"),
+        ("ip link add wg0 type bridge", "devices", "wg0 already exists"),
         ("umount /sys/fs/bpf; mount -t tmpfs tmpfs /sys/fs/bpf", "eBPF", "is not a bpffs"),
         ("tc qdisc add dev eth0 ingress", "eBPF", "clsact"),
         ("ip address del 10.20.0.2/16 dev eth1", "address", "needs 10.20.0.2, which this machine does not have"),

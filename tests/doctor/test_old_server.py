@@ -174,4 +174,4 @@ def test_a_port_without_the_servers_device_may_be_that_of_its_container(machine)
 def test_a_device_of_another_server_stays_in_the_way(machine):
     machine.start()
     machine.file.write_text(machine.file.read_text().replace(KEY, new_key()))
-    assert [check for check in machine.forecast() if "wg0 exists already" in check.detail]
+    assert [check for check in machine.forecast() if "wg0 already exists" in check.detail]
