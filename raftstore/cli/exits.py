@@ -15,6 +15,7 @@ from typing import IO, Any
 
 import click
 
+from raftstore.cli.help import TaskGroup
 from raftstore.client import CertificateEnded, Forbidden, NoAnswer, Unreachable
 from raftstore.errors import (
     ChangeUnknown,
@@ -76,7 +77,7 @@ class Failure(click.ClickException):
         click.echo(f"raftstore: {self.message}", err=True, file=file)
 
 
-class Commands(click.Group):
+class Commands(TaskGroup):
     """The group of all commands. It turns the errors that raftstore raises on purpose into a Failure.
 
     Any other error is a bug in raftstore and shows its traceback.

@@ -6,6 +6,7 @@ Each subcommand lives in a module of its own, which is imported only when somebo
 from __future__ import annotations
 
 from importlib import import_module
+from itertools import chain
 from typing import Any
 
 import click
@@ -43,93 +44,105 @@ class LazyCommand(click.Command):
         return command.make_context(info_name, args, parent, **extra)
 
 
-COMMANDS = (
-    LazyCommand("audit", "raftstore.cli.audit", "Read or verify the trail of ownership changes and refusals."),
-    LazyCommand("bootstrap", "raftstore.cli.member", "Bootstrap a new cluster, once in its life."),
-    LazyCommand("bundle", "raftstore.cli.install", "Write one file for each machine, with all that its node needs."),
-    LazyCommand("cert", "raftstore.cli.cert", "Issue and revoke certificates of the cluster."),
-    LazyCommand("config", "raftstore.cli.config", "Check the configuration, and change the shared settings."),
-    LazyCommand("demo", "raftstore.cli.demo.command", "Break a cluster of three real nodes and see what it promises."),
-    LazyCommand("doctor", "raftstore.cli.doctor", "Examine whether this machine can run its node."),
-    LazyCommand("drain", "raftstore.cli.node", "Move all sessions off a node before you stop it."),
-    LazyCommand(
-        "example", "raftstore.cli.example", "Print a file to copy, such as the systemd unit or the alert rules."
+TASKS = {
+    "Everyday use": (
+        LazyCommand("status", "raftstore.cli.status", "Show the state of every node, and any problems."),
+        LazyCommand("wireguard", "raftstore.cli.wireguard", "Add, list, change and remove WireGuard clients."),
+        LazyCommand("page", "raftstore.cli.page", "Watch the cluster in your browser."),
     ),
-    LazyCommand("failover", "raftstore.cli.node", "Take over all sessions of a node that is gone."),
-    LazyCommand("init", "raftstore.cli.init", "Write the configuration and certificates of a new cluster."),
-    LazyCommand("install", "raftstore.cli.install", "Make this machine the node of a bundle, and start it."),
-    LazyCommand("leader", "raftstore.cli.node", "Hand the cluster's leadership to another node."),
-    LazyCommand("member", "raftstore.cli.member", "Add, remove and replace nodes while the cluster serves."),
-    LazyCommand("openapi", "raftstore.cli.openapi", "Print the description of the HTTP API, for client generators."),
-    LazyCommand("outcome", "raftstore.cli.node", "Show what became of an operation whose outcome was unknown."),
-    LazyCommand("page", "raftstore.cli.page", "Watch the cluster in your browser."),
-    LazyCommand("recover", "raftstore.cli.snapshot", "Go on from one node after the others are gone for good."),
-    LazyCommand("route", "raftstore.cli.route", "Show which node to ask about a session."),
-    LazyCommand("run", "raftstore.cli.run", "Run one node in the foreground."),
-    LazyCommand("session", "raftstore.cli.session", "Look at sessions, and create, move or end them."),
-    LazyCommand("snapshot", "raftstore.cli.snapshot", "Save the state of a cluster to a file, and restore it."),
-    LazyCommand("status", "raftstore.cli.status", "Show the state of every node, and what needs attention."),
-    LazyCommand("undrain", "raftstore.cli.node", "Let a drained node take sessions again."),
-    LazyCommand("uninstall", "raftstore.cli.install", "Remove the node from this machine, and keep its data."),
-    LazyCommand("upgrade", "raftstore.cli.upgrade", "Convert the data of the first release."),
-    LazyCommand("wal", "raftstore.cli.wal", "Look into the data directory of a node, even while it runs."),
-    LazyCommand("wireguard", "raftstore.cli.wireguard", "Add, show, move and remove clients of WireGuard gateways."),
+    "Set up a cluster": (
+        LazyCommand("demo", "raftstore.cli.demo.command", "Watch three local nodes survive faults."),
+        LazyCommand("init", "raftstore.cli.init", "Write a new cluster's configuration and certificates."),
+        LazyCommand("install", "raftstore.cli.install", "Install a node's bundle on this machine, and start the node."),
+        LazyCommand("bootstrap", "raftstore.cli.member", "Form a new cluster from its running nodes."),
+        LazyCommand("doctor", "raftstore.cli.doctor", "Check whether this machine can run its node."),
+        LazyCommand("run", "raftstore.cli.run", "Run one node in the foreground."),
+    ),
+    "Maintain a cluster": (
+        LazyCommand("drain", "raftstore.cli.node", "Move all sessions off a node before you stop it."),
+        LazyCommand("undrain", "raftstore.cli.node", "Let a drained node take sessions again."),
+        LazyCommand("config", "raftstore.cli.config", "Check the configuration, and change shared settings."),
+        LazyCommand("member", "raftstore.cli.member", "Add, remove and replace nodes without downtime."),
+        LazyCommand("cert", "raftstore.cli.cert", "Issue, renew and revoke certificates."),
+        LazyCommand("bundle", "raftstore.cli.install", "Pack each node's files for `install`."),
+        LazyCommand("example", "raftstore.cli.example", "Print a sample file, such as the alert rules."),
+        LazyCommand("uninstall", "raftstore.cli.install", "Remove the node from this machine, but keep its data."),
+    ),
+    "Back up, recover and investigate": (
+        LazyCommand("snapshot", "raftstore.cli.snapshot", "Back up the cluster's state to a file, or restore it."),
+        LazyCommand("failover", "raftstore.cli.node", "Take over all sessions of a failed node."),
+        LazyCommand("recover", "raftstore.cli.snapshot", "Rebuild the cluster from one surviving node."),
+        LazyCommand("audit", "raftstore.cli.audit", "Read or verify the audit trail."),
+    ),
+    "For developers, and rarely needed": (
+        LazyCommand("session", "raftstore.cli.session", "Inspect, create, move and terminate sessions."),
+        LazyCommand("route", "raftstore.cli.route", "Show which node to ask about a session."),
+        LazyCommand("outcome", "raftstore.cli.node", "Look up an operation whose outcome was unknown."),
+        LazyCommand("leader", "raftstore.cli.node", "Transfer leadership to another node."),
+        LazyCommand("wal", "raftstore.cli.wal", "Inspect a node's write-ahead log and data directory."),
+        LazyCommand("openapi", "raftstore.cli.openapi", "Print the OpenAPI description of the HTTP API."),
+        LazyCommand("upgrade", "raftstore.cli.upgrade", "Convert data written by the first release."),
+    ),
+}
+COMMANDS = (
+    *chain.from_iterable(TASKS.values()),
     LazyCommand("bench", "raftstore.compat.cli_bench", "Deprecated.", hidden=True),
     LazyCommand("mapping", "raftstore.compat.cli_mapping", "Deprecated.", hidden=True),
 )
+
+EPILOG = """\
+\b
+Start a cluster on this machine:
+  raftstore init mycluster && cd mycluster
+  raftstore run --node vpn-1    # then vpn-2 and vpn-3, in other terminals
+
+\b
+Start a cluster on three machines:
+  raftstore init gw --host gw1 --host gw2 --host gw3 && cd gw
+  ssh gw1 sudo raftstore install - < vpn-1.bundle    # for each machine
+  raftstore bootstrap
+
+\b
+Create a session, move it, and see who owns it:
+  raftstore session create alice --ttl 1h --node vpn-1
+  raftstore session migrate alice --expected-version 1 --to vpn-2
+  raftstore session explain alice
+
+These commands work on local files and need no running node: init, doctor, config check, route, wal, snapshot inspect,
+snapshot restore, recover, upgrade, cert (except revoke, forget and rotate-ca), and audit (except tail, and only if the
+audit files are on this machine).
+
+\b
+Exit status:
+  0  Success.
+  1  An error. The message says what to do.
+  2  A mistake in the command line or in cluster.conf. Nothing was done.
+  3  The node could not prove that it has a majority. Nothing was done.
+  4  The cluster rejected the operation.
+  5  The outcome is unknown. Look it up later with `raftstore outcome`.
+  6  status: the cluster serves, but something needs attention.
+     audit: the answer is valid, but not all nodes could confirm it.
+     wireguard probe: the handshake succeeded, but a ping got no reply.
+     wireguard import: some peers were skipped.
+  75 run: the gateway gave up, possibly for a temporary reason. Restart it.
+"""
 
 
 @click.group(
     cls=Commands,
     commands=COMMANDS,
+    tasks={heading: [command.name for command in commands] for heading, commands in TASKS.items()},
+    epilog=EPILOG,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110, "show_default": True},
 )
 @click.version_option(
     __version__, prog_name="raftstore", message="%(prog)s, version %(version)s" + " (compiled)" * IS_COMPILED
 )
 def main() -> None:
-    """Run and operate nodes that agree on which VPN gateway owns a session.
-
-    Three or five nodes form a cluster, and the cluster gives each session exactly one owner. Most commands ask a
-    running node through its API. These need no running node, because they work with files on this machine: init,
-    doctor, config check, cert, route, wal, audit, snapshot inspect, snapshot restore, recover and upgrade. Of these
-    groups, cert revoke, cert forget, cert rotate-ca and audit tail ask nodes, and so do audit owner, verify and head if
-    no audit files are here.
+    """Run and operate a cluster of VPN gateways in which each session has exactly one owner.
 
     \b
-    See it work, in less than a minute:
-      raftstore demo
-      raftstore demo --wireguard        # a download goes on although its VPN gateway is killed; needs root rights
-
-    \b
-    Start a cluster on this machine:
-      raftstore init mycluster && cd mycluster
-      raftstore run --node vpn-1        # then vpn-2 and vpn-3, each in a terminal of its own
-      raftstore status --watch
-
-    \b
-    Start a cluster on three machines:
-      raftstore init gw --host gw1 --host gw2 --host gw3 && cd gw
-      ssh gw1 sudo raftstore install - < vpn-1.bundle        # and so on for each machine
-      raftstore bootstrap
-
-    \b
-    Create a session, move it, and see who owns it:
-      raftstore session create alice --ttl 1h --node vpn-1
-      raftstore session migrate alice --expected-version 1 --to vpn-2 --node vpn-1
-      raftstore session explain alice
-
-    \b
-    Exit status:
-      0  It worked.
-      1  There was an error. The message says what to do.
-      2  The command line or cluster.conf has a mistake, so nothing was done.
-      3  The node could not prove that it has a majority, so nothing was done.
-      4  The operation was rejected, so it was not done.
-      5  The outcome is unknown. `raftstore outcome` tells it later.
-      6  From `raftstore status`: the cluster serves, but a node or some sessions need you.
-         From `raftstore audit`: the answer holds, but not all nodes could confirm it.
-         From `raftstore wireguard probe`: the handshake has passed, but a ping was not answered.
-         From `raftstore wireguard import`: some peers were left out.
-      75 Only from `raftstore run`: the gateway has given up for a reason that may pass. Start it again.
+      raftstore demo                   # see it work, in under a minute
+      raftstore status                 # is everything healthy?
+      raftstore wireguard add alice    # add a VPN client
     """

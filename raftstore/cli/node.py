@@ -75,8 +75,8 @@ def undrain(target: Target) -> None:
     """
     if target.node_id is None:
         raise click.UsageError("Say with --node ID which node shall take sessions again.")
-    done = asyncio.run(undrain_node(target, target.node_id))
-    show(target.output, done, f"{target.node_id} takes sessions again")
+    done = asyncio.run(undrain_node(target, target.node_id, progress=print_progress))
+    show(target.output, done, f"{target.node_id} is not draining")
 
 
 @click.command()

@@ -27,7 +27,7 @@ from raftstore.cli.target import STDIN, Option, Target, api_command
 from raftstore.client import Client, Forbidden, Placed
 from raftstore.config import NodeConfig
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected
-from raftstore.manage.views import NOT_IN_FILE, Unanswered
+from raftstore.manage.views import NOT_IN_FILE, Unanswered, View, is_lost_to_majority
 from raftstore.ops import NUMBER_MAX, SESSION_VALUE_BYTES_MAX, is_id
 from raftstore.status import Explanation, SessionJson
 from raftstore.system.durations import format_exact_duration
@@ -402,7 +402,7 @@ def _ask_owner(
             owner = found.get("owner")
             if owner not in (None, found.get("node"), avoid):
                 with suppress(Forbidden):  # A gateway's certificate is good at one node only. Nothing has happened.
-                    if node := await _if_it_answers(target, str(owner)):
+                    if node := await _if_it_answers(target, client, str(owner)):
                         async with target.client(node) as at_owner:
                             return await work(at_owner)
             return await work(client)
@@ -410,10 +410,16 @@ def _ask_owner(
     return asyncio.run(run())
 
 
-async def _if_it_answers(target: Target, owner: str) -> NodeConfig | None:
+async def _if_it_answers(target: Target, client: Client, owner: str) -> NodeConfig | None:
     """Return the owner's table in cluster.conf. If it cannot be asked from here, say why and return None."""
     node = target.config.node(owner) if owner in target.config.node_ids else None
-    status = Unanswered(NOT_IN_FILE) if node is None else await target.status_of(node)
+    status: View
+    if node is None:
+        status = Unanswered(NOT_IN_FILE)
+    elif target.status_timeout_s is None and is_lost_to_majority(owner, [await client.status()]):
+        status = (await target.ask_all())[owner]  # This waits only briefly for a lost node.
+    else:
+        status = await target.status_of(node)
     if not isinstance(status, Unanswered):
         return node
     advice = "" if target.config.is_sticky else " If it is gone, `raftstore status` says how to take its sessions over."

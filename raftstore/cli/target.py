@@ -116,6 +116,8 @@ def common_options(*options: Option) -> Callable[[Callable[..., None]], Callable
     def decorate(function: Callable[..., None]) -> Callable[..., None]:
         def run(**arguments: Any) -> None:
             common = {field.name: arguments.pop(field.name) for field in fields(Target) if field.name in arguments}
+            if click.get_current_context().get_parameter_source("timeout_s") is ParameterSource.COMMANDLINE:
+                common["status_timeout_s"] = common.get("timeout_s")
             function(Target(**common), **arguments)
 
         command: Callable[..., None] = functools.wraps(function)(run)

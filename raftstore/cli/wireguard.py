@@ -10,6 +10,7 @@ from collections.abc import Callable
 import click
 
 from raftstore.cli.empty_values import MayBeEmpty
+from raftstore.cli.help import TaskGroup
 from raftstore.cli.output import console, print_progress, show
 from raftstore.cli.target import Option, Target, api_command, file_or_stdin
 from raftstore.cli.wireguard_files import export, import_
@@ -38,7 +39,14 @@ from raftstore.wireguard.server_files.reading import read_key_file
 WHITE, BLACK = 231, 232  # of the 256 colours, because a terminal's theme may give the first 16 any look
 
 
-@click.group()
+@click.group(
+    cls=TaskGroup,
+    tasks={
+        "Manage clients": ("add", "list", "show", "set", "disable", "enable", "remove"),
+        "Test and operate the VPN": ("probe", "move", "client-settings", "rotate-key"),
+        "Migrate from or to a plain WireGuard server": ("import", "export"),
+    },
+)
 def wireguard() -> None:
     """Manage the clients of WireGuard gateways.
 

@@ -1,7 +1,10 @@
-"""How to reach a running cluster: from cluster.conf to a client of the right node.
+"""Reaches a running cluster: from cluster.conf to a client for the right node.
 
-Unless the caller names a node, this takes the first one that is ready, in the order of cluster.conf. Every such node
-can answer for the cluster. If only the owner may do something, any other node refuses and names the owner.
+Unless the caller names a node, the first ready node in cluster.conf is used, because any ready node can answer for the
+cluster. If only the owner may do something, the other nodes refuse and name the owner.
+
+A machine that is powered off looks exactly like a slow one, so only the other nodes can tell them apart. A node that
+the majority has lost gets a short grace period, and every other node gets the full timeout.
 """
 
 from __future__ import annotations
@@ -10,12 +13,13 @@ import asyncio
 import errno
 import functools
 import os
-from collections.abc import AsyncIterator
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
 from raftstore.client import CertificateEnded, Forbidden, Unreachable
 from raftstore.compat.config import PLAIN_TCP
@@ -27,8 +31,10 @@ from raftstore.manage.views import (
     EMBEDDED,
     NOT_IN_FILE,
     NobodyAtSocket,
+    TimedOut,
     Unanswered,
     View,
+    is_lost_to_majority,
     lease_of,
     log_ends,
     member_ids,
@@ -45,8 +51,16 @@ if TYPE_CHECKING:
 
 NOBODY_LISTENS = (os.strerror(errno.ENOENT), os.strerror(errno.ECONNREFUSED))
 TIMEOUT_DEFAULT_S = 5.0
-PROBE_TIMEOUT_S = 2.0  # a node that takes longer to tell its status counts as one that does not answer
+PROBE_TIMEOUT_S = 2.0  # the default time that a node has to report its status
+STATUS_TIMEOUT_MAX_S = 30.0  # A long --timeout is meant for a slow operation, and not for a node that is down.
+HEAD_START_S = 0.1  # how long the preferred node is asked alone, before the others are asked too
+GRACE_S = 0.4  # the minimum extra wait for a node whose answer is not needed
+GRACE_FACTOR = 2  # On a slow network or machine, the extra wait is this many times what the other nodes took.
 OPERATOR = "operator"  # the name of the client certificate that `raftstore init` writes
+
+LOST_TO_MAJORITY = "no answer in time, and the other nodes have no connection to it (--timeout waits longer)"
+
+T = TypeVar("T")
 
 
 class _Flaws(NamedTuple):
@@ -83,6 +97,22 @@ def _least_flawed(statuses: dict[str, Status], avoid: str | None) -> str:
     return min(flaws, key=flaws.__getitem__)
 
 
+def _grace_s(started_s: float) -> float:
+    return max(GRACE_S, GRACE_FACTOR * (time.monotonic() - started_s))
+
+
+async def _cancel(tasks: Collection[asyncio.Task[T]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _finished(tasks: Iterable[asyncio.Task[View]]) -> list[Status]:
+    """The statuses that have arrived so far."""
+    views = [task.result() for task in tasks if task.done() and task.exception() is None]
+    return [view for view in views if not isinstance(view, Unanswered)]
+
+
 @dataclass(frozen=True)
 class Cluster:
     """A running cluster, as one machine reaches it. The procedures take it as their first argument.
@@ -105,6 +135,11 @@ class Cluster:
     """
     key_path: Path | None = None
     """Its key. The default is RAFTSTORE_KEY, or else the operator's."""
+    status_timeout_s: float | None = None
+    """How long to wait for a node's status, up to 30 seconds. Set it if nodes are slow or far away.
+
+    The default is two seconds, and less for a node that the majority has lost.
+    """
 
     def __post_init__(self) -> None:
         refuse_empty(cert_path=self.cert_path, key_path=self.key_path)
@@ -118,6 +153,13 @@ class Cluster:
     def timeout_ms(self) -> int:
         """The deadline that an operation gets. The node answers by then, even if it can only say "unknown"."""
         return max(1, min(round(self.timeout_s * 1000), self.config.timing.op_timeout_max_ms))
+
+    @property
+    def probe_timeout_s(self) -> float:
+        """How long a node may take to report its status before it counts as not answering."""
+        if self.status_timeout_s is None:
+            return min(self.timeout_s, PROBE_TIMEOUT_S)
+        return min(self.status_timeout_s, STATUS_TIMEOUT_MAX_S)
 
     @property
     def nodes(self) -> tuple[NodeConfig, ...]:
@@ -144,8 +186,8 @@ class Cluster:
         return Client(f"https://{api.address}", self._tls, timeout_s=timeout_s, node_id=node.id, revoked=revoked)
 
     async def status_of(self, node: NodeConfig) -> Status | Unanswered:
-        """Return what that node says about itself, or why it does not answer within two seconds."""
-        asking = self.client(node, min(self.timeout_s, PROBE_TIMEOUT_S))  # This fails if our own files are bad.
+        """Return what that node says about itself, or why it did not answer within `probe_timeout_s`."""
+        asking = self.client(node, self.probe_timeout_s)  # This fails if our own files are bad.
         try:
             async with asking as client:
                 return await client.status()
@@ -153,19 +195,29 @@ class Cluster:
             raise  # The node runs, and our own certificate is revoked.
         except RaftstoreError as problem:
             reason = getattr(problem, "detail", "") or str(problem)
+            if isinstance(problem.__cause__ or problem.__context__, TimeoutError):
+                return TimedOut(f"{reason} (--timeout waits longer)")
             if node.api.path is not None and isinstance(problem, Unreachable):
                 kind = NobodyAtSocket if reason in NOBODY_LISTENS else Unanswered
                 return kind(f"{reason} at the socket {node.api.path}")
             return Unanswered(reason, certificate_expired=isinstance(problem, CertificateEnded))
 
     async def ask_all(self) -> dict[str, Status | Unanswered]:
-        """Ask all of `nodes` at once, and return by their ids what `status_of` returns.
+        """Ask all `nodes` concurrently, and return the results of `status_of` by node id.
 
-        The cluster map says who the members are. If one was added from another machine, cluster.conf here may not say
-        where its API is. Such a member counts as one that does not answer, so that no procedure overlooks it.
+        The cluster map defines the members. If one was added from another machine, the local cluster.conf may lack its
+        API address. It is then listed as not answering, so that no procedure overlooks it.
         """
-        answers = await asyncio.gather(*map(self.status_of, self.nodes))
-        views: dict[str, View] = {node.id: answer for node, answer in zip(self.nodes, answers, strict=True)}
+        statuses: list[Status] = []
+
+        async def ask(node: NodeConfig) -> View:
+            view = await self.status_of(node)
+            if not isinstance(view, Unanswered):
+                statuses.append(view)
+            return view
+
+        answered = await ask_each(self, self.nodes, ask, statuses)
+        views = {node.id: answered.get(node.id, TimedOut(LOST_TO_MAJORITY)) for node in self.nodes}
         if self.node_id is None:
             for name in member_ids(views):
                 views.setdefault(name, Unanswered(NOT_IN_FILE))
@@ -200,23 +252,52 @@ class Cluster:
 
     async def _choose_node(self, avoid: str | None) -> NodeConfig:
         silent: dict[str, Unanswered] = {}
-        flawed: dict[str, Status] = {}
-        for node in sorted(self.nodes, key=lambda node: node.id == avoid):
-            status = await self.status_of(node)
+        answered: dict[str, Status] = {}
+        for name, status in (await self._ask_until_ready(avoid)).items():
             if isinstance(status, Unanswered):
-                silent[node.id] = status
-                continue
-            if not any(_Flaws.of(status, is_avoided=node.id == avoid)):
-                return node
-            flawed[node.id] = status
-        if flawed:
-            return self.config.node(_least_flawed(flawed, avoid))
+                silent[name] = status
+            else:
+                answered[name] = status
+        if answered:
+            return self.config.node(_least_flawed(answered, avoid))
         reasons = [f"{name} ({unanswered.reason})" for name, unanswered in silent.items()]
         if any(unanswered.certificate_expired for unanswered in silent.values()):
             raise NoNodeAnswersError(reasons, RENEW)
         advice = f"Start one with `raftstore run -c {quoted(self.config_path)} --node ID`"
         lacks_socket = any(isinstance(unanswered, NobodyAtSocket) for unanswered in silent.values())
         raise NoNodeAnswersError(reasons, f"{advice}. {EMBEDDED}" if lacks_socket else advice)
+
+    async def _ask_until_ready(self, avoid: str | None) -> dict[str, View]:
+        """Return the first ready node in order of preference, with its status, or else the answers of all nodes.
+
+        Once any node is ready, a preferred node is not awaited if the majority has lost it, and otherwise only for the
+        grace period.
+        """
+
+        def is_ready(status: Status) -> bool:
+            return not any(_Flaws.of(status, is_avoided=status["node"] == avoid))
+
+        started_s = time.monotonic()
+        first, *others = sorted(self.nodes, key=lambda node: node.id == avoid)
+        tasks = {first.id: asyncio.create_task(self.status_of(first))}
+        views: dict[str, View] = {}
+        try:
+            await asyncio.wait(tasks.values(), timeout=HEAD_START_S)
+            if not any(map(is_ready, _finished(tasks.values()))):
+                tasks |= {node.id: asyncio.create_task(self.status_of(node)) for node in others}
+            for name, task in tasks.items():
+                while not task.done() and not any(map(is_ready, _finished(tasks.values()))):
+                    pending = [each for each in tasks.values() if not each.done()]
+                    await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                if not task.done() and not is_lost_to_majority(name, _finished(tasks.values())):
+                    await asyncio.wait([task], timeout=_grace_s(started_s))
+                if task.done():
+                    view = views[name] = task.result()
+                    if not isinstance(view, Unanswered) and is_ready(view):
+                        return {name: view}
+            return views
+        finally:
+            await _cancel(tasks.values())
 
     @property
     def identity(self) -> tuple[Path, Path]:
@@ -257,3 +338,27 @@ class Cluster:
         command = f"renew {OPERATOR}" if cert.stem == OPERATOR else renewal_of(own)
         check_dates(cert, own, command, datetime.now(UTC))
         return client_context(TlsFiles(self.config.ca_path, cert, key))
+
+
+async def ask_each(
+    cluster: Cluster,
+    nodes: Iterable[NodeConfig],
+    ask: Callable[[NodeConfig], Coroutine[None, None, T]],
+    statuses: Collection[Status],
+) -> dict[str, T]:
+    """Run `ask` for all nodes concurrently, and return the results by node id.
+
+    `ask` adds each node's status to `statuses`. Nodes that these show to be lost are left out of the result if
+    they do not finish within the grace period.
+    """
+    started_s = time.monotonic()
+    tasks = {node.id: asyncio.create_task(ask(node)) for node in nodes}
+    try:
+        while pending := {name: task for name, task in tasks.items() if not task.done()}:
+            if cluster.status_timeout_s is None and all(is_lost_to_majority(name, statuses) for name in pending):
+                await asyncio.wait(pending.values(), timeout=_grace_s(started_s))
+                break
+            await asyncio.wait(pending.values(), return_when=asyncio.FIRST_COMPLETED)
+        return {name: task.result() for name, task in tasks.items() if task.done()}
+    finally:
+        await _cancel(tasks.values())

@@ -54,8 +54,9 @@ def remarks_on_machines(statuses: Statuses) -> Iterator[str]:
     """Yield all that `raftstore doctor` would say on the gateways. What several have in common is said once."""
     nodes_by_text: defaultdict[str, list[str]] = defaultdict(list)
     for node_id, status in statuses.items():
+        reported = [*status.get("warnings", []), status.get("not_ready") or ""]
         for found in status.get("doctor", []):
-            if not any(found["detail"] in warning for warning in status.get("warnings", [])):
+            if not any(found["detail"] in text for text in reported):
                 nodes_by_text[_in_words(found)].append(node_id)
         if "doctor" in status:
             for text in (*_about_connections(node_id, statuses), *_about_clocks(node_id, statuses)):

@@ -43,8 +43,19 @@ async def drain_node(
                 return None
             return f"{counted(drain['remaining'], 'session still has', 'sessions still have')} to move"
 
-        async with reporting(progress, remaining):
-            return await _drain_in_turn(client, end_in_ms, force)
+        try:
+            async with reporting(progress, remaining):
+                return await _drain_in_turn(client, end_in_ms, force)
+        except Unavailable as refusal:
+            if not await _is_refused_as_witness(client, refusal):
+                raise
+        progress(f"{node_id} is a witness and owns no sessions, so there is nothing to drain.")
+        return {"outcome": "drained", "running": False, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
+
+
+async def _is_refused_as_witness(client: Client, refusal: Unavailable) -> bool:
+    """A witness never has a lease. Any other refusal, such as for a missing majority, still counts."""
+    return refusal.reason is Reason.LEASE_LOST and bool((await client.status()).get("is_witness"))
 
 
 async def _drain_in_turn(client: Client, end_in_ms: int | None, force: bool) -> DrainAnswer:
@@ -58,7 +69,7 @@ async def _drain_in_turn(client: Client, end_in_ms: int | None, force: bool) -> 
         await asyncio.sleep(POLL_S)
 
 
-async def undrain_node(cluster: Cluster, node_id: str) -> UndrainAnswer:
+async def undrain_node(cluster: Cluster, node_id: str, *, progress: Progress = silent) -> UndrainAnswer:
     """Take the drain of a node back, also while it is under way. Sessions that have moved stay where they are.
 
     Raises Unavailable below protocol level 3, where only a restart ends the draining. The call may be repeated.
@@ -68,7 +79,13 @@ async def undrain_node(cluster: Cluster, node_id: str) -> UndrainAnswer:
         now = await client.cluster_map()
         if now is not None and (too_low := why_level_too_low(now, ops.undrain.level, ops.undrain.name)):
             raise Unavailable(too_low.reason, f"{too_low.detail}. Until then, restart {node_id} to end its draining")
-        return await client.undrain()
+        try:
+            return await client.undrain()
+        except Unavailable as refusal:
+            if not await _is_refused_as_witness(client, refusal):
+                raise
+        progress(f"{node_id} is a witness and owns no sessions, so it is never drained.")
+        return {"outcome": "undrained"}
 
 
 async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent) -> FailoverAnswer:

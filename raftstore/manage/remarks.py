@@ -6,6 +6,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
+from itertools import islice
 
 from raftstore.manage.events import about_events
 from raftstore.manage.gateways import about_differences, remarks_on_machines
@@ -46,7 +47,7 @@ def remarks(views: Views) -> list[str]:
         notes.append(_about_service(name, view, is_member=name in members))
         if not isinstance(view, Unanswered):
             notes += _remarks_on_node(name, view)
-    notes += _about_disputes(answers(views))
+    notes += _about_faults(views, members, worst.sentence)
     if not any(status["quorum"] for status in statuses):  # All nodes would say the same, so one of them says it.
         notes.append(_first(statuses, lambda status: status.get("not_ready")))
     notes.append(_first(statuses, _about_capacity))  # All nodes know of the same sessions.
@@ -54,7 +55,7 @@ def remarks(views: Views) -> list[str]:
     notes += [str(removed) for removed in at_removed_nodes(views) if removed.sentence != worst.sentence]
     notes += [f"{about_absent_since_restore(name)}." for name in not_rejoined(views)]
     notes += [f"{difference}." for difference in about_differences(answers(views))]
-    notes += remarks_on_machines(answers(views))
+    notes += [note for note in remarks_on_machines(answers(views)) if not _repeats_verdict(note, worst.sentence)]
     notes += remarks_on_timing(answers(views))
     notes += _about_revoked(answers(views))
     notes += _about_holders(answers(views))
@@ -66,39 +67,80 @@ def remarks(views: Views) -> list[str]:
     return [note for note in notes if note and note.rstrip(".") != worst.sentence]
 
 
+def _repeats_verdict(note: str, verdict_text: str) -> bool:
+    """Whether a remark of the form "At NODE: TEXT" is about one node, and the verdict says the same about it."""
+    place, _, text = note.removeprefix("At ").partition(": ")
+    return place in verdict_text.split() and verdict_text.endswith(text.rstrip("."))
+
+
 def _first(statuses: Iterable[Status], remark: Callable[[Status], str | None]) -> str:
     """The first remark that is not empty, or an empty text."""
     return next(filter(None, map(remark, statuses)), "")
 
 
 def _about_service(name: str, view: View, *, is_member: bool) -> str:
-    """Why a node does not serve, unless the only reason is that it has no majority."""
+    """Report a node that is not a member, does not answer, or has stopped."""
     if not is_member:
         return f"{name} does not belong to the cluster. Delete its [[node]] table, or use `raftstore member add`."
     if view == Unanswered(NOT_IN_FILE):
         return f"{name} belongs to the cluster, but {NOT_IN_FILE}. Add one."
-    if isinstance(view, Unanswered) or view["quorum"] or view["stopped"]:
+    if isinstance(view, Unanswered) or view["stopped"]:
         return why_not_serving(name, view)
     return ""
 
 
+def _about_faults(views: Views, members: list[str], verdict_text: str) -> Iterator[str]:
+    """Yield each reason for not serving and each warning once, with all the nodes that report it.
+
+    What the verdict already says about a node is left out.
+    """
+    refusing: dict[str, list[str]] = {}
+    warning: dict[str, list[str]] = {}
+    for name, status in answers(views).items():
+        reason = None
+        if name in members and status["quorum"] and not status["stopped"] and why_not_serving(name, status):
+            reason = status["not_ready"]
+            refusing.setdefault(str(reason), []).append(name)
+        for text in (
+            *status.get("warnings", []),
+            *status.get("revoked_problems", []),
+            *status.get("link_problems", []),
+        ):
+            if text != reason and not DISPUTE.match(text):
+                warning.setdefault(text, []).append(name)
+    for reporters, singular, plural in ((refusing, "cannot serve now", "cannot serve now"), (warning, "warns", "warn")):
+        for text, names in reporters.items():
+            is_in_verdict = verdict_text.endswith(text.rstrip("."))
+            if left := [
+                name for name in names if not (is_in_verdict and name in verdict_text.replace(",", "").split())
+            ]:
+                yield f"{' and '.join(left)} {singular if len(left) == 1 else plural}: {text}"
+    yield from _about_disputes(answers(views))
+
+
 def _remarks_on_node(name: str, status: Status) -> Iterator[str]:
     """What a node says about itself that deserves attention although it serves."""
-    for warning in (*status.get("warnings", []), *status.get("revoked_problems", []), *status.get("link_problems", [])):
-        if not DISPUTE.match(warning):
-            yield f"{name} warns: {warning}"
     if unserved := about_unserved(name, status):
         yield f"{unserved}."
     for kept in status.get("unreleased", [])[:UNRELEASED_SHOWN]:
         yield f"{name} keeps session {kept['session_id']}, because its gateway did not release it: {kept['problem']}"
-    refused = [(client, known["problem"]) for client, known in status.get("clients", {}).items() if "problem" in known]
-    for session_id, problem in refused[:UNRELEASED_SHOWN]:
-        yield f"{name} cannot serve session {session_id}: {problem}"
+    yield from _about_refused_sessions(name, status)
     yield from _about_certificate(name, status)
     drain = status.get("drain")
     if drain and "empty_in_ms" in drain:  # The sessions of a sticky node cannot move.
         empty_in = format_duration(drain["empty_in_ms"])
         yield f"{name} is draining: {counted(drain['remaining'], 'session')} left, empty in {empty_in} at the latest"
+
+
+def _about_refused_sessions(name: str, status: Status) -> Iterator[str]:
+    by_problem: dict[str, list[str]] = {}
+    for session_id, client in status.get("clients", {}).items():
+        if "problem" in client:
+            by_problem.setdefault(client["problem"], []).append(session_id)
+    for problem, ids in islice(by_problem.items(), UNRELEASED_SHOWN):
+        more = f" and {len(ids) - UNRELEASED_SHOWN} more" if len(ids) > UNRELEASED_SHOWN else ""
+        noun = "session" if len(ids) == 1 else "sessions"
+        yield f"{name} cannot serve {noun} {', '.join(ids[:UNRELEASED_SHOWN])}{more}: {problem}"
 
 
 def _about_disputes(statuses: Mapping[str, Status]) -> Iterator[str]:

@@ -103,6 +103,14 @@ def _judge(row: Row, view: View, holder: str | None) -> Takeover:
     return Takeover(Readiness.YES, _reservation(view))
 
 
+def full_reason(takeover: Takeover, status: Status) -> str:
+    """Return the reason without the truncation that the table needs."""
+    for text in (status.get("trouble"), status.get("not_ready")):
+        if text and takeover.reason == _shortened(text):
+            return text
+    return takeover.reason
+
+
 def _reservation(status: Status) -> str:
     """What qualifies a yes, or an empty text."""
     if status.get("fitness") == "strained":

@@ -14,7 +14,7 @@ from raftstore.manage.causes import Cause, Condition, condition_of
 from raftstore.manage.gateways import about_differences, about_machines, about_refused_clients
 from raftstore.manage.links import about_missing_links
 from raftstore.manage.split_brain import about_two_clusters, about_two_holders
-from raftstore.manage.takeover import STEP_NAMES, Readiness, Takeover, takeovers
+from raftstore.manage.takeover import STEP_NAMES, Readiness, Takeover, full_reason, takeovers
 from raftstore.manage.traffic import about_unanswered_clients
 from raftstore.manage.views import (
     DRAINING,
@@ -24,6 +24,7 @@ from raftstore.manage.views import (
     NOT_STARTED,
     SERVES,
     Row,
+    TimedOut,
     Unanswered,
     View,
     Views,
@@ -150,7 +151,7 @@ def _without_majority(views: Views, config: ClusterConfig | None) -> Problem:
     answered = answers(views)
     if not answered:
         sentence = "No node answers. Start them. Embedded nodes answer if they were made with api=True"
-        return Problem(Cause.NO_NODE_ANSWERS, sentence)
+        return Problem(Cause.NO_NODE_ANSWERS, sentence + _about_timeouts(views))
     if all(status["role"] == "new" for status in answered.values()):
         sentence = (
             "The nodes belong to no cluster yet. If they had one, do not bootstrap, and check that their data volumes "
@@ -160,7 +161,13 @@ def _without_majority(views: Views, config: ClusterConfig | None) -> Problem:
     has_gateways = bool(config and config.wireguard) or any("clients" in status for status in answered.values())
     effect = "the VPN is down and the cluster" if has_gateways else "the cluster"
     sentence = f"No node has a majority, so {effect} refuses all changes. {_way_to_majority(views)}"
-    return Problem(Cause.NO_MAJORITY, sentence)
+    return Problem(Cause.NO_MAJORITY, sentence + _about_timeouts(views))
+
+
+def _about_timeouts(views: Views) -> str:
+    """Return a caveat for a verdict that rests on nodes that may merely be slow, or an empty string."""
+    slow = " and ".join(name for name, view in views.items() if isinstance(view, TimedOut))
+    return slow and f". {slow} did not answer in time, so rule out a slow network with a longer --timeout"
 
 
 def _way_to_majority(views: Views) -> str:
@@ -235,7 +242,9 @@ def _outages(views: Views) -> Iterator[Problem]:
     on_duty = [row.node for row in rows(views) if row.state != DRAINING and "fitness" in answered.get(row.node, {})]
     on_duty.sort(key=lambda name: "address" not in answered[name])  # The holder's trouble is what the clients meet.
     if on_duty and all(takeover.is_unfit for takeover in gateways.values()):
-        why = f"At {on_duty[0]}, {gateways[on_duty[0]].reason}".removesuffix(".").rstrip()  # An ellipsis stays one.
+        reasons = {name: full_reason(gateways[name], answered[name]) for name in on_duty}
+        reason = reasons[on_duty[0]]
+        why = f"At {' and '.join(name for name in on_duty if reasons[name] == reason)}, {reason}".rstrip(".")
         yield Problem(Cause.NO_GATEWAY_FIT, f"The VPN may be down, because no gateway is fit. {why}")
     else:
         yield from _failing_holders(answered, gateways)
@@ -278,8 +287,26 @@ def _node_problems(views: Views) -> Iterator[Problem]:
             yield Problem(Cause.NODE_AWAY, sentence, shell_command("raftstore cert renew", row.node))
         elif not row.sessions and row.node in not_rejoined(views):
             yield Problem(Cause.NODE_AWAY, about_absent_since_restore(row.node))
+        elif too_old := _about_old_release(row.node, views):
+            yield Problem(Cause.NODE_NOT_READY, too_old)
         else:
             yield _about_node(row, views[row.node], lease_of(best_of(views), row.node))
+
+
+def _about_old_release(name: str, views: Views) -> str:
+    """Report that a node cannot join because its release lacks the cluster's protocol level, or return ""."""
+    view = views[name]
+    best = best_of(views)
+    if isinstance(view, Unanswered) or best is None or is_sticky(view):
+        return ""
+    supported = view.get("level_max", 0)
+    level = best.get("level", 0)
+    if not 0 < supported < level:
+        return ""
+    return (
+        f"{name} runs a release that supports protocol level {supported} at most, but the cluster uses level {level}. "
+        f"Upgrade {name}"
+    )
 
 
 def _may_be_shut_out(row: Row, statuses: Mapping[str, Status]) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from raftstore.status import LeaseStatus, PeerStatus, Status
@@ -31,6 +31,12 @@ class Unanswered(NamedTuple):
 
 class NobodyAtSocket(Unanswered):
     """Nobody listens at the node's Unix socket. This is no field of `Unanswered`, because programs unpack that."""
+
+    __slots__ = ()
+
+
+class TimedOut(Unanswered):
+    """The node did not answer in time, so it may be down or merely slow."""
 
     __slots__ = ()
 
@@ -112,13 +118,19 @@ def releases(views: Views) -> dict[str, str]:
     return {name: status.get("release", "earlier") for name, status in statuses.items()}
 
 
+def is_lost_to_majority(node_id: str, statuses: Collection[Status]) -> bool:
+    """Whether a node with a majority has no connection to this member, and no other node reports one."""
+    links = [(status, peer) for status in statuses for peer in status.get("peers", []) if peer["node"] == node_id]
+    return any(status["quorum"] for status, _ in links) and not any(peer["connected"] for _, peer in links)
+
+
 def why_not_serving(name: str, view: View) -> str:
     """Why a node does not serve, or an empty text. A witness is never ready, because it only votes."""
     if isinstance(view, Unanswered):
         return f"{name} does not answer: {view.reason}" + (f". {EMBEDDED}." if isinstance(view, NobodyAtSocket) else "")
     if view.get("stopped"):
         return f"{name} has stopped serving: {view['stopped']}"
-    if view.get("not_ready") and not view.get("is_witness"):
+    if view.get("not_ready") and not (view.get("is_witness") and view["quorum"]):
         return f"{name} cannot serve now: {view['not_ready']}"
     return ""
 

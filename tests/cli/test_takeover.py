@@ -94,14 +94,17 @@ def test_workers_are_shown_only_if_there_are_any(cluster):
 def test_the_vpn_may_be_down_if_no_gateway_is_fit(cluster):
     failing = troubled("doubtful", "probes fail", forwarding="fails")
     lines, told = status_with(cluster, failing, failing)
-    assert lines[-1] == "The VPN may be down, because no gateway is fit. At vpn-1, the probe fails at forwarding."
+    assert (
+        lines[-1]
+        == "The VPN may be down, because no gateway is fit. At vpn-1 and vpn-2, the probe fails at forwarding."
+    )
     assert told["causes"] == ["no_gateway_fit", "gateway_warns"]
 
 
-def test_a_verdict_shows_that_a_long_reason_goes_on(cluster):
+def test_only_the_table_truncates_a_long_reason(cluster):
     failing = troubled("unable", "a very long reason " * 20)
     lines, _ = status_with(cluster, failing, failing)
-    assert lines[-1].endswith(" ...")
+    assert lines[1].rstrip().endswith(" ...") and lines[-1].endswith(" a very long reason.")
 
 
 def test_a_healthy_gateway_that_is_drained_does_not_help(cluster):

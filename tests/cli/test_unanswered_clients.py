@@ -123,7 +123,7 @@ def test_a_failing_holder_is_reported_with_its_remedy_if_no_gateway_is_fit(clust
     arrange(cluster, gateway() | DOUBTFUL, gateway(2, forwarding="fails") | DOUBTFUL | holding())
     lines = lines_of(cluster)
     assert lines[-1] == "The VPN may be down, because no gateway is fit. At vpn-2, the probe fails at forwarding."
-    assert f"vpn-2 warns: it goes on, although {TROUBLE}" in lines
+    assert f"vpn-1 and vpn-2 warn: it goes on, although {TROUBLE}" in lines
     assert lines[-2].startswith("2 clients send requests and get no answer")
     assert causes_of(cluster) == ["no_gateway_fit", "clients_unanswered", "gateway_warns"]
 

@@ -64,7 +64,7 @@ def test_a_disputed_probe_is_printed_once_in_the_words_of_its_target():
         "a": status_of("a", warnings=[dispute("a", "b"), at_a, "no route"]),
         "b": status_of("b", warnings=[at_b, dispute("b", "a"), "no route"]),
     }
-    expected = [f"a and b warn: {at_b}", f"a and b warn: {at_a}", "a warns: no route", "b warns: no route"]
+    expected = [f"a and b warn: {at_b}", f"a and b warn: {at_a}", "a and b warn: no route"]
     assert sorted(remarks(views)) == sorted(expected)
 
 

@@ -18,12 +18,13 @@ from raftstore.client import Forbidden
 from raftstore.config import NodeConfig
 from raftstore.config.typed_values import refuse_empty
 from raftstore.errors import ChangeUnknown, RaftstoreError, Unavailable
-from raftstore.manage.cluster import PROBE_TIMEOUT_S, Cluster
+from raftstore.manage.cluster import LOST_TO_MAJORITY, Cluster, ask_each
 from raftstore.manage.cluster_map import change_map
 from raftstore.manage.errors import ProcedureError, RefusedError
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import REVOKED_LEVEL, ClusterMap, why_level_too_low
 from raftstore.members.revoked_names import REVOKED_AHEAD_MAX_S, REVOKED_NAMES_MAX, beyond
+from raftstore.status import Status
 from raftstore.store.transport import certs
 from raftstore.store.transport.revocations import read_revocations
 from raftstore.store.transport.tls import own_certificates, uris_in
@@ -250,17 +251,21 @@ async def _commit(cluster: Cluster, wanted: Mapping[str, int], progress: Progres
 
 
 async def _ask(cluster: Cluster, nodes: Collection[NodeConfig]) -> Answers:
-    """Ask these nodes at once for the cluster map that they have applied."""
+    """Ask these nodes concurrently for the cluster map that each has applied."""
+    statuses: list[Status] = []
 
     async def map_of(node: NodeConfig) -> ClusterMap | RaftstoreError:
         try:
-            async with cluster.client(node, min(cluster.timeout_s, PROBE_TIMEOUT_S)) as client:
-                return await client.cluster_map() or RefusedError("it belongs to no cluster yet")
+            async with cluster.client(node, cluster.probe_timeout_s) as client:
+                cluster_map = await client.cluster_map()
+                with suppress(RaftstoreError):  # The status only shortens the wait for a lost node.
+                    statuses.append(await client.status())
+                return cluster_map or RefusedError("it belongs to no cluster yet")
         except RaftstoreError as problem:
             return problem
 
-    answers = await asyncio.gather(*map(map_of, nodes))
-    return {node.id: answer for node, answer in zip(nodes, answers, strict=True)}
+    answers = await ask_each(cluster, nodes, map_of, statuses)
+    return {node.id: answers.get(node.id, RefusedError(LOST_TO_MAJORITY)) for node in nodes}
 
 
 def _members(cluster: Cluster, answers: Answers) -> list[str]:

@@ -1,0 +1,77 @@
+"""`raftstore status` reports each problem once and in full, and a witness gets an answer that fits its role."""
+
+import pytest
+
+from raftstore.errors import Unavailable
+from raftstore.types import Reason
+from tests.support.fake_node import first_map
+
+FAULT = "/etc/raftstore/server.key is not the key that 3 clients of 3 expect; copy the right file, and restart it"
+UNFIT = {"clients": {}, "fitness": "unable", "trouble": FAULT}
+
+
+def status_with(cluster, *extras):
+    cluster.maps.append(first_map())
+    for node, extra in zip(cluster.nodes.values(), extras, strict=True):
+        node.extra_status = extra
+    return cluster.run("status").stdout
+
+
+@pytest.mark.parametrize(
+    "gateway",
+    [
+        UNFIT | {"ready": False, "not_ready": FAULT},
+        UNFIT | {"warnings": [FAULT]},
+        UNFIT | {"ready": False, "not_ready": FAULT, "warnings": [FAULT]},
+    ],
+)
+def test_the_verdict_has_the_whole_fault_and_no_remark_repeats_it(cluster, gateway):
+    text = status_with(cluster, gateway, gateway, {"is_witness": True})
+    assert text.splitlines()[-1] == f"The VPN may be down, because no gateway is fit. At vpn-1 and vpn-2, {FAULT}."
+    assert text.count(FAULT) == 1
+
+
+def test_what_several_nodes_report_is_one_line(cluster):
+    warning = {"warnings": ["the MTU is too large"]}
+    assert status_with(cluster, warning, warning, warning).count("the MTU is too large") == 1
+
+
+def test_a_problem_of_the_machine_is_reported_once(cluster):
+    found = {"name": "disk", "verdict": "problem", "detail": "the disk is read-only", "remedy": "Remount it."}
+    assert status_with(cluster, {"doctor": [found]}, {}, {}).count("the disk is read-only") == 1
+
+
+def test_sessions_with_the_same_problem_share_a_line(cluster):
+    clients = {name: {"problem": "there is no route"} for name in "abcde"}
+    lines = status_with(cluster, {"clients": clients}, {}, {}).splitlines()
+    assert "vpn-1 cannot serve sessions a, b, c and 2 more: there is no route" in lines
+
+
+@pytest.mark.parametrize("is_witness", [True, False])
+def test_a_node_whose_release_is_too_old_is_told_to_upgrade(cluster, is_witness):
+    current = {"level": 3, "level_max": 3}
+    old = {"level": 2, "level_max": 2, "quorum": False, "ready": False, "is_witness": is_witness}
+    verdict = status_with(cluster, current, current, old).splitlines()[-1]
+    assert verdict == (
+        "vpn-3 runs a release that supports protocol level 2 at most, but the cluster uses level 3. Upgrade vpn-3."
+    )
+
+
+def test_a_witness_without_a_majority_gives_its_reason(cluster):
+    witness = {"is_witness": True, "quorum": False, "ready": False, "not_ready": "NO_QUORUM: it has no leader"}
+    assert status_with(cluster, {}, {}, witness).endswith("vpn-3 cannot serve now: NO_QUORUM: it has no leader.\n")
+
+
+@pytest.mark.parametrize("command", ["drain", "undrain"])
+@pytest.mark.parametrize("is_witness", [True, False])
+def test_a_witness_has_nothing_to_drain(cluster, command, is_witness):
+    async def refuse(**_options):
+        raise Unavailable(Reason.LEASE_LOST, "vpn-3 has no lease")
+
+    cluster.maps.append(first_map()._replace(level=3))
+    node = cluster.nodes["vpn-3"]
+    node.extra_status = {"is_witness": is_witness}
+    node.drain = node.undrain = refuse
+    result = cluster.run(command, "--node", "vpn-3")
+    assert result.exit_code == (0 if is_witness else 3)
+    assert ("vpn-3 is a witness" in result.output) == is_witness
