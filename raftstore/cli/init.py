@@ -13,13 +13,14 @@ from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import STDIN, file_or_stdin, strategy_option
 from raftstore.config import WireguardTable
 from raftstore.config.pasted_addresses import read_host
-from raftstore.config.tables import BALANCED, MODES
+from raftstore.config.tables import AUTO, BALANCED, MODES
 from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS
 from raftstore.config.typed_values import read_list
 from raftstore.config.wireguard import read_typed_keys
 from raftstore.manage.bundles.writing import has_own_machine, how_to_install
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.new_cluster import CA_NAME, CONFIG_NAME, NewCluster, create_cluster, is_on_loopback, node_tables
+from raftstore.manage.wireguard.single_lan import describe_lan_table, table_for_lan
 from raftstore.system.shell import quoted
 from raftstore.system.text_files import expanded
 from raftstore.system.wording import counted
@@ -77,10 +78,18 @@ def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) 
 @click.option(
     "--wireguard", is_flag=True, help="Make the nodes WireGuard gateways. All options below are for them only."
 )
+@click.option(
+    "--lan",
+    metavar="SUBNET",
+    help="The LAN that the gateways are in and that clients reach. Implies --wireguard and --mode floating, and "
+    "derives the interfaces and the tunnel address.",
+)
 @click.option("--from", "old_file", metavar="FILE", help="The file of the WireGuard server that they replace.")
 @click.option("--key", "key_file", metavar="FILE", help="A file with their private key. [default: a new key]")
 @click.option(
-    "--mode", type=click.Choice(MODES), help="How packets reach them. [default: shared, and floating with --from]"
+    "--mode",
+    type=click.Choice(MODES),
+    help="How packets reach them. [default: shared, and floating with --lan or --from]",
 )
 @click.option("--address", metavar="IP", help="The virtual IP, to which clients send.")
 @click.option("--port", type=_PORT, help="The UDP port, to which clients send. [default: 51820]")
@@ -91,6 +100,7 @@ def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) 
 @click.option("--dns", multiple=True, metavar="IP", help="A DNS server or search domain for clients.")
 @click.option("--masquerade/--no-masquerade", default=None, help="Whether they use NAT for the packets of clients.")
 @click.option("--health-port", type=_PORT, help="A TCP port on which they answer GET /readyz, for load balancers.")
+@click.option("--health-address", metavar="IP", help="An inner host that a healthy gateway can ping.")
 @click.option("--outer", metavar="DEVICE", help="The network device that clients can reach. [default: eth0]")
 @click.option("--inner", metavar="DEVICE", help="The one to the inside. [default: eth1, and the outer one with --from]")
 @click.option("--device", metavar="DEVICE", help="The WireGuard device that each of them makes. [default: wg0]")
@@ -104,6 +114,7 @@ def init(
     witness: str | None,
     timing: str | None,
     wireguard: bool,
+    lan: str | None,
     old_file: str | None,
     key_file: str | None,
     **gateway_options: Any,
@@ -119,6 +130,9 @@ def init(
     If you give a host for each node, each serves its API on a TCP port, so that commands work from every machine that
     has the certificate for operators. Otherwise each has a Unix socket.
 
+    With --lan, the nodes are WireGuard gateways in one LAN. Choose a free address and a free range in it. Then the
+    router needs no route, and TCP connections survive a failover.
+
     With --from, the gateways take the place of a WireGuard server, and its clients need no change. They get its key,
     port, addresses, MTU and NAT. Options win over the file.
 
@@ -127,6 +141,9 @@ def init(
       raftstore init mycluster --host 10.0.0.1 --host 10.0.0.2 --host 10.0.0.3
       raftstore init mycluster --host 10.0.0.1 --host 10.0.0.2 --witness 10.0.0.9
       raftstore init mycluster --strategy sticky --nodes 4
+      raftstore init gw --lan 10.0.0.0/24 --address 10.0.0.10 \\
+          --clients 10.0.0.128/26 --endpoint vpn.example.org \\
+          --host 10.0.0.1 --host 10.0.0.2 --witness 10.0.0.9
       raftstore init gw --wireguard --from wg0.conf --address 10.0.0.5 \\
           --host 10.0.0.1 --host 10.0.0.2 --witness 10.0.0.9
     """
@@ -140,21 +157,39 @@ def init(
             f"You gave {len(hosts)} hosts for {what}. Give one for all, or one for each, or leave out --nodes."
         )
     given = read_typed_keys({key: value for key, value in gateway_options.items() if value not in (None, ())})
-    if old_file is None:
+    table = given
+    if lan is not None:
+        _check_lan_options(given, old_file, has_own_machines=len(set(hosts)) == serving)
+        table = table_for_lan(lan, given)
+    elif old_file is None:
         _check_gateway_options(wireguard, given, key_file)
     made = create_cluster(
         directory,
         cluster=cluster,
         strategy=strategy,
         nodes=node_tables(serving, hosts or ("127.0.0.1",), witness, base_port),
-        wireguard=given or None,
+        wireguard=table or None,
         old_server=None if old_file is None else read_server_file(file_or_stdin(old_file)),
         timing=None if timing is None else TIMINGS[timing],
         private_key=None if key_file is None else read_key_file(file_or_stdin(key_file)),
         progress=print_progress,
     )
     click.echo(f"{directory / CONFIG_NAME}: {counted(nodes, 'node')}, cluster {cluster}, strategy {strategy}")
+    if lan is not None:
+        for line in describe_lan_table(table, given):
+            click.echo(f"  {line}")
     _print_next_steps(directory, made, old_file)
+
+
+def _check_lan_options(given: dict[str, Any], old_file: str | None, *, has_own_machines: bool) -> None:
+    if old_file is not None:
+        raise click.UsageError("Use either --lan, for a new VPN, or --from, to replace a server.")
+    if not {"address", "clients"} <= given.keys():
+        raise click.UsageError(
+            "--lan needs --address IP, a free address in the LAN, and --clients RANGE, a free part of the LAN."
+        )
+    if not has_own_machines:
+        raise click.UsageError("--lan needs a separate machine for each gateway. Give one --host for each.")
 
 
 def _check_gateway_options(wireguard: bool, given: dict[str, Any], key_file: str | None) -> None:
@@ -163,7 +198,7 @@ def _check_gateway_options(wireguard: bool, given: dict[str, Any], key_file: str
     if (wireguard or given or key_file) and not is_complete:
         raise click.UsageError(
             "Use --wireguard, --address and --clients together, or none of them. The other options for gateways need "
-            "these three, or --from."
+            "these three, or --lan or --from."
         )
 
 
@@ -196,9 +231,10 @@ def _print_next_steps(directory: Path, made: NewCluster, old_file: str | None) -
     option = f" --config {quoted(path)}"
     has_bundles = all(has_own_machine(config, node_id) for node_id in config.node_ids)
     if config.wireguard is not None:
-        click.echo(f"\nFirst, make sure that outer, inner and networks in {path} fit your machines.")
+        if AUTO not in (config.wireguard.outer, config.wireguard.inner):
+            click.echo(f"\nFirst, make sure that outer, inner and networks in {path} fit your machines.")
         if has_bundles:
-            click.echo(f"If you edit it, write the bundles anew:\n  raftstore bundle{option}")
+            click.echo(f"If you edit {path}, rebuild the bundles:\n  raftstore bundle{option}")
         if old_file is not None:
             _print_replacement_steps(config.wireguard, old_file, option)
     if has_bundles:
@@ -234,4 +270,4 @@ def _print_next_steps(directory: Path, made: NewCluster, old_file: str | None) -
     if old_file is not None:
         click.echo(f"And move the clients in:\n  {_import_command(old_file)}{option}")
     elif config.wireguard is not None:
-        click.echo(f"And add a client:\n  raftstore wireguard add alice{option} > alice.conf")
+        click.echo(f"And add a client:\n  raftstore wireguard add alice{option} --file alice.conf")

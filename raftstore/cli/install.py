@@ -56,6 +56,9 @@ def bundle(target: Target, names: tuple[str, ...]) -> None:
     help="Let the bundle's cluster.conf point into this directory, such as with data_dir.",
 )
 @click.option("--allow-older", is_flag=True, help="Install the bundle although it has older files or a stale key.")
+@click.option(
+    "--interface", metavar="NAME", help='The interface to use for "auto" in cluster.conf. [default: detected]'
+)
 @gateway_options
 @click.option("--no-options", is_flag=True, help="Run the service without the five options above from now on.")
 def install(
@@ -64,6 +67,7 @@ def install(
     no_start: bool,
     allowed: tuple[Path, ...],
     allow_older: bool,
+    interface: str | None,
     drain: bool,
     no_gate: bool,
     hook: str | None,
@@ -100,6 +104,7 @@ def install(
         options=options if no_options or options.words() else None,
         allowed=allowed,
         allow_older=allow_older,
+        interface=interface,
         start=not no_start,
         dry_run=dry_run,
         progress=click.echo,

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
-import sys
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 
 import click
 
 from raftstore.cli.empty_values import MayBeEmpty
 from raftstore.cli.help import TaskGroup
 from raftstore.cli.output import console, print_progress, show
+from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Option, Target, api_command, file_or_stdin
 from raftstore.cli.wireguard_files import export, import_
 from raftstore.cli.wireguard_key import rotate_key
+from raftstore.cli.wireguard_output import client_output
 from raftstore.cli.wireguard_probe import probe
 from raftstore.cli.wireguard_settings import client_settings
 from raftstore.cli.wireguard_table import client_table
+from raftstore.config.tables import FLOATING
 from raftstore.manage.wireguard.changing import set_wireguard_client
 from raftstore.manage.wireguard.clients import (
     add_wireguard_client,
@@ -29,14 +32,10 @@ from raftstore.manage.wireguard.clients import (
 from raftstore.manage.wireguard.expired import enable_wireguard_clients_expired_early, remove_expired_wireguard_clients
 from raftstore.manage.wireguard.listing import list_wireguard_clients
 from raftstore.manage.wireguard.moves import move_wireguard_address, move_wireguard_client
-from raftstore.system.programs import CommandError
 from raftstore.system.time_options import ComingTime, Duration
 from raftstore.system.wording import counted
-from raftstore.wireguard.clients.client_file import qr_code
 from raftstore.wireguard.clients.entry import KEEPALIVE_S_MAX
 from raftstore.wireguard.server_files.reading import read_key_file
-
-WHITE, BLACK = 231, 232  # of the 256 colours, because a terminal's theme may give the first 16 any look
 
 
 @click.group(
@@ -51,7 +50,7 @@ def wireguard() -> None:
     """Manage the clients of WireGuard gateways.
 
     \b
-      raftstore wireguard add alice > alice.conf
+      raftstore wireguard add alice --file alice.conf
       raftstore wireguard list
       raftstore wireguard disable alice
       raftstore wireguard remove alice
@@ -65,6 +64,13 @@ _optional_name = click.argument("name", metavar="[CLIENT]", required=False)
 def _client_options(removable: type[click.Option]) -> Option:
     """The options of `add` and `set`. `removable` is the class of those whose value `set` can take away."""
     options = (
+        click.option(
+            "--file",
+            "path",
+            type=TypedPath(path_type=Path, readable=False),
+            metavar="FILE",
+            help="Write the configuration to a new file that only its owner can read.",
+        ),
         click.option("--qr", is_flag=True, help="Print a QR code for the WireGuard app of a phone."),
         click.option("--label", cls=MayBeEmpty, metavar="TEXT", help="Free text that `list` shows beside the name."),
         click.option(
@@ -127,6 +133,7 @@ def add(
     target: Target,
     name: str,
     *,
+    path: Path | None,
     qr: bool,
     label: str | None,
     public_key: str | None,
@@ -145,10 +152,9 @@ def add(
     """
     if qr and public_key:
         raise click.UsageError("A QR code needs the private key, so use either --qr or --public-key.")
-    if qr:
-        qr_code("")  # Complain about a missing library before the client exists.
     secret = _preshared_key(preshared_key, preshared_key_file)
-    adding = add_wireguard_client(
+    adding = partial(
+        add_wireguard_client,
         target,
         name,
         public_key=public_key,
@@ -161,11 +167,8 @@ def add(
         expires_at=expires,
         progress=print_progress,
     )
-    added = asyncio.run(adding)
-    if qr and target.output != "json":
-        _print_qr_code(added.configuration)
-    else:
-        show(target.output, added._asdict(), added.configuration.rstrip("\n"))
+    with client_output(target.output, qr=qr, path=path) as output:
+        output.deliver(asyncio.run(adding())._asdict())
 
 
 @wireguard.command("set")
@@ -178,6 +181,7 @@ def set_(
     target: Target,
     name: str,
     *,
+    path: Path | None,
     qr: bool,
     label: str | None,
     public_key: str | None,
@@ -205,6 +209,8 @@ def set_(
     """
     if qr and not new_key:
         raise click.UsageError("A QR code needs the private key, which is stored nowhere. So add --new-key.")
+    if path and not new_key:
+        raise click.UsageError("--file needs --new-key, because the client's private key is not stored anywhere.")
     if new_key and public_key:
         raise click.UsageError("Use either --new-key, which makes a key pair, or --public-key.")
     secret = _preshared_key(preshared_key, preshared_key_file)
@@ -213,9 +219,8 @@ def set_(
     has_flag = secret or no_preshared_key or new_key or public_key or wanted or networks
     if not has_flag and all(value is None for value in (label, endpoint, keepalive, expires)):
         raise click.UsageError("Name what shall change, such as --label or --address.")
-    if qr:
-        qr_code("")  # Complain about a missing library before the former key is gone.
-    changing = set_wireguard_client(
+    changing = partial(
+        set_wireguard_client,
         target,
         name,
         label=label,
@@ -229,34 +234,18 @@ def set_(
         preshared_key=False if no_preshared_key else secret or None,
         progress=print_progress,
     )
-    changed = asyncio.run(changing)
-    if qr and changed.configuration and target.output != "json":
-        _print_qr_code(changed.configuration)
-    else:
-        show(target.output, changed._asdict(), (changed.configuration or f"{name} is changed.").rstrip("\n"))
+    with client_output(target.output, qr=qr, path=path) as output:
+        changed = asyncio.run(changing())
+        if changed.configuration:
+            output.deliver(changed._asdict())
+        else:
+            show(target.output, changed._asdict(), f"{name} is changed.")
 
 
 def _preshared_key(is_new: bool, file: str | None) -> str | bool:
     if is_new and file:
         raise click.UsageError("Use either --preshared-key, which makes a new key, or --preshared-key-file.")
     return read_key_file(file_or_stdin(file), "preshared") if file else is_new
-
-
-def _print_qr_code(configuration: str) -> None:
-    """Print the code white on black. On a light terminal it would be inverted, and the Android app cannot read that.
-
-    A pipe gets the colours too, because it ends at a terminal, as that of `ssh` does. If the code cannot be shown, this
-    prints the text, or the only copy of the private key would be lost.
-    """
-    try:
-        lines = qr_code(configuration).splitlines()
-        if sys.stdout.isatty() and len(lines[0]) > shutil.get_terminal_size().columns:
-            raise CommandError(f"the QR code needs a terminal with {len(lines[0])} columns")
-    except CommandError as problem:
-        print_progress(f"raftstore: {problem}, so the configuration follows as text.")
-        click.echo(configuration, nl=False)
-    else:
-        click.echo("\n".join(click.style(line, fg=WHITE, bg=BLACK) for line in lines).encode())
 
 
 @wireguard.command("list")
@@ -300,16 +289,22 @@ def show_(target: Target, name: str) -> None:
 
 @wireguard.command()
 @_optional_name
-@click.option("--address", is_flag=True, help="Move the virtual IP, which all clients follow.")
+@click.option("--address", is_flag=True, help="Move the virtual IP. This is the default in the mode floating.")
 @click.option("--to", required=True, metavar="NODE", help="The gateway that serves from now on.")
 @api_command
 def move(target: Target, name: str | None, address: bool, to: str) -> None:
     """Let another gateway serve one client, or hold the virtual IP.
 
-    Name a client in the mode "shared", and use --address in the mode "floating". That waits until the gateway has
-    announced the address. In the mode "balanced" the network decides.
+    In the mode "floating" this moves the virtual IP, and waits until the gateway has announced it. In the mode
+    "shared", name the client to move. In the mode "balanced" the network decides.
+
+    \b
+      raftstore wireguard move --to vpn-2
+      raftstore wireguard move alice --to vpn-2
     """
-    if address == (name is not None):
+    gateways = target.config.wireguard
+    is_floating = gateways is not None and gateways.mode == FLOATING
+    if address == (name is not None) and (address or not is_floating):
         raise click.UsageError("Name either a client, or --address without a value.")
     if name is None:
         moved = asyncio.run(move_wireguard_address(target, to, progress=print_progress))

@@ -122,6 +122,19 @@ class ConfigFile:
         nodes = [with_keys(table, keys) if table.get("id") == node_id else table for table in self.values["node"]]
         return changed.saved.data if changed.values == self.values | {"node": nodes} else None
 
+    def with_table_values(self, table: str, values: Mapping[str, str]) -> bytes | None:
+        """Return the file with new values for existing keys of a table, or None unless each key is on its own line."""
+        changed = self
+        for key, value in values.items():
+            if (line := changed.line_of(f"{table}.{key}")) is None:
+                return None
+            try:
+                changed = type(self)(changed.saved.with_value(line, json.dumps(value)), self._source)
+            except ConfigError:
+                return None
+        expected = self.values | {table: with_keys(self.values[table], values)}
+        return changed.saved.data if changed.values == expected else None
+
     @cached_property  # Only a message or a change needs them.
     def _lines(self) -> dict[str, int]:
         lines: dict[str, int] = {}

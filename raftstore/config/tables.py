@@ -129,6 +129,7 @@ MTU_MAX = 9_216  # the largest jumbo frames of usual switches. `config check` wa
 SHARED = "shared"
 FLOATING = "floating"
 BALANCED = "balanced"
+AUTO = "auto"  # as `outer` or `inner`: `raftstore install` replaces it with the interface in the virtual IP's subnet
 MODES = (SHARED, FLOATING, BALANCED)  # how the packets of clients reach the gateways
 
 

@@ -28,6 +28,8 @@ from raftstore.errors import ConfigError, RaftstoreError
 from raftstore.members import WITNESS
 from raftstore.store.transport.own_address import is_wildcard, resolves_to_loopback
 from raftstore.system.platform import require_node_platform
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.lan_interface import auto_keys, lan_interface, with_interface
 from raftstore.wireguard.server_files.model import Server
 from raftstore.wireguard.server_files.reading import read_server_file
 
@@ -65,6 +67,8 @@ def examine(
     if not own:
         own, how_found = _find_own_nodes(config, names)
         checks.append(how_found)
+    if any(node.role != WITNESS for node in own):
+        config = _with_lan_interface(config, checks)
     left_s = max(0.0, end_s - time.monotonic())
     jobs = jobs_for(
         config,
@@ -78,6 +82,20 @@ def examine(
     )
     checks += run_jobs(jobs, left_s, timeout_s)
     return Report(tuple(node.id for node in own), tuple(checks))
+
+
+def _with_lan_interface(config: ClusterConfig, checks: list[Check]) -> ClusterConfig:
+    """Replace "auto" as `raftstore install` would, and add a check with the result."""
+    gateways = config.wireguard
+    if gateways is None or not (keys := auto_keys(gateways)):
+        return config
+    try:
+        name = lan_interface(gateways, kernel.links())
+    except (RaftstoreError, OSError) as problem:
+        checks.append(Check("devices", Verdict.PROBLEM, str(problem), "Pass it to `raftstore install --interface`."))
+        return config
+    checks.append(Check("devices", Verdict.OK, f"`raftstore install` uses {name} as {' and '.join(keys)}"))
+    return replace(config, wireguard=with_interface(gateways, name))
 
 
 def jobs_for(

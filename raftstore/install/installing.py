@@ -15,6 +15,7 @@ from raftstore.errors import ConfigError, RaftstoreError
 from raftstore.install import data_link, files, occupant, places
 from raftstore.install.expected_key import is_unexpected
 from raftstore.install.files import WantedFile, content_of, steps_for
+from raftstore.install.interfaces import with_interfaces
 from raftstore.install.machine import InstallError, Machine, no_node_running
 from raftstore.install.record import InstallRecord, checksum, read_record, record_path
 from raftstore.install.staging import config_in, examine_staged, staged
@@ -53,6 +54,7 @@ def install(
     options: RunOptions | None = None,
     allowed: Iterable[Path] = (),
     allow_older: bool = False,
+    interface: str | None = None,
     start: bool = True,
     dry_run: bool = False,
     progress: Progress = silent,
@@ -62,14 +64,15 @@ def install(
 
     `options` are for the service, and without them those of the last call stay. `allowed` are directories into which
     the bundle's cluster.conf may point. `examined` gets the checks of `raftstore doctor`, which come before any change.
-    Without `start` there are no such checks, and the service is neither enabled nor started.
+    Without `start` there are no such checks, and the service is neither enabled nor started. `interface` replaces
+    "auto" in `outer` and `inner`. It is needed only if the machine's addresses leave the choice open.
 
     A node that runs is never restarted, because a script that updates all machines would stop the whole cluster. It
     reads new certificates by itself. Raises InstallError, BundleError or ConfigError.
     """
     machine = machine or Machine()
     with machine.changing("install", dry_run=dry_run), staged(bundle) as stage:
-        plan = _Plan(bundle, machine, options, allowed)
+        plan = _Plan(with_interfaces(bundle, machine, interface, progress), machine, options, allowed)
         if not allow_older:
             plan.check_is_not_older()
             plan.check_key_is_expected()

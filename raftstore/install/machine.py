@@ -5,7 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +14,7 @@ from raftstore import deploy
 from raftstore.config import NodeConfig
 from raftstore.manage.errors import ProcedureError
 from raftstore.system import programs
+from raftstore.wireguard.kernel import state as kernel
 
 # What ProtectHome and PrivateTmp of the unit hide from the node.
 _HIDDEN = ("home", "root", "run/user", "tmp", "var/tmp")
@@ -33,6 +34,7 @@ class Machine:
     libraries: tuple[Path, ...] = (Path(sys.prefix), Path(sys.base_prefix), Path(__file__).parents[1])
     bpffs: str = "/sys/fs/bpf"
     run: Callable[..., str] = programs.run
+    links: Callable[[], Mapping[str, kernel.Link]] = kernel.links
 
     @property
     def directory(self) -> Path:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from raftstore.config import Address, ClusterConfig, WireguardTable
+from raftstore.config.tables import AUTO
 from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS, Timing
 from raftstore.errors import ConfigError
 from raftstore.manage.bundles.writing import ENDING, has_own_machine, write_bundle
@@ -37,6 +38,7 @@ _GATEWAY_KEYS = {  # in their order in the file, each with its comment
     "port": "the UDP port, to which clients send",
     "endpoint": "the host and port that clients know",
     "health_port": "for GET /readyz of load balancers",
+    "health_address": "an inner host that a healthy gateway can ping",
     "device": "the WireGuard device that the gateway makes. Its name must be free.",
     "outer": "the network device that clients can reach",
     "inner": "the network device to the inside",
@@ -212,6 +214,9 @@ def _gateway_lines(gateways: WireguardTable) -> Iterator[str]:
     defaults = WireguardTable()
     for key, comment in _GATEWAY_KEYS.items():
         value = getattr(gateways, key)
+        if key in ("outer", "inner") and value == AUTO:
+            yield f'{key} = "{AUTO}"  # {comment}. `raftstore install` fills in the name.'
+            continue
         line = f"{key} = {json.dumps(value)}  # {comment}"
         if value != getattr(defaults, key) or key in _ALWAYS_WRITTEN:
             yield line

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import re
 import stat
 import time
@@ -15,7 +16,7 @@ import pytest
 import segno
 from click.testing import CliRunner
 
-from raftstore.cli import output
+from raftstore.cli import output, wireguard_output
 from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
 from raftstore.config.timings import BUSY
@@ -500,6 +501,8 @@ def test_a_configuration_that_no_qr_code_holds_is_not_lost(gateways):
         ("shared", ["--address"], 'only in the mode "floating"'),
         ("floating", ["--address"], "no gateway holds the virtual IP now"),
         ("floating", ["--address", "198.51.100.10"], "--address without a value"),
+        ("floating", [], "no gateway holds the virtual IP now"),
+        ("floating", ["alice", "--address"], "Name either a client"),
         ("shared", [], "Name either a client"),
     ],
 )
@@ -507,6 +510,34 @@ def test_each_mode_says_what_can_be_moved(gateways, mode, what, advice):
     edit_table(gateways, f'mode = "{mode}"')
     result = gateways.run("wireguard", "move", *what, "--to", "vpn-2")
     assert (result.exit_code in (1, 2), advice in result.stderr) == (True, True)
+
+
+def test_a_client_file_is_private_and_never_overwritten(gateways, tmp_path):
+    path = tmp_path / "alice.conf"
+    result = gateways.run("wireguard", "add", "alice", "--file", str(path), "-o", "json")
+    [private] = re.findall("PrivateKey = (.*)", path.read_text())
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600 and private not in result.output
+    for words in (("add", "bob"), ("set", "alice", "--new-key")):
+        for taken, message in ((path, "already exists"), (tmp_path / "missing/file", "Cannot create")):
+            result = gateways.run("wireguard", *words, "--file", str(taken))
+            assert (result.exit_code, message in result.stderr) == (2, True)
+    assert [entry.key for entry in entries(gateways).values()] == [public_key(private)] and private in path.read_text()
+
+    renewed = tmp_path / "renewed.conf"
+    assert gateways.run("wireguard", "add", "alice", "--file", str(renewed)).exit_code == 1  # The name is taken.
+    assert gateways.run("wireguard", "set", "alice", "--label", "x", "--file", str(renewed)).exit_code == 2
+    assert gateways.run("wireguard", "set", "alice", "--new-key", "--file", str(renewed)).exit_code == 0
+    assert entries(gateways)["alice"].key == public_key(re.findall("PrivateKey = (.*)", renewed.read_text())[0])
+
+
+def test_the_key_is_printed_if_its_file_cannot_be_written(gateways, tmp_path, monkeypatch):
+    def fail(descriptor):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(wireguard_output, "sync_file", fail)
+    result = gateways.run("wireguard", "add", "alice", "--file", str(tmp_path / "alice.conf"))
+    assert (result.exit_code, "No space left" in result.stderr, (tmp_path / "alice.conf").exists()) == (1, True, False)
+    assert entries(gateways)["alice"].key == public_key(re.findall("PrivateKey = (.*)", result.stdout)[0])
 
 
 def move_address(gateways, monkeypatch, reports):

@@ -15,7 +15,8 @@ from typing import IO, NamedTuple
 
 from raftstore.client import Client
 from raftstore.config import ClusterConfig, WireguardTable
-from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
+from raftstore.config.tables import AUTO
+from raftstore.errors import ConfigError, InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
@@ -38,6 +39,8 @@ from raftstore.wireguard.clients.file_settings import for_files
 from raftstore.wireguard.clients.hosts import HostsInUse
 from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, public_key, read_key
 from raftstore.wireguard.clients.roster import LABEL_CHARS_MAX, Roster, check_endpoint, check_level, in_usual_form
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.lan_interface import auto_keys, lan_interface, with_interface
 from raftstore.wireguard.server_files.dates import written_date
 from raftstore.wireguard.server_files.exportable import ExportableTable, names_to_resolve
 from raftstore.wireguard.server_files.model import Note, Server, ServerPeer
@@ -164,6 +167,11 @@ async def export_wireguard_server(cluster: Cluster, *, local: bool = False, prog
     table = ExportableTable(entries, gateways, private_key)
     peers = [_as_peer(stored, seal) for stored in _as_of_now(table.entries, progress)]
     remarks = [*table.remarks, *names_to_resolve(peers)]
+    if auto_keys(gateways):
+        try:
+            gateways = with_interface(gateways, lan_interface(gateways, kernel.links()))
+        except (ConfigError, CommandError, OSError):  # The export may run on a machine outside the LAN.
+            remarks.append(f'Replace "{AUTO}" in the PostUp and PostDown lines with the LAN interface of the server.')
     for remark in remarks:
         progress(remark)
     with suppress(CommandError):  # The endpoint stands only in a comment, which must not prevent moving out.

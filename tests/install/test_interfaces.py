@@ -1,0 +1,130 @@
+"""`init --lan` derives the gateways' settings, and `install` detects each gateway's interface."""
+
+from dataclasses import replace
+from ipaddress import ip_interface
+
+import pytest
+
+from raftstore.config import ClusterConfig, WireguardTable
+from raftstore.install import InstallError, read_bundle
+from raftstore.manage.bundles import write_bundle
+from raftstore.wireguard.kernel.state import Link
+from tests.support.fake_cluster import cli
+
+HOSTS = ("--host", "10.0.0.1", "--host", "10.0.0.2", "--witness", "10.0.0.9")  # Nothing here sends to them.
+ADDRESSES = ("--address", "10.0.0.10", "--clients", "10.0.0.128/26")
+LAN = ("--lan", "10.0.0.0/24", *HOSTS, *ADDRESSES)
+
+
+def init(directory, *options):
+    result = cli("init", str(directory), *options)
+    assert result.exit_code == 0, result.output
+    return replace(ClusterConfig.load(directory / "cluster.conf").wireguard, key="server.key"), result.stdout
+
+
+def plug_in(host, **addresses):
+    links = {
+        name: Link(name, number, "", "", 1500, True, True, False, tuple(map(ip_interface, text.split())))
+        for number, (name, text) in enumerate(addresses.items())
+    }
+    host.change(links=lambda: links)
+
+
+def installed_interfaces(host):
+    gateways = ClusterConfig.load(host.machine.config_path).wireguard
+    return gateways.outer, gateways.inner
+
+
+@pytest.fixture
+def bundle(tmp_path):
+    init(tmp_path / "gw", *LAN)
+    return read_bundle(tmp_path / "gw/vpn-2.bundle")
+
+
+def test_a_lan_implies_the_other_settings_and_init_prints_them(tmp_path):
+    table, printed = init(tmp_path, *LAN)
+    assert (table.mode, table.outer, table.inner, table.masquerade) == ("floating", "auto", "auto", False)
+    assert (table.networks, table.tunnel_addresses) == (("10.0.0.0/24",), ("10.0.0.129",))
+    for words in ("mode is floating", "tunnel is 10.0.0.129", "detects each gateway's interface", "DHCP pool"):
+        assert words in printed
+
+
+def test_options_override_what_a_lan_implies(tmp_path):
+    more = ("--inner", "eth7", "--network", "0.0.0.0/0", "--tunnel-address", "10.0.0.190", "--clients", "10.8.0.0/24")
+    table, printed = init(tmp_path, *LAN, *more, "--health-address", "10.0.0.254")
+    assert (table.outer, table.inner, table.health_address) == ("auto", "eth7", "10.0.0.254")
+    assert (table.networks, table.tunnel_addresses) == (("10.0.0.0/24", "0.0.0.0/0"), ("10.0.0.190",))
+    assert "10.8.0.0/24 is not part of 10.0.0.0/24" in printed
+
+
+def test_nothing_is_derived_without_a_lan(tmp_path):
+    table, _ = init(tmp_path, "--wireguard", *HOSTS, *ADDRESSES)
+    assert table == WireguardTable(address="10.0.0.10", clients=("10.0.0.128/26",))
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (("--lan", "10.0.0.0/24", *HOSTS), "--lan needs --address"),
+        (("--lan", "10.0.0.0/24", *ADDRESSES), "one --host for each"),
+        (("--lan", "10.0.0.0", *HOSTS, *ADDRESSES), "Add the prefix length"),
+        (("--lan", "office", *HOSTS, *ADDRESSES), "192.168.7.0/24"),
+        (("--lan", "fd00::/64", *HOSTS, *ADDRESSES), "outside the LAN"),
+        ((*LAN, "--address", "10.0.0.10/24"), "10.0.0.10/24"),
+        ((*LAN, "--clients", "10.0.0.0/25"), "contains 10.0.0.1"),
+        ((*LAN, "--from", "wg0.conf"), "either --lan"),
+    ],
+)
+def test_a_mistake_is_named_and_nothing_is_written(tmp_path, options, message):
+    result = cli("init", str(tmp_path / "gw"), *options)
+    assert (result.exit_code, message in result.stderr, (tmp_path / "gw").exists()) == (2, True, False), result.stderr
+
+
+def test_install_writes_the_interface_and_later_bundles_still_update_the_file(tmp_path, bundle, host):
+    plug_in(host, eth0="192.168.9.2/24 10.0.0.10/32", ens3="10.0.0.2/24")
+    printed = []
+    host.install(bundle, progress=printed.append)
+    assert installed_interfaces(host) == ("ens3", "ens3") and "ens3 as outer and inner" in printed[0]
+    assert host.install(bundle).steps == ()
+
+    path = tmp_path / "gw/cluster.conf"
+    path.write_text(path.read_text().replace("[wireguard]", "[wireguard]\nport = 51821"))
+    plug_in(host, eth0="192.168.9.2/24", ens3="")  # The cable is out, and DHCP has removed the address.
+    assert host.install(read_bundle(write_bundle(path, "vpn-2"))).notes == ()
+    assert installed_interfaces(host) == ("ens3", "ens3")
+    assert ClusterConfig.load(host.machine.config_path).wireguard.port == 51821
+
+
+@pytest.mark.parametrize(
+    ("addresses", "message"),
+    [(("10.0.0.2/24", "10.0.0.3/24"), "eth0 and wlan0 each have"), (("192.168.9.2/24", ""), "no interface has")],
+)
+def test_an_ambiguous_machine_is_refused_until_the_operator_chooses(bundle, host, addresses, message):
+    plug_in(host, eth0=addresses[0], wlan0=addresses[1])
+    before = host.everything()
+    for interface in (None, "eth9"):
+        with pytest.raises(InstallError, match=f"{message}.*--interface NAME"):
+            host.install(bundle, interface=interface)
+    assert host.everything() == before
+    host.install(bundle, interface="wlan0")
+    assert host.install(bundle).steps == () and installed_interfaces(host) == ("wlan0", "wlan0")
+
+
+def test_an_interface_outside_the_lan_is_refused(bundle, host):
+    plug_in(host, eth0="192.168.9.2/24", ens3="10.0.0.2/24")
+    with pytest.raises(InstallError, match="subnet of ens3, not of eth0"):
+        host.install(bundle, interface="eth0")
+
+
+def test_an_interface_that_is_really_named_auto_is_kept(bundle, host):
+    plug_in(host, auto="", ens3="10.0.0.2/24")
+    host.install(bundle)
+    assert installed_interfaces(host) == ("auto", "auto")
+
+
+def test_a_witness_needs_no_interface(tmp_path, bundle, host):
+    plug_in(host)
+    witness = read_bundle(tmp_path / "gw/witness.bundle")
+    with pytest.raises(InstallError, match="applies only to a gateway"):
+        host.install(witness, interface="eth0")
+    assert host.install(witness).steps
