@@ -12,7 +12,7 @@ from raftstore.system.programs import run
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
 from raftstore.wireguard.clients.keys import public_key
 from tests.systemd.machines import until
-from tests.systemd.office import NODES, OLD_ADDRESS, WEB, Guide, blocks_below
+from tests.systemd.office import GUIDE, NODES, OLD_ADDRESS, WEB, Guide
 from tests.systemd.old_vpn import (
     KEYS,
     PRESHARED,
@@ -25,7 +25,7 @@ from tests.systemd.old_vpn import (
 )
 
 USE_IT = "## 3. Use it"
-TWO_ARE_DOWN = "## Two machines are down"
+TROUBLESHOOTING = GUIDE.with_name("trouble.md")
 WITH_DEBUG_LOG = "[Service]\nExecStart=\nExecStart=/opt/raftstore/bin/raftstore run --node %i --log-level debug\n"
 
 
@@ -121,7 +121,7 @@ def test_a_server_moves_in_survives_a_power_off_and_moves_out(office):
 
     guide.skip_to(USE_IT)
     guide.follow("wireguard add laptop")
-    guide.repeat("move --address")
+    guide.repeat("wireguard move")
     laptop = server.path("/root/laptop.conf").read_text()
     office["laptop"].power_on()
     office["laptop"].start_wg_quick(laptop)
@@ -146,7 +146,7 @@ def test_a_server_moves_in_survives_a_power_off_and_moves_out(office):
     guide.follow("enable --now wg-quick@wg0")
     questions_get_answers(office, "vpn-1", everybody)
     assert public_key(KEYS["lost"]) not in server.type("wg show wg0 peers")
-    assert len(guide.blocks) == blocks_below(TWO_ARE_DOWN)
+    assert guide.blocks == []
 
 
 def wait_for_verdict(machine, words):
@@ -191,7 +191,7 @@ def test_a_switch_is_rolled_back_and_later_two_machines_are_down(office):
         survivor, "the VPN is down and the cluster refuses all changes. One more node is enough: start vpn-2 or witness"
     )
 
-    guide.skip_to(TWO_ARE_DOWN)
+    guide = Guide(office, TROUBLESHOOTING)
     assert "It may be old" in guide.follow("export --local")
     check_the_plain_server_serves(office)
 
