@@ -1,6 +1,6 @@
-"""WireGuard gateways. Begin at `gateway.py`, which is the `Gateway` that `raftstore run` starts.
+"""WireGuard gateways. Start with `gateway.py`, the `Gateway` that `raftstore run` starts.
 
-`clients/` says what a client is, and `kernel/` sets the machine up for it. `modes/` has what each mode adds.
-`server_files/` reads and writes the files of plain servers. `dialler.py` sends handshake initiations to clients that
-have an endpoint, with the help of `resolver.py`.
+`clients/` defines what a client is, and `kernel/` configures the machine for it. `modes/` has the mode-specific parts.
+`server_files/` reads and writes the configuration files of plain servers. `dialler.py` initiates handshakes with
+clients that have an endpoint, using `resolver.py`.
 """

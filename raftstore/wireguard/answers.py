@@ -1,15 +1,16 @@
-"""Reads from the byte counters of a WireGuard device which clients ask, and whether any gets an answer.
+"""Infers from a WireGuard device's byte counters which clients are sending requests, and whether any gets a reply.
 
-Keepalives and handshake messages have fixed sizes and come at a limited rate. Growth that they cannot explain is data.
+Keepalives and handshake messages have fixed sizes and a limited rate. Any growth that they cannot explain is data.
 
-A client is **answered** if the gateway sends it data, and the client can receive that: it was heard lately, as its
-keepalives ensure, and is not waiting for a handshake. A client is **asking** if it
+A client is **answered** if the gateway sends it data and the client can receive it: it was heard from recently, which
+its keepalives ensure, and is not waiting for a handshake. A client is **asking** if it
 
-- keeps sending data and is not answered,
-- repeats its handshake initiations and completes no handshake (`counters.py`), or
-- was answered a moment ago, and now leaves the gateway's handshake initiations unanswered.
+- keeps sending data without being answered,
+- keeps retrying its handshake initiation without completing a handshake (`counters.py`), or
+- was answered recently, and now does not respond to the gateway's handshake initiations.
 
-The counters do not show what the data is. So an ICMP error or the reply of a resolver on the gateway is an answer too.
+The counters do not show what the data is, so an ICMP error or a reply from a resolver on the gateway also counts as an
+answer.
 """
 
 from __future__ import annotations
@@ -25,24 +26,24 @@ from raftstore.wireguard.kernel.device import Peer
 SECOND_NS = 10**9
 KEEPALIVE_BYTES = 32
 RESPONSE_BYTES = 92
-KEEPALIVE_TIMEOUT_S = 10  # Whoever has received data and has nothing to send, sends a keepalive after so long.
-REKEY_TIMEOUT_S = 5  # If that does not come either, the sender initiates a handshake after so much longer.
+KEEPALIVE_TIMEOUT_S = 10  # A peer that received data and has nothing to send sends a keepalive after this long.
+REKEY_TIMEOUT_S = 5  # If no keepalive arrives either, the sender initiates a handshake this much later.
 HANDSHAKE_MESSAGES_MAX = 4  # of each kind between two readings
-HANDSHAKE_KEEPALIVES = 3  # So many further keepalives can come with a handshake.
+HANDSHAKE_KEEPALIVES = 3  # extra keepalives that can accompany a handshake
 HEARD_NS = (KEEPALIVE_TIMEOUT_S + 2) * SECOND_NS
-UNANSWERED_NS = 7 * SECOND_NS  # A client counts as asking this long after it has first repeated itself.
-PAUSE_MAX_NS = 35 * SECOND_NS  # After a longer pause it starts anew. TCP repeats its first packet at least so often.
+UNANSWERED_NS = 7 * SECOND_NS  # A client counts as asking this long after its first retry.
+PAUSE_MAX_NS = 35 * SECOND_NS  # A longer pause resets the count. TCP retransmits a SYN at least this often.
 
 
 @dataclass(slots=True)
 class _Client:
-    """A client whose counters have grown lately. Each time is that of a reading, or 0."""
+    """A client whose counters grew recently. Each timestamp is the time of a reading, or 0."""
 
     heard_ns: int = 0
     answered_ns: int = 0
-    asked_ns: int = 0  # when it last sent data, unless it was answered since
-    repeated_ns: int = 0  # when it did so for the second time
-    initiated_ns: int = 0  # when the gateway first sent an initiation because the client had fallen silent
+    asked_ns: int = 0  # when it last sent data, unless it has been answered since
+    repeated_ns: int = 0  # when it sent unanswered data for the second time
+    initiated_ns: int = 0  # when the gateway first sent an initiation because the client had gone silent
     is_stuck: bool = False
 
     def note_question(self, now_ns: int) -> None:
@@ -64,7 +65,7 @@ class _Client:
 
 
 class AnswerWatch:
-    """Compares each reading of the counters with the one before.
+    """Compares each reading of the counters with the previous one.
 
     `initiations` returns how many handshake initiations a client has sent in a row without completing a handshake.
     """
@@ -76,8 +77,8 @@ class AnswerWatch:
         self.traffic = Traffic()  # Any thread may read it.
 
     def read(self, peers: Mapping[str, Peer], now_ns: int) -> None:
-        """Bring `traffic` up to date with freshly read counters. The keys are the ids of the peers' sessions."""
-        # At the first reading the counters may hold bytes from long before this process.
+        """Update `traffic` from freshly read counters. `peers` is keyed by session id."""
+        # On the first reading, the counters may include bytes from long before this process started.
         previous = peers if self._peers is None else self._peers
         self._peers = peers
         answered_ns = self.traffic.answered_ns
@@ -116,20 +117,20 @@ class AnswerWatch:
         if can_receive and has_data(sent, own_keepalives, has_handshake=has_handshake):
             client.note_answer(now_ns)
             return True
-        if has_data(received, 1 + round(seconds), has_handshake=has_handshake):  # A client may send one each second.
+        if has_data(received, 1 + round(seconds), has_handshake=has_handshake):  # Allow one keepalive per second.
             client.note_question(now_ns)
         return False
 
 
 def _growth(before: Peer | None, peer: Peer) -> tuple[int, int]:
-    """Return the bytes received and sent. A peer that was set anew counts from 0."""
+    """Return the bytes received and sent. A recreated peer counts from 0."""
     if before is None or peer.received_bytes < before.received_bytes or peer.sent_bytes < before.sent_bytes:
         return peer.received_bytes, peer.sent_bytes
     return peer.received_bytes - before.received_bytes, peer.sent_bytes - before.sent_bytes
 
 
 def has_data(count: int, keepalives_max: int, *, has_handshake: bool) -> bool:
-    """Return whether so many bytes are more than keepalives and handshake messages can explain."""
+    """Return whether `count` bytes are more than keepalives and handshake messages can explain."""
     if has_handshake:
         keepalives_max += HANDSHAKE_KEEPALIVES
     messages_max = HANDSHAKE_MESSAGES_MAX if has_handshake or count % PADDING_BYTES else 0

@@ -1,13 +1,14 @@
-"""Compares a gateway with the clients' entries and with the other gateways, so that no failover has to find out.
+"""Compares a gateway with the client entries and the other gateways, so that a mismatch shows before a failover.
 
 | the gateway | is |
 |---|---|
 | has a key that no client expects | unable |
 | has a key that fewer clients expect than another key | doubtful |
-| serves nobody, and more gateways have another address or port than have its own | doubtful |
-| differs from another one in any term, or forwards for fewer LANs | as fit as before, and warns |
+| serves no clients, and its address or port is in the minority | doubtful |
+| differs from another one in any shared setting, or forwards for fewer LANs | as fit as before, and warns |
 
-Only the clients' entries prove who is right. A majority of gateways does not, so it takes no client from anybody.
+Only the client entries prove which gateway is right. A majority of gateways does not, so it never takes clients away
+from a gateway.
 """
 
 from __future__ import annotations
@@ -26,21 +27,21 @@ from raftstore.system.wording import counted
 from raftstore.wireguard.kernel.forwarding import FurtherLan
 from raftstore.wireguard.shared_settings import PUBLIC_KEY, ExpectedKeys, digest, pack, shared_settings_of, unpack
 
-ENDPOINT_SETTINGS = ("address", "port")  # No client reaches a gateway that has wrong ones.
-LANS = "lans"  # In a report this is no term. It lists the digests of the further LANs for which the gateway forwards.
-REPORTED_LANS_MAX = 6  # The others do not compare further ones.
+ENDPOINT_SETTINGS = ("address", "port")  # Clients cannot reach a gateway that has these wrong.
+LANS = "lans"  # Not a setting: in a report, it lists the digests of the extra LANs that the gateway forwards for.
+REPORTED_LANS_MAX = 6  # LANs beyond this many are not compared.
 
-Digests = Mapping[str, Mapping[str, str]]  # of each other gateway, by the names of the terms
+Digests = Mapping[str, Mapping[str, str]]  # by node id, then by setting name
 
 
 class Comparison:
-    """The comparison of one gateway. Call `poll` in the event loop. Any thread may read the results."""
+    """Runs the comparison for one gateway. Call `poll` from the event loop. Any thread may read the results."""
 
     def __init__(self, store: GatewayApi, settings: WireguardTable) -> None:
         self._store = store
         self._settings = settings
         self._expected_keys = ExpectedKeys()
-        self._counted: Mapping[str, bytes] | None = None  # the entries from which the next one follows
+        self._counted: Mapping[str, bytes] | None = None  # the entries that `_expected` was computed from
         self._expected: Counter[str] = Counter()
         self.terms = ""  # for the gateway's report
         self.fault: Fault | None = None
@@ -48,7 +49,7 @@ class Comparison:
         self.status = GatewayStatus()
 
     def poll(self, public_key: str, clients: Mapping[str, bytes], lans: Sequence[FurtherLan], *, is_idle: bool) -> None:
-        """Compare anew, and let the next report tell this gateway's terms. `is_idle` says that it serves nobody."""
+        """Compare again, and update the settings for the next report. `is_idle` means that no client is served."""
         terms = shared_settings_of(self._settings, public_key)
         own = {name: digest(text) for name, text in terms.items()}
         forwarded = islice((digest(str(lan.network)) for lan in lans if lan.is_forwarded()), REPORTED_LANS_MAX)
@@ -60,7 +61,7 @@ class Comparison:
         self.status = GatewayStatus(settings=terms, differs_in=list(differing))
 
     def _reported(self) -> Digests:
-        with contextlib.suppress(Unavailable):  # A node that does not run knows no other gateway.
+        with contextlib.suppress(Unavailable):  # A node that is not running knows of no other gateways.
             return {node_id: unpack(report.terms) for node_id, report in self._store.reports_of_others().items()}
         return {}
 
@@ -97,7 +98,7 @@ def _outvoted_setting(own: Mapping[str, str], others: Digests) -> Fault | None:
 
 
 def _about_lans(lans: Iterable[FurtherLan], others: Digests) -> Iterator[str]:
-    """A machine that routes of its own accord, as each former VPN server does, forwards for all its cards."""
+    """A machine with forwarding enabled globally, like any former VPN server, forwards on all its interfaces."""
     for lan in (lan for lan in lans if not lan.is_forwarded()):
         wanted = digest(str(lan.network))
         if ids := sorted(

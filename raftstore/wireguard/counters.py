@@ -1,14 +1,15 @@
-"""Reads from the byte counters of a WireGuard device whether its clients get through.
+"""Infers from a WireGuard device's byte counters whether its clients are getting through.
 
-WireGuard counts only what a client has authenticated. A packet with data has a multiple of 16 bytes, unless it fills
-the tunnel's MTU, and a handshake initiation has 148. So the remainder of a counter's growth shows an initiation, also
-among data. That is the same with the kernel's WireGuard and with `wireguard-go`.
+WireGuard counts only authenticated packets. A data packet is a multiple of 16 bytes, unless it fills the tunnel's MTU,
+and a handshake initiation is 148 bytes. The remainder of a counter's growth therefore reveals an initiation, even among
+data. This holds for both kernel WireGuard and `wireguard-go`.
 
-A client that gets no answer sends an initiation every 5 s, and goes on to send data for as long as its keys last. If it
-completes no handshake meanwhile, the gateway's packets do not reach it. It is *stuck*, and does not count as heard.
+A client that gets no reply sends an initiation every 5 s, and keeps sending data for as long as its keys are valid. If
+it completes no handshake in that time, the gateway's packets are not reaching it. It is *stuck*, and does not count as
+heard.
 
-That takes a look each second. A gateway with many clients reads the counters less often, until all its senders have had
-a remainder without a handshake.
+Detecting this takes one poll per second. A gateway with many clients reads the counters less often, until all its
+senders have shown a remainder without a handshake.
 """
 
 from __future__ import annotations
@@ -22,16 +23,16 @@ from raftstore.wireguard.kernel.device import Peer
 
 INITIATION_BYTES = 148
 PADDING_BYTES = 16
-SUSPECT_NS = 15 * 10**9  # for how long a remainder without a handshake calls for a look each second
-STUCK_INITIATIONS = 3  # Packet loss seldom spoils two handshakes in a row.
-INITIATIONS_APART_NS = 3 * 10**9  # What looks like initiations and comes more often is data that fills the MTU.
+SUSPECT_NS = 15 * 10**9  # how long to poll every second after a remainder without a handshake
+STUCK_INITIATIONS = 3  # Packet loss rarely breaks two handshakes in a row.
+INITIATIONS_APART_NS = 3 * 10**9  # Anything that looks like initiations but is more frequent is MTU-sized data.
 
 
 class Senders(NamedTuple):
-    """What one look has found."""
+    """The result of one poll."""
 
-    is_heard: bool  # whether a client that is not stuck has sent more than an initiation since the last look
-    stuck: Collection[str]  # the clients that have sent lately, if all of them are stuck
+    is_heard: bool  # whether a client that is not stuck has sent more than an initiation since the last poll
+    stuck: Collection[str]  # the clients that sent recently, if all of them are stuck
 
 
 @dataclass(slots=True)
@@ -48,7 +49,7 @@ class _Sender:
         return self.initiations >= STUCK_INITIATIONS
 
     def note(self, count: int, now_ns: int, *, has_handshake: bool) -> None:
-        """Take note of so many bytes."""
+        """Record `count` received bytes."""
         self.sent_ns = now_ns
         rest = count % PADDING_BYTES
         if rest or has_handshake:
@@ -63,7 +64,7 @@ class _Sender:
 
 
 class CounterWatch:
-    """Compares each look at the peers with the one before."""
+    """Compares each poll of the peers with the previous one."""
 
     def __init__(self) -> None:
         self._peers: Mapping[str, Peer] = {}
@@ -76,7 +77,7 @@ class CounterWatch:
         return 0 if sender is None else sender.initiations
 
     def poll(self, peers: Mapping[str, Peer], now_ns: int) -> Senders:
-        """Return what these peers have done since the last look. The keys are the ids of their sessions."""
+        """Return what these peers have done since the last poll. `peers` is keyed by session id."""
         previous, self._peers = self._peers, peers
         senders = {s: one for s, one in self._senders.items() if s in peers and now_ns < one.sent_ns + HEARD_NS}
         self._senders = senders
@@ -94,7 +95,7 @@ class CounterWatch:
 
 
 def _growth(before: Peer | None, peer: Peer) -> int:
-    """An earlier process may have left the peer, with bytes from long ago. One that is set anew counts from 0."""
+    """A peer left by a previous process may have old bytes in its counter. A recreated peer counts from 0."""
     if before is None:
         return peer.received_bytes if peer.is_connected else 0
     was_reset = peer.received_bytes < before.received_bytes

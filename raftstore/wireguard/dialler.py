@@ -1,15 +1,16 @@
 """Decides when and where the gateway dials the clients that have an endpoint in their entry.
 
-As on a plain server, the place from which a client has sent last wins for as long as the client answers there, also
-after a move. The gateway goes back to the endpoint of the entry when the client is *missing*:
+As on a plain server, the client's most recent endpoint wins for as long as the client answers there, even after a move
+to another gateway. The gateway falls back to the configured endpoint when the client is *missing*, meaning one of:
 
 - It has no session.
 - It has not answered data for `UNANSWERED_S`.
-- Its name has changed and leads elsewhere, and the client has sent nothing for `QUIET_S`. So a site with dynamic DNS is
-  followed even while its tunnel is idle.
+- Its host name now resolves elsewhere, and the client has sent nothing for `QUIET_S`. This follows a site with dynamic
+  DNS even while its tunnel is idle.
 
-A DNS record may be wrong or late. So it never moves a client that is being heard, and while the session lasts, the
-place where the client was heard takes turns with the addresses of the name. A lookup that fails changes nothing.
+A DNS record may be wrong or stale. So DNS never redirects a client whose packets are still arriving, and while the
+session lasts, the gateway alternates between the last seen endpoint and the resolved addresses. A failed lookup changes
+nothing.
 """
 
 from __future__ import annotations
@@ -25,29 +26,29 @@ from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.device import Peer
 from raftstore.wireguard.resolver import BackgroundResolver
 
-FIRST_ANSWER_S = 5.0  # how long a client that has arrived may take to answer at the first place
-DIAL_EVERY_S = 15.0  # between two attempts to dial a missing client, unless its name changes
-QUIET_S = 12.0  # WireGuard answers data within 10 s, by a keepalive if it has nothing else to send.
-UNANSWERED_S = 18.0  # WireGuard begins a handshake after 15 s, which a client that has only restarted answers.
-NAMES_SHOWN_MAX = 10  # about so many names that cannot be looked up the gateway warns
+FIRST_ANSWER_S = 5.0  # how long a newly arrived client has to answer at the first endpoint
+DIAL_EVERY_S = 15.0  # between attempts to dial a missing client, unless its DNS record changes
+QUIET_S = 12.0  # WireGuard answers data within 10 s, with a keepalive if it has nothing else to send.
+UNANSWERED_S = 18.0  # WireGuard initiates a handshake after 15 s, which a client that merely restarted answers.
+NAMES_SHOWN_MAX = 10  # The gateway warns about at most this many unresolvable names.
 
 _KEEPALIVE_BYTES = 32
-_SPARE_KEEPALIVES = 2  # that a peer may get between two looks beyond its persistent ones
+_SPARE_KEEPALIVES = 2  # keepalives that a peer may get between two polls, on top of its persistent ones
 
 
 @dataclass(slots=True)
 class _PeerActivity:
-    """Reads from the byte counters of a peer whether it answers."""
+    """Infers from a peer's byte counters whether it is answering."""
 
-    heard_at: str | None = None  # the endpoint from which it has sent last
+    heard_at: str | None = None  # the endpoint that it last sent from
     heard_s: float = -math.inf
-    asked_s: float = math.inf  # since when data is unanswered
+    asked_s: float = math.inf  # when data first went unanswered
     _received_bytes: int = 0
     _sent_bytes: int = 0
     _sent_s: float = 0.0
 
     def poll(self, peer: Peer, now_s: float) -> None:
-        """Compare the peer with the last look. The counters of one that was set anew begin at 0."""
+        """Compare the peer with the last poll. The counters of a recreated peer start at 0."""
         if peer.received_bytes not in (0, self._received_bytes):
             self.heard_at = peer.endpoint
             self.heard_s = now_s
@@ -59,7 +60,7 @@ class _PeerActivity:
         self._received_bytes, self._sent_bytes = peer.received_bytes, peer.sent_bytes
 
     def _keepalive_bytes(self, peer: Peer, now_s: float) -> float:
-        """Return by how much keepalives, which nobody answers, may have let the counter grow."""
+        """Return how much of the counter's growth could be keepalives, which are never answered."""
         persistent = (now_s - self._sent_s) // peer.keepalive if peer.keepalive else 0
         return (persistent + _SPARE_KEEPALIVES) * _KEEPALIVE_BYTES
 
@@ -67,19 +68,19 @@ class _PeerActivity:
 @dataclass(slots=True)
 class _Dialled:
     place: Address
-    addresses: tuple[kernel.Address, ...]  # of `place`, as the resolver has told them last
+    addresses: tuple[kernel.Address, ...]  # of `place`, as last resolved
     answers: _PeerActivity = field(default_factory=_PeerActivity)
-    has_moved: bool = False  # whether the name has changed and leads elsewhere, and was not dialled since
+    has_moved: bool = False  # whether the name now resolves elsewhere, and has not been dialled since
     is_missing: bool = True
     next_s: float = 0.0  # when it may be dialled again
-    endpoint: str | None = None  # that was dialled last
+    endpoint: str | None = None  # the one last dialled
     is_new_until_s: float = 0.0
 
 
 class Dialler:
-    """Knows the dialled clients by their keys. `source` is the virtual IP, whose IP version it prefers.
+    """Tracks the dialled clients by key. `source` is the virtual IP, whose IP version is preferred.
 
-    No method waits. Call them in the event loop.
+    No method blocks. Call them from the event loop.
     """
 
     def __init__(self, source: str) -> None:
@@ -88,7 +89,7 @@ class Dialler:
         self._clients: dict[str, _Dialled] = {}
 
     def add(self, key: str, place: Address, remote: str | None) -> str | None:
-        """Take note of a client that has sent last from `remote`. Returns where to call it first, if that is known."""
+        """Add a client that last sent from `remote`. Returns the endpoint to try first, if one is known."""
         client = self._clients[key] = _Dialled(place, self._names.known(place))
         endpoint = remote or _take_turn(client, self._endpoints_of(client), after=None)
         if endpoint is not None:
@@ -96,12 +97,12 @@ class Dialler:
         return endpoint
 
     def remove(self, keys: Iterable[str]) -> None:
-        """Dial these clients no more. Unknown keys do no harm."""
+        """Stop dialling these clients. Unknown keys are ignored."""
         for key in keys:
             self._clients.pop(key, None)
 
     def due(self, peers: Mapping[str, Peer]) -> list[Peer]:
-        """Return those of the device's peers that have to be dialled now, each with the endpoint for that."""
+        """Return the device's peers that must be dialled now, each with the endpoint to dial."""
         self._names.keep_only([client.place for client in self._clients.values()])
         self._names.refresh()
         now_s = time.monotonic()
@@ -117,7 +118,7 @@ class Dialler:
         return found
 
     def _follow_name(self, client: _Dialled, peer: Peer) -> None:
-        """A name server may list the same addresses in another order each time."""
+        """A DNS server may return the same addresses in a different order each time."""
         previous, client.addresses = client.addresses, self._names.known(client.place)
         has_changed = bool(previous) and previous != client.addresses and set(previous) != set(client.addresses)
         if has_changed or client.has_moved:
@@ -137,12 +138,12 @@ class Dialler:
         return endpoint
 
     def _endpoints_of(self, client: _Dialled) -> list[str]:
-        """Only the addresses of one IP version can be dialled from the virtual IP."""
+        """Only addresses of the same IP version can be dialled from the virtual IP."""
         usable = [address for address in client.addresses if address.version == self._version] or client.addresses
         return sorted(str(Address(str(address), client.place.port)) for address in usable)
 
     def redirected(self, peers: Mapping[str, Peer]) -> dict[str, DialledEndpoint]:
-        """Return where those clients are dialled, by their keys, whose sessions go on at a place that is not proven."""
+        """Return, by key, the dialled endpoints of live sessions that the client has not yet confirmed."""
         return {
             key: DialledEndpoint(client.endpoint)
             for key, client in self._clients.items()
@@ -153,7 +154,7 @@ class Dialler:
         }
 
     def new_endpoints(self) -> dict[str, DialledEndpoint]:
-        """Return where those clients are dialled, by their keys, for which that has just changed."""
+        """Return, by key, the dialled endpoints that have just changed."""
         now_s = time.monotonic()
         return {
             key: DialledEndpoint(client.endpoint)
@@ -166,7 +167,7 @@ class Dialler:
         return key in self._clients
 
     def warnings(self) -> list[str]:
-        """Tell of the names of missing clients that cannot be looked up. The others do not need theirs now."""
+        """Warn about missing clients whose names do not resolve. The other clients do not need DNS right now."""
         places = (client.place for client in self._clients.values() if client.is_missing)
         problems = {place.host: why for place in places if (why := self._names.problem(place))}
         return [
@@ -182,7 +183,7 @@ def _is_missing(client: _Dialled, peer: Peer, now_s: float) -> bool:
 
 
 def _take_turn(client: _Dialled, endpoints: list[str], after: str | None) -> str | None:
-    """Return the endpoint that follows `after`, or else the first one, and note that it is dialled."""
+    """Return the endpoint that follows `after`, or the first one, and record it as dialled."""
     if not endpoints:
         return None
     endpoint = endpoints[(endpoints.index(after) + 1) % len(endpoints) if after in endpoints else 0]
@@ -193,5 +194,5 @@ def _take_turn(client: _Dialled, endpoints: list[str], after: str | None) -> str
 
 
 def _host_of(endpoint: str | None) -> str:
-    """Leave the port out, because a NAT before the client may have chosen another one."""
+    """Strip the port, because a NAT in front of the client may have changed it."""
     return (endpoint or "").rpartition(":")[0]

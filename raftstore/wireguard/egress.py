@@ -1,7 +1,8 @@
-"""Checks whether a gateway could send to the places from which the cluster's clients have sent last.
+"""Checks whether a gateway could send to the latest endpoints of the cluster's clients.
 
-Each gateway checks, whoever serves these clients. So a standby shows the fault before a failover, and a fault of all
-gateways moves nobody. It counts only if it concerns most of the places, so one client's trouble stays with that client.
+Every gateway runs the check, no matter which one serves the clients. A standby therefore shows the fault before a
+failover, and a fault on all gateways moves no clients. The check fails only if most endpoints are unreachable, so one
+client's problem does not affect the others.
 """
 
 from __future__ import annotations
@@ -20,15 +21,15 @@ from raftstore.wireguard.kernel import next_hops
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.device import usable_endpoint
 
-EGRESS = "the check of the routes to its clients"  # what the check is called in the log
+EGRESS = "the check of the routes to its clients"  # its name in the log
 EGRESS_EVERY_S = 3.0  # between two checks
-CONFIRM_AFTER_S = 1.0  # A route may be missing for a moment, and a backup router takes over within 4 s.
-SAMPLE_MAX = 16  # The way to so many clients is checked. They stand for the others.
-SEARCHED_MAX = 200  # among so many further clients one check looks for those that are awake
+CONFIRM_AFTER_S = 1.0  # A route may be missing briefly, and a backup router takes over within 4 s.
+SAMPLE_MAX = 16  # The routes to this many clients are checked, as a sample.
+SEARCHED_MAX = 200  # how many more clients each check scans for ones that are awake
 
 
 class EgressCheck:
-    """Keeps a sample of the clients that are awake. Use it in the event loop."""
+    """Keeps a sample of the clients that are awake. Use it from the event loop."""
 
     def __init__(
         self,
@@ -44,13 +45,13 @@ class EgressCheck:
         self.check = HealthCheck(fall=2)
 
     async def poll(self) -> None:
-        """Bring `check` up to date."""
-        with contextlib.suppress(Unavailable):  # A node that has not caught up since its start knows no client yet.
+        """Update `check`."""
+        with contextlib.suppress(Unavailable):  # A node that is still catching up does not know any clients yet.
             await self._refresh_sample()
         await self.check.run(self._find_problem, CONFIRM_AFTER_S)
 
     async def _refresh_sample(self) -> None:
-        """Clients fall asleep when nobody can send to them. So they stay in the sample while there is a problem."""
+        """Unreachable clients end up looking asleep, so keep them in the sample while the check is failing."""
         clients = self._clients()
         self._unsearched = self._unsearched or list(clients)
         searched, self._unsearched = self._unsearched[:SEARCHED_MAX], self._unsearched[SEARCHED_MAX:]

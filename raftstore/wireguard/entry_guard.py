@@ -1,12 +1,12 @@
 """Keeps a client's entry from harming the cluster, the machine or another client.
 
-The guard refuses a client that covers a node or a router, and takes it out of the data path if the node or the router
-comes later. That needs no quorum, because such a client may be the reason why there is none. The reconciler then tries
-to serve the client again, and so the refusal gets into the status.
+The guard rejects a client that covers a node or a router, and removes it from the data path if the node or router
+appears later. This needs no quorum, because such a client may be the reason that there is none. The reconciler then
+tries to serve the client again, which gets the rejection into the status.
 
-The guard also keeps the kernel in step with the clients that are not served here (`kernel/absent_clients.py`).
+The guard also keeps the kernel in sync with the clients that are not served here (`kernel/absent_clients.py`).
 
-A check that fails stops no client. The guard judges by what it knew last, and warns.
+If a check cannot run, no client is stopped. The guard uses its last known state, and warns.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ from raftstore.wireguard.kernel.silent_neighbours import SilentNeighbours
 from raftstore.wireguard.kernel.state import Address
 from raftstore.wireguard.kernel.surroundings import Surroundings, Topology
 
-FOLLOW_EVERY_S = 0.25  # A new client is served a lease after its entry has come. All gateways must know it by then.
-CLIENTS_SHOWN_MAX = 3  # in the warnings of each kind
+FOLLOW_EVERY_S = 0.25  # A new client is served one lease after its entry appears. All gateways must know it by then.
+CLIENTS_SHOWN_MAX = 3  # per kind of warning
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -51,11 +51,11 @@ Table = Mapping[str, bytes]
 
 
 class EntryGuard:
-    """The guard of one gateway. Call the methods in the event loop.
+    """The guard of one gateway. Call the methods from the event loop.
 
-    `do` runs a function in the thread of the data path. `table` returns the clients' entries, or None while the node
-    has not caught up. Until then all stays as an earlier process has left it, unless it covers a node or a router.
-    `has_clients` returns true if the gateway is known to serve a client, which spares asking the device.
+    `do` runs a function in the data path thread. `table` returns the client entries, or None until the node has caught
+    up. Until then everything stays as the previous process left it, unless it covers a node or a router. `has_clients`
+    returns true if the gateway is known to serve a client, which saves querying the device.
     """
 
     def __init__(
@@ -74,7 +74,8 @@ class EntryGuard:
         self._do = do
         self._table = table
         self._has_clients = has_clients
-        self._reviews = CheckSchedule(changes, (*ROUTING, Subject.TUNNEL))  # The last client takes its routes along.
+        # The routes change when the last client leaves.
+        self._reviews = CheckSchedule(changes, (*ROUTING, Subject.TUNNEL))
         self._neighbour_checks = CheckSchedule(changes, [Subject.FAILED_NEIGHBOURS])
         self._names = NamedHosts(settings)
         self._neighbours = SilentNeighbours(settings.inner)
@@ -82,23 +83,24 @@ class EntryGuard:
         self._refusals: dict[Peer, str] = {}  # from a batch of checks, until `check` takes them
         self._lock = asyncio.Lock()
         self._machine: Topology | None = None
-        self._judged: tuple[object, ...] = ()  # from what the next three follow
+        self._judged: tuple[object, ...] = ()  # the inputs that the next three were computed from
         self._clients: dict[str, Prefixes] = {}
         self._surroundings = Surroundings(settings, Topology(), {}, {})
         self._plan: AbsencePlan | None = None
         self._restored: tuple[AbsencePlan | None, Device | None] = (None, None)  # which plan was tried on which device
         self._cleared: tuple[Mapping[Address, str], Device] | None = None  # No peer of this device covers these hosts.
         self._checked_s = -math.inf  # when the last clients were checked
-        self._stragglers_until_s = -math.inf  # Until then a client may arrive that was checked against other hosts.
-        self._prefixes: dict[bytes, Prefixes] = {}  # by entry, so that each is read once
+        self._stragglers_until_s = -math.inf  # Until then, a client may arrive that was checked against old hosts.
+        self._prefixes: dict[bytes, Prefixes] = {}  # by entry, so that each is parsed once
         self._silent: list[str] = []  # the clients of other gateways that cannot be reached from here
-        self._failures: dict[str, str] = {}  # by what could not be done
-        self._unused: tuple[Table | None, list[Address]] = (None, [])  # the probe's candidates that no client has
-        self.probe_addresses: tuple[Address, ...] | None = None  # that nobody uses, or None while that is not known
+        self._failures: dict[str, str] = {}  # by failed action
+        # the probe's candidate addresses that no client has
+        self._unused: tuple[Table | None, list[Address]] = (None, [])
+        self.probe_addresses: tuple[Address, ...] | None = None  # unused addresses, or None while unknown
 
     @property
     def surroundings(self) -> Surroundings:
-        """What the guard judges by at present."""
+        """What the guard currently checks clients against."""
         return self._surroundings
 
     async def check(self, peer: Peer) -> None:
@@ -108,14 +110,14 @@ class EntryGuard:
             raise CommandError(why)
 
     async def _check_all(self, peers: list[Peer]) -> None:
-        if self._machine is None or any(peer.networks for peer in peers):  # A takeover of others waits for no program.
+        if self._machine is None or any(peer.networks for peer in peers):  # Only sites wait for a reread.
             await self._read_machine()
         await self.follow()
         self._checked_s = time.monotonic()
         self._refusals.update({peer: why for peer in peers if (why := self._surroundings.refusal(peer))})
 
     async def follow(self) -> None:
-        """Judge anew if the table, the nodes or the machine have changed. Otherwise this costs next to nothing."""
+        """Reevaluate if the table, the nodes or the machine have changed. Otherwise this is nearly free."""
         named = await self._names.find(self._node.config, self._cluster_map())
         async with self._lock:
             machine = self._machine
@@ -131,7 +133,7 @@ class EntryGuard:
                 await self._restore()
 
     async def watch(self) -> None:
-        """Make the checks that are due. While nothing changes, this costs next to nothing."""
+        """Run the checks that are due. This is nearly free while nothing changes."""
         if self._failures or self._path.absent.has_failed:
             self._reviews.repeat()
         if self._reviews.is_due():
@@ -140,7 +142,7 @@ class EntryGuard:
             await self._check_neighbours()
 
     async def review(self) -> None:
-        """Look at the machine again, take out the clients that cover a host by now, and restore the rest."""
+        """Reread the machine's state, remove the clients that now cover a host, and restore the rest."""
         with self._reviews.checking():
             await self._read_machine()
             await self.follow()
@@ -153,7 +155,7 @@ class EntryGuard:
         await self._check_neighbours()
 
     async def _clear(self, device: Device) -> None:
-        """Reading all peers is worth it only when the hosts have changed, because `check` keeps new clients out."""
+        """Read all peers only when the hosts have changed, because `check` already keeps new clients out."""
         surroundings = self._surroundings
         if self._cleared == (surroundings.hosts, device):
             return
@@ -173,7 +175,7 @@ class EntryGuard:
             self._neighbour_checks.repeat()
 
     def _open_device(self) -> Device | None:
-        """Return the device, which is another object after each `open`. While it is not ready, the gateway says so."""
+        """Return the device, a new object after each `open`, or None if it is not ready. The gateway reports that."""
         try:
             self._path.check_devices()
         except NotReadyYet:
@@ -181,18 +183,18 @@ class EntryGuard:
         return self._path.device
 
     def _cluster_map(self) -> ClusterMap | None:
-        with contextlib.suppress(Unavailable):  # A node that does not run knows only its file.
+        with contextlib.suppress(Unavailable):  # A node that is not running has only its cluster.conf.
             return self._node.cluster_map()
         return None
 
     async def _read_machine(self) -> None:
         with self._trying("read its routes"):
             machine = await asyncio.to_thread(Topology.read, self._settings.device)
-            if machine != self._machine:  # Otherwise `follow` sees at a glance that it is the same.
+            if machine != self._machine:  # Keeping the same object makes the comparison in `follow` cheap.
                 self._machine = machine
 
     def _judge(self, read: Topology | None, named: Mapping[Address, str], table: Table | None) -> None:
-        """If the machine could never be read, only the nodes are known. Then no route is safe to add."""
+        """If the machine's state has never been read, only the nodes are known, and no route is safe to add."""
         machine = read or Topology()
         entries = table or {}
         self._prefixes = {entry: self._prefixes.get(entry) or prefixes_of(entry) for entry in entries.values()}
@@ -208,7 +210,7 @@ class EntryGuard:
         if self._unused[0] is not table:
             used = {prefix for client in self._clients.values() for prefix in (*client.addresses, *client.networks)}
             self._unused = table, [each for each in candidates(self._settings) if ip_network(each) not in used]
-        of_lans = {lan.network_address for lan in machine.lans}  # An older kernel takes it for a broadcast.
+        of_lans = {lan.network_address for lan in machine.lans}  # Older kernels treat it as a broadcast address.
         for address in self._unused[1]:
             is_taken = address in self._surroundings.hosts or str(address) in self._settings.tunnel_addresses
             if not is_taken and address not in of_lans and (address.version == 4 or machine.has_ipv6):
@@ -230,7 +232,7 @@ class EntryGuard:
         else:
             self._failures.pop(what, None)
 
-    # --- in the thread of the data path -------------------------------------------------------------------------------
+    # --- in the data path thread --------------------------------------------------------------------------------------
     def _take_out(self, surroundings: Surroundings) -> None:
         self._path.check_devices()
         harmful = [peer for peer in self._path.peers().values() if surroundings.covers_a_host(peer)]
@@ -254,13 +256,13 @@ class EntryGuard:
         served = {address for peer in self._path.peers().values() for address in peer.addresses} if names else set()
         return [names[address] for address in self._neighbours.confirm(names.keys() - served)]
 
-    # --- what the status tells ----------------------------------------------------------------------------------------
+    # --- status -------------------------------------------------------------------------------------------------------
     def routers(self) -> dict[str, list[str]]:
-        """Return the machine's routers with the destinations of their routes. `wireguard add` keeps clear of them."""
+        """Return the machine's routers with the destinations of their routes. `wireguard add` avoids these."""
         return {str(router): list(map(str, to)) for router, to in self._surroundings.machine.routers.items()}
 
     def warnings(self) -> list[str]:
-        """Tell what has failed, and why clients of different gateways do not reach each other."""
+        """Report failed checks, and why clients of different gateways cannot reach each other."""
         failures = [f"the gateway cannot {what}: {why}" for what, why in self._failures.items()]
         if self._plan is None or self._settings.mode == FLOATING:
             return failures

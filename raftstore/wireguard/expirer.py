@@ -1,15 +1,15 @@
-"""Disables the clients whose expiry dates have come.
+"""Disables clients when they expire.
 
-The state machine reads no clock. So a gateway proposes the change by its own wall clock, as an operator would, and also
-if the cluster was down at that moment. The change names the version of the table that holds the date. So it is refused
-if somebody has given the client more time meanwhile. It makes nobody an owner.
+The state machine never reads a clock. So a gateway proposes the change based on its own wall clock, as an operator
+would, even if the cluster was down when the date passed. The change is conditional on the table version that holds the
+date, so it is rejected if the client was extended in the meantime. It does not affect ownership.
 
-**Only the owner of a client's session expires it,** so a clock that is ahead locks out no client of another gateway.
-Nobody serves a client without a live owner. Whoever gets its session after the date does not install it
+**Only the owner of a client's session expires it,** so a fast clock cannot lock out another gateway's clients. A client
+without a live owner is not served at all. A gateway that gets the session after the date does not install the client
 (`has_expired`), and expires it.
 
-**Nothing enables a client again,** because the clock that disagrees may be the one that is behind. Each gateway only
-warns of clients that have expired although their date lies ahead.
+**A client is never re-enabled automatically,** because the clock that disagrees may be the slow one. Gateways only warn
+about clients that have expired although their date is in the future.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, printable
 from raftstore.wireguard.clients.expiry import EXPIRED, EXPIRES, Expiry, expiring, expiry_of
 
 EXPIRE_EVERY_S = 1.0
-EARLY_BY_S = 60  # A gateway warns of an expired client whose date lies further ahead. Clocks always differ a little.
-EARLY_NAMED_MAX = 5  # how many clients that warning names
+EARLY_BY_S = 60  # Warn about an expired client whose date is further ahead than this. Clocks always differ a little.
+EARLY_NAMED_MAX = 5  # how many clients that warning lists
 
 
 class Expirer:
-    """The expiry dates that one gateway waits for. At rest it costs nothing for each client."""
+    """The expiry dates that one gateway is waiting for. While idle, it has no per-client cost."""
 
     def __init__(self, store: GatewayApi) -> None:
         self._store = store
@@ -39,11 +39,11 @@ class Expirer:
         self._version = -1
         self._coming: dict[str, Expiry] = {}  # of the enabled clients
         self._first_s: int | None = None
-        self._expired_at_s: dict[str, int] = {}  # of the clients that their dates have disabled
+        self._expired_at_s: dict[str, int] = {}  # of the clients that were disabled by expiry
         self._last_expired_s = 0
 
     async def expire(self) -> None:
-        """Disable this node's clients whose time has come. Raises if the cluster refuses, and the next call does it."""
+        """Disable this node's expired clients. Raises if the cluster refuses, and the next call retries."""
         while self._node.lease_until_ns:
             table = self._node.table()
             self._follow(table)
@@ -54,12 +54,12 @@ class Expirer:
             await self._store.upkeep.change_table(table.version, batch.changes)
 
     def has_expired(self, name: str) -> bool:
-        """Return whether the client's date has come by this machine's clock, whether or not it is disabled yet."""
+        """Return whether the client's date has passed by this machine's clock, even if it is not disabled yet."""
         expiry = expiry_of(self._node.table().entries, name)
         return expiry is not None and expiry.at_s <= time.time()
 
     def why_withdrawn(self, name: str) -> str:
-        """Return the reason with which the session of a client ends that is not served any more."""
+        """Return the reason code for ending the session of a client that is no longer served."""
         entries = self._node.table().entries
         expiry = expiry_of(entries, name)
         if expiry is not None and expiry.has_disabled:
@@ -67,7 +67,7 @@ class Expirer:
         return "DISABLED" if DISABLED + name in entries else "REMOVED"
 
     def warnings(self) -> list[str]:
-        """Name the clients that have expired although their date lies ahead, with the command that enables them."""
+        """List the clients that expired although their date is in the future, and the command to enable them."""
         ahead_s = time.time() + EARLY_BY_S
         if self._last_expired_s <= ahead_s:
             return []

@@ -1,4 +1,4 @@
-"""Reads a running gateway's firewall, which it cannot restore, and holds that against the packets that have passed."""
+"""Reads a running gateway's firewall, which it cannot restore, and cross-checks it against packets that got through."""
 
 from __future__ import annotations
 
@@ -16,27 +16,25 @@ from raftstore.wireguard.kernel.firewall.iptables import has_legacy_tables
 from raftstore.wireguard.kernel.firewall.model import Packet
 from raftstore.wireguard.kernel.notifications import Subject
 
-CONFIRM_AFTER_S = 1.0  # A firewall that is being loaded may drop everything for a moment.
-# A probe may have passed just before a rule was made. After so many further looks, a later one has met the rule.
+CONFIRM_AFTER_S = 1.0  # A firewall may briefly drop everything while it is being loaded.
+# A probe may have passed just before a rule was added. After this many more reads, a later probe has hit the rule.
 REFUTING_READS = 7
-# fail2ban changes a large firewall all the time. So the pause after a look grows by a second for so many characters of
-# the listing, which are about 75 rules, until only the sweeps remain.
+# fail2ban changes a large firewall constantly. So the pause after a check grows by one second per this many characters
+# of the listing (about 75 rules), until only the sweeps remain.
 LISTED_CHARS_PER_S = 25_000
 
 
 class FirewallWatch:
-    """`passed` returns the kinds of packets that the last probes have got through. Use this in the event loop."""
+    """Watches the firewall from the event loop. `passed` returns the kinds of probe packets that just got through."""
 
     def __init__(
         self, settings: WireguardTable, passed: Callable[[], Collection[Packet]], changes: KernelChanges
     ) -> None:
         self._settings = settings
         self._passed = passed
-        self.schedule = CheckSchedule(
-            changes, (Subject.FIREWALL, *ROUTING)
-        )  # Routes decide by which devices packets leave.
+        self.schedule = CheckSchedule(changes, (Subject.FIREWALL, *ROUTING))  # Routes determine the output interfaces.
         self._refuted: set[Finding] = set()
-        self.findings: list[Finding] = []  # without those that packets have refuted
+        self.findings: list[Finding] = []  # excluding those that packets have refuted
         self.check = HealthCheck(fall=2, rank=Fitness.UNABLE)
 
     def is_due(self) -> bool:
@@ -46,7 +44,7 @@ class FirewallWatch:
         return self.schedule.is_due()
 
     async def inspect(self) -> None:
-        """Return when `findings` and `check` have all that was wrong when this was called."""
+        """Return once `findings` and `check` reflect every problem that existed at the time of the call."""
         with self.schedule.checking():
             await self.check.run(self._inspect, CONFIRM_AFTER_S)
 

@@ -1,8 +1,8 @@
-"""A gateway for stock WireGuard clients. `raftstore run` uses it when cluster.conf has a table [wireguard].
+"""A gateway for stock WireGuard clients. `raftstore run` uses it when cluster.conf has a [wireguard] table.
 
-The commands `wg` and `ip` make all changes, because they are the same for the kernel's WireGuard and for
-`wireguard-go`. They run in one thread, in the order in which they were asked for. So the event loop goes on, and no
-client that was removed comes back by an earlier call.
+All changes go through the `wg` and `ip` commands, because these work the same for kernel WireGuard and `wireguard-go`.
+They run in a single thread, in the order requested. This keeps the event loop responsive, and prevents an earlier call
+from bringing back a removed client.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ from raftstore.wireguard.probe.mutual import MutualProbes, ProbeContext
 from raftstore.wireguard.restorer import Restorer
 from raftstore.wireguard.warm_clients import WarmClients
 
-WATCH_EVERY_S = 0.2  # how often the gateway looks whether a client has connected or roamed
-NOTE_CLIENTS_PER_S = 1_000  # With more clients, their times and bytes in the status are older than a second.
+WATCH_EVERY_S = 0.2  # how often the gateway checks whether a client has connected or roamed
+NOTE_CLIENTS_PER_S = 1_000  # With more clients, their timestamps and byte counts in the status are over a second old.
 INSPECTION = "the inspection of its machine"
 CLIENT_STATES = ("connected", "idle", "never_seen", "refused", "disabled")
 
@@ -70,9 +70,9 @@ T = TypeVar("T")
 
 
 class WireguardGateway(Gateway, DataPath):
-    """Serves the clients that `raftstore wireguard add` has put into the shared table.
+    """Serves the clients that `raftstore wireguard add` has added to the shared table.
 
-    `announce` is the path of the program that moves the virtual IP in the mode `floating`, if ARP or NDP cannot.
+    `announce` is the path of the program that moves the virtual IP in `floating` mode, where ARP or NDP cannot.
     """
 
     prefix = CLIENTS
@@ -97,19 +97,19 @@ class WireguardGateway(Gateway, DataPath):
         self._path.has_announce_program = announce is not None
         self._changes = changes = KernelChanges(tuple(Subject), settings.device, settings.inner)
         self._restorer = Restorer(node.node_id, settings, self._path, self._do, self._restore_clients, changes)
-        self._note_at_s = 0.0  # when to bring the status up to date next, if there are many clients
-        self._disabled = (-1, 0)  # a version of the table, and how many disabled clients it has
-        self._broken: str | None = None  # why `prepare` has failed
-        # Which peers belong to a session, as they were when they came. There are two while a client changes its key.
+        self._note_at_s = 0.0  # when to update the status next, if there are many clients
+        self._disabled = (-1, 0)  # a table version, and its number of disabled clients
+        self._broken: str | None = None  # why `prepare` failed
+        # The peers of each session, as they were when added. There are two while a client changes its key.
         self._peers: dict[str, dict[str, Peer]] = {}
-        self._polled: Mapping[str, Peer] | None = None  # the peers by key, from which the next two follow
+        self._polled: Mapping[str, Peer] | None = None  # the peers by key, from which the next two are derived
         self._found: Mapping[str, Peer] = {}  # by session
         self._endpoints = FixedEndpoints()
         self._of_direct_clients: list[str] = []  # warnings
         self._dialler = Dialler(settings.address)
         self._counters = CounterWatch()
         self._answers = AnswerWatch(self._counters.initiations)
-        self._sweeps = 0  # how many the peer watch had made when the counters were last compared
+        self._sweeps = 0  # the peer watch's sweep count when the counters were last compared
         self._egress = EgressCheck(settings, lambda: self.clients, self._engine.sessions.get)
         self._health_address = HealthAddress(settings.health_address)
         self._membership = MembershipWatch(self._engine.store)
@@ -124,7 +124,7 @@ class WireguardGateway(Gateway, DataPath):
             self._probe_context(), settings, self._path, self._do, lambda: self._guard.probe_addresses
         )
         self._firewall = FirewallWatch(settings, self._probes.passed_packets, changes)
-        self._is_hurried = False  # whether the next round comes early, because a client has a new endpoint
+        self._is_hurried = False  # whether the next round runs early because a client has a new endpoint
         self._handshake_loop = HandshakeLoop(self._loops, partial(self._do, self._path.continue_handshakes))
         self._path.handshakes.wake = self._handshake_loop.wake
         self._adding = Batches(self._add_peers)
@@ -153,12 +153,12 @@ class WireguardGateway(Gateway, DataPath):
         return call
 
     def _note_done(self, call: asyncio.Future[Any]) -> None:
-        """A comparison consists of many calls, and each may wait behind a batch of clients. That is no hang."""
+        """Record progress. A comparison makes many calls, each may queue behind clients, and that is not a hang."""
         if not call.cancelled() and call.exception() is None:
             self._engine.health.note_progress()
 
     async def start(self) -> None:
-        """Begin to serve clients, and to look whether the inner network can be reached."""
+        """Start serving clients, and start checking that the inner network is reachable."""
         await super().start()
         self._loops.repeat(INSPECTION, self._inspect_if_due, ASK_EVERY_S)
         self._loops.repeat(EGRESS, self._egress.poll, EGRESS_EVERY_S)
@@ -172,14 +172,14 @@ class WireguardGateway(Gateway, DataPath):
             self._loops.repeat(PINGS, self._health_address.ping, PING_EVERY_S)
 
     async def prepare(self) -> None:
-        """Make the device, gate it, and remove what an earlier process has left half done.
+        """Create the device, attach the gate, and clean up whatever a previous process left half done.
 
-        Raises NotReadyYet for what may pass by itself, and another CommandError for what needs an operator. What the
-        inspection finds is raised before anything has been changed or closed, so the clients that are here stay served.
+        Raises NotReadyYet for transient problems, and another CommandError for those that need an operator. Inspection
+        errors are raised before anything is changed or closed, so the current clients are still served.
         """
         self._path.is_lenient = self._engine.lifecycle.may_resign
         if await self._do(self._path.is_intact, self.gate):
-            return  # Only a program has failed. Each comparison restores all that lies within the devices.
+            return  # Only a command failed. The regular comparison restores everything inside the devices.
         try:
             if self._path.sockets:
                 await self._do(self._path.check, self.gate)
@@ -197,7 +197,7 @@ class WireguardGateway(Gateway, DataPath):
         await self._inspect()
 
     async def close(self) -> None:
-        """Let nobody in any more. The device and the addresses stay as they are."""
+        """Stop admitting clients. The device and the addresses are left as they are."""
         self._handshake_loop.stop()
         for made in self._path.sockets:
             asyncio.get_running_loop().remove_reader(made)
@@ -205,7 +205,7 @@ class WireguardGateway(Gateway, DataPath):
         await self._do(self._path.close)
 
     async def carry(self, session: Session, entry: bytes) -> None:
-        """Set the peer, ask for its handshake initiation, and then announce its addresses."""
+        """Configure the peer, queue its handshake initiation, and then announce its addresses."""
         peer, dialled = self._path.entries.read(entry)
         await self._guard.check(peer)
         remote = usable_endpoint((session.binding or NOWHERE).remote)
@@ -214,7 +214,7 @@ class WireguardGateway(Gateway, DataPath):
         await self._adding.add(replace(peer, endpoint=endpoint))
 
     def _known_clients(self) -> Mapping[str, bytes] | None:
-        """Return None until the node has caught up, because the table only seems to be empty."""
+        """Return None until the node has caught up, because the table only appears empty before that."""
         return self.clients if self.clients or self._engine.table.version >= 0 else None
 
     async def _add_peers(self, peers: list[Peer]) -> None:
@@ -222,7 +222,7 @@ class WireguardGateway(Gateway, DataPath):
         asyncio.get_running_loop().call_later(AGAIN_AFTER_S[0], self._announce_again, peers)
 
     def _announce_again(self, peers: list[Peer]) -> None:
-        """Repeat the gratuitous ARP, which may get lost, unless thousands of arriving clients would wait for that."""
+        """Repeat the gratuitous ARP, which may get lost, unless that would delay thousands of arriving clients."""
         if not self._adding.is_busy or len(self._peers) <= AT_ONCE:
             self._thread.submit(self._path.announce, peers)
 
@@ -238,15 +238,16 @@ class WireguardGateway(Gateway, DataPath):
             self._peers.pop(session_id, None)
 
     async def endpoints(self) -> Mapping[str, str | None]:
-        """Restore what the kernel has lost, and ask the device. A peer that fits no client is called "peer KEY"."""
+        """Restore lost kernel state, and query the device. A peer that matches no client is named "peer KEY"."""
         self._path.check_devices()
         if (membership := self._membership.poll()) != self._path.membership:
             await self._do(self._path.follow, membership)
         self._own_addresses = reported_addresses(self._path.own_addresses)
         if await self._restorer.restore(len(self._path.device.keys)):
-            self._broken = None  # From now on the restorer's check says whether the set-up is whole.
+            self._broken = None  # From now on, the restorer's check reports whether the setup is intact.
         self._comparison.poll(self._path.device.public_key, self.clients, self._path.lans, is_idle=not self._peers)
-        poll = self._path.watch.peers if self._is_hurried else self._path.poll  # The latter counts seconds.
+        # `poll` expects to be called once a second.
+        poll = self._path.watch.peers if self._is_hurried else self._path.poll
         peers = await self._do(poll, self._counters.needs_each_second)
         self._is_hurried = False
         if peers is not self._polled and not self._may_read_later(peers):
@@ -261,7 +262,7 @@ class WireguardGateway(Gateway, DataPath):
         return self._with_dialled(peers)
 
     def _with_dialled(self, peers: Mapping[str, Peer]) -> Mapping[str, str | None]:
-        """Return the endpoints, of which those are marked that the gateway has chosen and the client has not proven."""
+        """Return the endpoints, marking those that the gateway chose and the client has not confirmed."""
         redirected = self._dialler.redirected(peers)
         new = self._dialler.new_endpoints() if self._side.reports_dialled_endpoints else {}
         if not redirected and not new:
@@ -269,12 +270,12 @@ class WireguardGateway(Gateway, DataPath):
         return {s: redirected.get(p.key) or self._endpoints[s] or new.get(p.key) for s, p in self._found.items()}
 
     def _may_read_later(self, peers: Mapping[str, Peer]) -> bool:
-        """Return whether only endpoints are new while many calls wait. Recording them would slow the calls."""
+        """Return whether only endpoints changed while many handshakes are queued. Recording them would slow those."""
         is_initiating = len(self._path.handshakes.waiting) > AT_ONCE
         return is_initiating and self._polled is not None and peers.keys() == self._polled.keys()
 
     def _read_poll(self, peers: Mapping[str, Peer]) -> None:
-        """Do all that takes time for each peer. What follows from it holds until the data path tells of other peers."""
+        """Do all the per-peer work. The results stay valid until the data path returns different peers."""
         session_ids = {key: session_id for session_id, keys in self._peers.items() for key in keys}
         if not peers.keys() <= session_ids.keys():
             session_ids |= self._adopt({key: peer for key, peer in peers.items() if key not in session_ids})
@@ -287,12 +288,12 @@ class WireguardGateway(Gateway, DataPath):
         if senders.is_heard:
             self._engine.health.note_heard()
         self._engine.health.evidence.note_stuck(senders.stuck)
-        if self._sweeps != self._path.watch.sweeps:  # Between two sweeps only endpoints change.
+        if self._sweeps != self._path.watch.sweeps:  # Only endpoints change between sweeps.
             self._sweeps = self._path.watch.sweeps
             self._answers.read(found, now_ns)
 
     def _note_direct_clients(self, peers: Mapping[str, Peer], session_ids: Mapping[str, str]) -> None:
-        """A client that the gateway dials does follow a failover, because the successor dials it too."""
+        """Skip the clients that the gateway dials. They do follow a failover, because the successor dials them too."""
         dialled = {
             session_ids[key]: address
             for key, address in self._path.watch.direct.found().items()
@@ -301,7 +302,7 @@ class WireguardGateway(Gateway, DataPath):
         self._of_direct_clients = warnings_of(dialled, self._settings.address)
 
     async def _watch_endpoints(self) -> None:
-        """Begin a round at once if a client has a new endpoint, because only then can a successor call it there."""
+        """Start a round early if a client has a new endpoint, because a successor needs it to reach the client."""
         every_s = len(self.clients) / WATCH_CLIENTS_PER_S
         if not self._peers:
             return
@@ -313,7 +314,7 @@ class WireguardGateway(Gateway, DataPath):
                 await asyncio.sleep(every_s - WATCH_EVERY_S)
 
     def _adopt(self, peers: Mapping[str, Peer]) -> dict[str, str]:
-        """Return the session of each peer that this process did not set. It must fit a client's entry exactly."""
+        """Return the session of each peer that this process did not add. It must match a client entry exactly."""
         session_ids: dict[str, str] = {}
         for session_id, entry in self.clients.items():
             client = self._path.entries.read_if_among(entry, peers)
@@ -326,7 +327,7 @@ class WireguardGateway(Gateway, DataPath):
         return session_ids
 
     def _note(self, found: Mapping[str, Peer]) -> None:
-        """Keep for the status what the device says about the peer of each session."""
+        """Record what the device reports about each session's peer, for the status."""
         installed = self._installed.clients
         served = {}
         for session_id, peer in found.items():
@@ -343,17 +344,17 @@ class WireguardGateway(Gateway, DataPath):
         }
 
     def _count(self, served: Mapping[str, Peer]) -> dict[str, int]:
-        """Count the clients by their states, for the status and the metrics. docs/monitor.md explains each."""
+        """Count the clients by state, for the status and the metrics. docs/monitor.md explains each state."""
         counts = dict.fromkeys(CLIENT_STATES, 0)
         for session_id, peer in served.items():
             if peer.is_connected:
                 counts["connected"] += 1
-            elif peer.last_handshake or self._peers[session_id][peer.key].endpoint:  # It was heard here or before.
+            elif peer.last_handshake or self._peers[session_id][peer.key].endpoint:  # seen here or at another gateway
                 counts["idle"] += 1
             else:
                 counts["never_seen"] += 1
         failed = [name for name in self._loops.last_errors if name in self.clients and name not in served]
-        with contextlib.suppress(Unavailable):  # A node that does not run has no clients.
+        with contextlib.suppress(Unavailable):  # A node that is not running has no clients.
             counts["refused"] = sum(map(self.node.owns, failed))
             counts["disabled"] = self._count_disabled(self.node.table())
         return counts
@@ -364,7 +365,7 @@ class WireguardGateway(Gateway, DataPath):
         return self._disabled[1]
 
     def _served(self) -> dict[str, Peer]:
-        """Return the peers whose clients are served here by their present entries."""
+        """Return the peers of the clients that are served here with their current entries."""
         installed = self._installed.clients
         clients = self.clients
         served = [s for s in self._peers if s in clients and s in installed and installed[s].entry == clients[s]]
@@ -377,7 +378,7 @@ class WireguardGateway(Gateway, DataPath):
         return changed
 
     def _initiate_handshakes(self, keys: Collection[str]) -> None:
-        """Call those of the peers that are still in the device, unless their first call is yet to come."""
+        """Initiate handshakes with the peers that are still in the device, unless their first one is still queued."""
         there = self._path.peers()
         found = [there[key] for key in keys if key in there and key not in self._path.handshakes.waiting]
         self._path.initiate([replace(peer, endpoint=usable_endpoint(peer.endpoint or "")) for peer in found])
@@ -387,13 +388,13 @@ class WireguardGateway(Gateway, DataPath):
             await self._inspect()
 
     async def _inspect(self) -> None:
-        """Look at what others decide and the gateway cannot restore, such as the firewall."""
+        """Inspect what others control and the gateway cannot restore, such as the firewall."""
         await self._firewall.inspect()
         self._probes.explanation = next(map(str, self._firewall.findings), "")
 
-    # --- what the engine asks beyond `Gateway` ------------------------------------------------------------------------
+    # --- what the engine needs beyond `Gateway` -----------------------------------------------------------------------
     def faults(self) -> Sequence[Fault]:
-        """Return what this machine's own checks and the probes of the others have found."""
+        """Return the faults found by this machine's own checks and by the other gateways' probes."""
         return [*self._local_faults(), *self._probes.faults]
 
     def _local_faults(self) -> Iterator[Fault]:
@@ -409,15 +410,15 @@ class WireguardGateway(Gateway, DataPath):
         yield from filter(None, (*checked, self._health_address.check.fault, of_setup))
 
     def is_disputed(self) -> bool:
-        """Ask the probes."""
+        """Return whether a probe by or of this gateway is disputed."""
         return bool(self._probes.disputes)
 
     def is_forwarding_disputed(self) -> bool:
-        """Ask the probes."""
+        """Return whether a disputed probe may mean that this gateway is not forwarding."""
         return self._probes.is_forwarding_disputed
 
     async def run_checks(self, poll: Work) -> None:
-        """Run all checks side by side, and read the newest results of the probes."""
+        """Run all checks concurrently, and read the latest probe results."""
         self._firewall.schedule.hurry()
         checks = [self._loops.once_more(INSPECTION), self._loops.once_more(EGRESS), self._compare_until_sure(poll)]
         if self._settings.health_address and self._health_address.check.fault is None:
@@ -437,11 +438,11 @@ class WireguardGateway(Gateway, DataPath):
         return self._answers.traffic
 
     async def is_gated(self, gate: Gate) -> bool:
-        """Ask the devices only if the kernel has notified a change, or a while has passed."""
+        """Query the devices only after a kernel notification, or when the regular check is due."""
         return await self._restorer.is_attached(gate)
 
     def warm_path(self) -> WarmPath | None:
-        """Only the mode `floating` has a warm standby."""
+        """Only `floating` mode has a warm standby."""
         return self._warm
 
     def has_expired(self, session_id: str) -> bool:
@@ -453,15 +454,15 @@ class WireguardGateway(Gateway, DataPath):
         return self._expirer.why_withdrawn(session_id)
 
     def peer_info(self) -> PeerInfo:
-        """Report this machine's addresses, the settings in which gateways must agree, and the probes' results."""
+        """Report this machine's addresses, the settings that gateways must agree on, and the probe results."""
         return PeerInfo(self._own_addresses, self._comparison.terms, self._probes.notice_text)
 
     def status(self) -> GatewayStatus:
-        """Return what the last poll has found."""
+        """Return the result of the last poll."""
         return self._status
 
     def warnings(self) -> Sequence[str]:
-        """Tell of rules and routes that are missing for some of the clients' packets, and of single clients."""
+        """Report missing rules and routes that affect some client traffic, and problems with individual clients."""
         findings = (*self._firewall.findings, *self._path.findings())
         warnings = [str(finding) for finding in findings if finding.severity is Severity.WARNS]
         warnings += self._probes.disputes

@@ -1,4 +1,4 @@
-"""Lets the calls of a data path go on in its thread, one step at a time, so that other work gets its turn."""
+"""Runs a data path's handshake initiations in its thread, one step at a time, so that other work gets a turn."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable
 
 from raftstore.gateway.loops import COMPARE_S, Loops
 
-HANDSHAKES = "the handshakes with its clients"  # what they are called in the log
+HANDSHAKES = "the handshakes with its clients"  # their name in the log
 
 
 class HandshakeLoop:
-    """Repeats `step`, which returns what `Handshaker.step` does. Use it in the event loop, except for `wake`."""
+    """Repeats `step`, which returns what `Handshaker.step` does. Use it from the event loop, except for `wake`."""
 
     def __init__(self, loops: Loops, step: Callable[[], Awaitable[float | None]]) -> None:
         self._loops = loops
@@ -22,18 +22,18 @@ class HandshakeLoop:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin, unless that has been done."""
+        """Start the loop, unless it is already running."""
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     def stop(self) -> None:
-        """Take no further step."""
+        """Stop the loop."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
 
     def wake(self) -> None:
-        """Take the next step at once. Any thread may call this."""
+        """Run the next step immediately. Any thread may call this."""
         if (task := self._task) is not None:
             task.get_loop().call_soon_threadsafe(self._has_work.set)
 

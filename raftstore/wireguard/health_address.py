@@ -1,4 +1,4 @@
-"""Checks whether the inner network can be reached, by pinging the host in `health_address`."""
+"""Checks that the inner network is reachable, by pinging the host in `health_address`."""
 
 from __future__ import annotations
 
@@ -9,26 +9,26 @@ from functools import partial
 from raftstore.gateway.checks import HealthCheck
 from raftstore.system.programs import run
 
-PINGS = "pings"  # what they are called in the log
+PINGS = "pings"  # their name in the log
 PING_EVERY_S = 1.0
-PINGS_WHILE_UNSURE = 3  # at once, so that packet loss alone rarely fails the check
+PINGS_WHILE_UNSURE = 3  # sent concurrently, so that packet loss alone rarely fails the check
 
 log = logging.getLogger("raftstore.gateway")
 
 
 class HealthAddress:
-    """Use it in the event loop."""
+    """Pings one host. Use it from the event loop."""
 
     def __init__(self, address: str) -> None:
         self._address = address
         self.check = HealthCheck(fall=3)
 
     async def ping(self) -> None:
-        """Bring `check` up to date. This takes up to three seconds."""
+        """Update `check`. This takes up to three seconds."""
         await self.check.run(self._attempt, PING_EVERY_S)
 
     async def _attempt(self) -> str | None:
-        """Each ping is a command of its own, because `ping` exits at the first ICMP error."""
+        """Each ping is a separate command, because `ping` exits on the first ICMP error."""
         ping = partial(run, "ping", "-q", "-c", "1", "-W", "1", self._address)
         count = PINGS_WHILE_UNSURE if self.check.failures else 1
         results = await asyncio.gather(*(asyncio.to_thread(ping) for _ in range(count)), return_exceptions=True)

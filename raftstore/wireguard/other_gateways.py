@@ -1,4 +1,4 @@
-"""What a gateway's data path must know of the other gateways, because all of them have the virtual IP."""
+"""What a gateway's data path must know about the other gateways, because all of them have the virtual IP."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from raftstore.store.gateway_api import GatewayApi
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.resolver import BackgroundResolver
 
-# So many of its addresses a gateway tells the others, in `floating` with NAT. Clients reach it at no further one while
-# it stands by.
+# How many of its addresses a gateway reports to the others, in `floating` mode with NAT. While it is a standby, clients
+# cannot reach it at any other address.
 REPORTED_ADDRESSES_MAX = 8
 
 
@@ -27,14 +27,14 @@ class Membership(NamedTuple):
 
 
 def reported_addresses(addresses: Iterable[kernel.Address]) -> str:
-    """Return how a gateway's report names the first of these addresses of its machine."""
+    """Format the first of this machine's addresses for the gateway's report."""
     return " ".join([str(address) for address in addresses][:REPORTED_ADDRESSES_MAX])
 
 
 class MembershipWatch:
-    """Follows the cluster map, the name server and the gateways' reports. Call the methods in the event loop.
+    """Tracks the cluster map, DNS and the gateways' reports. Call the methods from the event loop.
 
-    The map names one address of each gateway. Its report names the others, such as those of another IP version.
+    The map has one address per gateway. The gateway's report lists the others, such as those of the other IP version.
     """
 
     def __init__(self, store: GatewayApi) -> None:
@@ -42,10 +42,10 @@ class MembershipWatch:
         self._names = BackgroundResolver()
 
     def poll(self) -> Membership:
-        """Return what is known now. This never waits, so a host name counts from a later call on."""
+        """Return what is known now. This never blocks, so a new host name takes effect in a later call."""
         node = self._store.node
         cluster_map = None
-        with contextlib.suppress(Unavailable):  # A node that does not run knows only its file.
+        with contextlib.suppress(Unavailable):  # A node that is not running has only its cluster.conf.
             cluster_map = node.cluster_map()
         if cluster_map is None:
             places = {each.id: each.peer for each in node.config.nodes}
@@ -57,6 +57,6 @@ class MembershipWatch:
         return Membership(cluster_map is not None, frozenset((*named, *reported)))
 
     def _reported_by(self, node_id: str) -> Iterator[kernel.Address]:
-        with contextlib.suppress(Unavailable, ValueError):  # A later release may report what is not known here.
+        with contextlib.suppress(Unavailable, ValueError):  # A newer release may report something that we cannot parse.
             for text in self._store.report.addresses_of(node_id)[:REPORTED_ADDRESSES_MAX]:
-                yield ip_address(ip_address(text).packed)  # without a scope, which is any text
+                yield ip_address(ip_address(text).packed)  # strips the zone id, which can be any text

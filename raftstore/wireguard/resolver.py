@@ -1,7 +1,7 @@
-"""Looks host names up in the background, so that a slow or dead DNS server holds up nobody.
+"""Resolves host names in the background, so that a slow or dead DNS server blocks nothing.
 
-A lookup cannot be broken off, and takes as long as /etc/resolv.conf allows. So each one has a thread of its own, for
-which not even the end of the process waits.
+A lookup cannot be canceled, and takes as long as /etc/resolv.conf allows. So each one runs in its own daemon thread,
+which does not even delay process exit.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from ipaddress import ip_address
 from raftstore.config import Address
 from raftstore.wireguard.kernel import state as kernel
 
-LOOKUPS_AT_ONCE = 64  # Further names wait for their turn, and their last addresses stay in use.
-LOOKUP_EVERY_S = 10.0  # A name is not looked up again so soon after its last lookup has ended.
-LOOKUPS_PER_S = 50  # that `refresh` begins. With more names than fit into `LOOKUP_EVERY_S`, each waits longer.
-LOOKUP_WAIT_S = 2.0  # how long all callers together wait for the first lookup of a name, if they wait at all
+LOOKUPS_AT_ONCE = 64  # Other names wait their turn, and their last addresses stay in use.
+LOOKUP_EVERY_S = 10.0  # The minimum time from the end of one lookup of a name to the next.
+LOOKUPS_PER_S = 50  # started by `refresh`. With more names than fit in `LOOKUP_EVERY_S`, each waits longer.
+LOOKUP_WAIT_S = 2.0  # how long callers wait in total for the first lookup of a name, if they wait at all
 _WAIT_STEP_S = 0.01
 
 
 @dataclass(slots=True)
 class _Name:
-    addresses: tuple[kernel.Address, ...] = ()  # of the last lookup that has found any
-    problem: str | None = None  # why the last lookup has failed
-    ended_s: float = -math.inf  # when the last lookup has ended
+    addresses: tuple[kernel.Address, ...] = ()  # from the last successful lookup
+    problem: str | None = None  # why the last lookup failed
+    ended_s: float = -math.inf  # when the last lookup ended
     is_running: bool = False
-    asked_s: float = field(default_factory=time.monotonic)  # when somebody has asked for it first
+    asked_s: float = field(default_factory=time.monotonic)  # when it was first requested
 
     @property
     def is_due(self) -> bool:
@@ -39,7 +39,7 @@ class _Name:
 
 
 class BackgroundResolver:
-    """The addresses of the hosts that somebody has asked for. Call the methods in the event loop."""
+    """Caches the addresses of requested hosts. Call the methods from the event loop."""
 
     def __init__(self) -> None:
         self._names: dict[str, _Name] = {}
@@ -47,7 +47,7 @@ class BackgroundResolver:
         self._refreshed_s = -math.inf
 
     def addresses(self, place: Address) -> tuple[kernel.Address, ...]:
-        """Return what is known now, and look the name up again if that is old."""
+        """Return the cached addresses, and start a new lookup if they are stale."""
         if place.ip is not None:
             return (place.ip,)
         name = self._names.setdefault(place.host, _Name())
@@ -56,14 +56,14 @@ class BackgroundResolver:
         return name.addresses
 
     def known(self, place: Address) -> tuple[kernel.Address, ...]:
-        """Return what is known now. Only a name for which nobody has asked yet is looked up."""
+        """Return the cached addresses. Only a name that has never been requested is looked up."""
         name = self._names.get(place.host)
         return self.addresses(place) if name is None else name.addresses
 
     def refresh(self) -> None:
-        """Look up again the names that were asked for and are old. Call this about once a second.
+        """Look up the stale names again. Call this about once a second.
 
-        The oldest go first, so that names whose lookups hang cannot keep the others from ever having a turn.
+        The oldest go first, so that names whose lookups hang cannot starve the others.
         """
         if count := int(min(1.0, time.monotonic() - self._refreshed_s) * LOOKUPS_PER_S):
             self._refreshed_s = time.monotonic()
@@ -77,9 +77,9 @@ class BackgroundResolver:
             threading.Thread(target=self._look_up, args=(host, name), name="lookup", daemon=True).start()
 
     async def wait_for(self, places: Collection[Address]) -> None:
-        """Return when each of these names has been looked up once, or was first asked for `LOOKUP_WAIT_S` ago."""
+        """Wait until each of these names has been looked up once, or was first requested `LOOKUP_WAIT_S` ago."""
         for place in places:
-            self.addresses(place)  # All lookups begin now.
+            self.addresses(place)  # Start all lookups now.
         while any(map(self._is_worth_waiting_for, places)):  # noqa: ASYNC110 - the lookups end in other threads
             await asyncio.sleep(_WAIT_STEP_S)
 
@@ -89,7 +89,7 @@ class BackgroundResolver:
         return time.monotonic() < self._names[place.host].asked_s + LOOKUP_WAIT_S
 
     def problem(self, place: Address) -> str | None:
-        """Return why the last lookup of this name has failed, or None."""
+        """Return why the last lookup of this name failed, or None."""
         name = self._names.get(place.host)
         return None if name is None else name.problem
 
@@ -114,7 +114,7 @@ class BackgroundResolver:
 
 
 async def addresses_of(place: Address) -> tuple[kernel.Address, ...]:
-    """Look one host up. The result is empty if that fails, or takes longer than `LOOKUP_WAIT_S`."""
+    """Resolve one host. The result is empty if that fails, or takes longer than `LOOKUP_WAIT_S`."""
     names = BackgroundResolver()
     await names.wait_for([place])
     return names.addresses(place)

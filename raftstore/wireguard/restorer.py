@@ -1,13 +1,13 @@
-"""Compares a running gateway's kernel with what it should be, and restores what others have taken away.
+"""Compares a running gateway's kernel state with the desired state, and restores what others have removed.
 
 | what is compared | after a notification about | and otherwise every |
 |---|---|---|
 | the gate's filters | `tc` filters or devices; tcx sends none, and is polled | `GATE_EVERY_S` |
-| the machine's set-up | devices, addresses, routes, rules, `tc` filters or nftables | `SWEEP_S` |
-| its cheap parts, of which the kernel notifies little | | `QUICK_CHECK_EVERY_S` |
+| the machine's setup | devices, addresses, routes, rules, `tc` filters or nftables | `SWEEP_S` |
+| its cheap parts, which trigger few notifications | | `QUICK_CHECK_EVERY_S` |
 | the device with its clients | the tunnel, `inner`, or a lost route to a client | `CLIENTS_EVERY_S`, or more |
 
-The regular ones also show a program that fails, before a takeover needs it.
+The periodic comparisons also reveal a failing command before a takeover needs it.
 """
 
 from __future__ import annotations
@@ -28,21 +28,19 @@ from raftstore.wireguard.kernel.notifications import Subject
 from raftstore.wireguard.kernel.routes import count_kept
 from raftstore.wireguard.kernel.state import has_link
 
-GATE_EVERY_S = 5.0  # The gate's filters are looked at so often, even if the kernel notifies nothing.
-QUICK_CHECK_EVERY_S = (
-    8.0  # A sysctl or a multicast address that has changed without a notification is restored so late.
-)
-CLIENTS_EVERY_S = 10.0  # So is a proxy entry, and WireGuard's key, port and peers.
-COMPARED_CLIENTS_PER_S = 100  # With more clients that takes longer, so that it costs the same.
-PASSED_ROUTES_PER_S = 10_000  # Likewise with more routes of the machine, among which the kernel seeks those to clients.
+GATE_EVERY_S = 5.0  # The gate's filters are checked this often, even without a notification.
+QUICK_CHECK_EVERY_S = 8.0  # A sysctl or multicast address that changes silently is restored within this time.
+CLIENTS_EVERY_S = 10.0  # The same for a proxy entry, and for WireGuard's key, port and peers.
+COMPARED_CLIENTS_PER_S = 100  # With more clients that interval grows, to keep the cost flat.
+PASSED_ROUTES_PER_S = 10_000  # It also grows with the machine's routes, which the kernel scans to list client routes.
 
 log = logging.getLogger("raftstore.gateway")
 
 
 class Restorer:
-    """Call the methods in the event loop. `do` runs a function in the thread of the data path.
+    """Runs the comparisons. Call the methods from the event loop. `do` runs a function in the data path thread.
 
-    `restore_clients` compares the clients that are served here, and returns what it had to change.
+    `restore_clients` compares the clients that are served here, and returns what it changed.
     """
 
     def __init__(
@@ -65,13 +63,13 @@ class Restorer:
         self._machine = CheckSchedule(changes, (*ROUTING, Subject.FILTERS, *of_nat))
         self._quick_check = CheckSchedule(changes, (), sweep_s=QUICK_CHECK_EVERY_S)
         self._clients = CheckSchedule(changes, [Subject.TUNNEL], sweep_s=CLIENTS_EVERY_S)
-        self._unheard: dict[Subject, str] = {}  # as the log has it
-        self._changed: list[str] = []  # by the comparison that is under way
-        self._errors: list[str] = []  # of that, or else of the last one
-        self.check = HealthCheck(fall=2)  # One failure may come from a program that changes the same thing.
+        self._unheard: dict[Subject, str] = {}  # as last logged
+        self._changed: list[str] = []  # by the comparison in progress
+        self._errors: list[str] = []  # of the comparison in progress, or of the last one
+        self.check = HealthCheck(fall=2)  # A single failure may be a race with another program.
 
     def hurry(self) -> None:
-        """Let the next calls compare everything."""
+        """Make the next calls compare everything."""
         for schedule in (self._gate, self._machine, self._clients):
             schedule.hurry()
 
@@ -81,7 +79,7 @@ class Restorer:
         self.hurry()
 
     async def is_attached(self, gate: Gate) -> bool:
-        """Return whether the devices have the gate's filters. They are asked only if that may have changed."""
+        """Return whether the devices have the gate's filters. They are queried only if that may have changed."""
         if not self._gate.is_due() and not await asyncio.to_thread(gate.has_tcx_changed):
             return True
         with self._gate.checking():
@@ -91,9 +89,9 @@ class Restorer:
         return is_attached
 
     async def restore(self, clients: int) -> bool:
-        """Make the comparisons that are due for a device with so many clients, and return whether there were any.
+        """Run the comparisons that are due for a device with this many clients, and return whether there were any.
 
-        They go in steps, so that arriving clients need not wait.
+        They run in steps, so that arriving clients do not have to wait.
         """
         if self.check.failures or not has_link(self._tunnel):
             self.hurry()

@@ -1,9 +1,10 @@
-"""The *terms* of a gateway: its public key, and the keys of [wireguard] in which all gateways must agree.
+"""A gateway's *shared settings*: its public key, and the [wireguard] keys that all gateways must agree on.
 
-Each gateway reads its own cluster.conf and its own key file. A difference would otherwise show at the next failover.
+Each gateway reads its own cluster.conf and its own key file. Without a comparison, a mismatch would only show at the
+next failover.
 
-A gateway's report has little room, so it holds a short digest of each term: "port=5c01de2a mtu=90aa13f7". A name that
-only one of two reports has is not compared, because the other gateway may run another release.
+A gateway's report has little room, so it carries a short digest of each setting: "port=5c01de2a mtu=90aa13f7". A name
+that is in only one of two reports is not compared, because the other gateway may run a different release.
 """
 
 from __future__ import annotations
@@ -18,48 +19,48 @@ import orjson
 from raftstore.config import WireguardTable
 
 PUBLIC_KEY = "public_key"
-# A key that is not named here is a term.
+# Every key that is not listed here is a shared setting.
 LOCAL_KEYS = frozenset(
     {
-        *("key", "device", "outer", "inner"),  # names on one machine
+        *("key", "device", "outer", "inner"),  # names that are local to one machine
         *("health_address", "probe"),  # how one gateway is checked
-        *("announce_timeout_ms", "announce_every_ms"),  # for a program of one gateway
-        *("endpoint", "dns"),  # for the files of clients
+        *("announce_timeout_ms", "announce_every_ms"),  # for one gateway's announce program
+        *("endpoint", "dns"),  # for client files
     }
 )
 DIGEST_BYTES = 4
 
 
 def shared_settings_of(settings: WireguardTable, public_key: str) -> dict[str, str]:
-    """Return each term as a text, in the form of cluster.conf. The order within a list does not count."""
+    """Return each shared setting as a string, in cluster.conf syntax. The order within a list is ignored."""
     values = {field.name: getattr(settings, field.name) for field in fields(settings) if field.name not in LOCAL_KEYS}
     texts = {name: orjson.dumps(sorted(set(v)) if isinstance(v, tuple) else v).decode() for name, v in values.items()}
     return {PUBLIC_KEY: public_key, **texts}
 
 
 def digest(text: str) -> str:
-    """Return what stands for a term in a report."""
+    """Return the digest that represents a setting in a report."""
     return blake2b(text.encode(errors="replace"), digest_size=DIGEST_BYTES).hexdigest()
 
 
 def pack(digests: Mapping[str, str]) -> str:
-    """Return the field `terms` of a report."""
+    """Return the `terms` field of a report."""
     return " ".join(f"{name}={value}" for name, value in digests.items())
 
 
 def unpack(text: str) -> dict[str, str]:
-    """Return the digests in a report by their names. That of an earlier release has none."""
+    """Return the digests in a report by name. A report from an older release has none."""
     return {name: value for name, _, value in (word.partition("=") for word in text.split())}
 
 
 class ExpectedKeys:
-    """Counts how many clients expect each public key of their gateway. Each entry is read only once."""
+    """Counts how many clients expect each server public key. Each entry is parsed only once."""
 
     def __init__(self) -> None:
         self._by_entry: dict[bytes, str | None] = {}
 
     def count(self, entries: Iterable[bytes]) -> Counter[str]:
-        """Return the counts for these entries of clients. A damaged one expects nothing."""
+        """Return the counts for these client entries. A corrupt entry is not counted."""
         self._by_entry = {entry: self._by_entry.get(entry) or _expected_by(entry) for entry in entries}
         return Counter(filter(None, self._by_entry.values()))
 

@@ -1,4 +1,4 @@
-"""WireGuard's side of the warm standby: it turns the clients of `raftstore/gateway/standby.py` into warm peers."""
+"""The WireGuard side of the warm standby: it turns the clients of `raftstore/gateway/standby.py` into warm peers."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from raftstore.wireguard.entry_guard import EntryGuard
 from raftstore.wireguard.kernel.device import AT_ONCE, Peer, usable_endpoint
 from raftstore.wireguard.modes.floating_path import FloatingPath
 
-SETTLE_EVERY_S = 0.25  # between two batches of routes that move into the main table
-SWITCH = "the switch to its warm clients"  # what that is called in the log
+SETTLE_EVERY_S = 0.25  # between two batches of routes that move to the main table
+SWITCH = "the switch to its warm clients"  # its name in the log
 
 
 class _Warm(NamedTuple):
@@ -32,10 +32,10 @@ class _Warm(NamedTuple):
 
 
 class WarmClients:
-    """The `WarmPath` of a WireGuard gateway. Call the methods in the event loop.
+    """The `WarmPath` of a WireGuard gateway. Call the methods from the event loop.
 
-    `do` runs a function in the thread of the data path, after all that it was given before. `served` has the peers of
-    each session that the gateway serves, by their keys.
+    `do` runs a function in the data path thread, after everything submitted earlier. `served` has the peers of each
+    session that the gateway serves, by key.
     """
 
     def __init__(
@@ -56,11 +56,11 @@ class WarmClients:
         self._clients: dict[str, _Warm] = {}  # by session
         self._session_ids: dict[str, str] = {}  # by key
         self._hosts = guard.surroundings.hosts  # that no warm client covers
-        self._to_initiate: dict[str, Peer] = {}  # by session, from the switch until the gate opens
+        self._to_initiate: dict[str, Peer] = {}  # by session, from the switchover until the gate opens
         self._tasks: set[asyncio.Task[bool]] = set()
 
     async def warm(self, clients: Mapping[str, WarmClient]) -> Collection[str]:
-        """Set the clients that can be served here. The others are refused again at a takeover, which tells why."""
+        """Configure the clients that can be served here. A takeover rejects the others again, and reports why."""
         read = await asyncio.gather(*(self._read(session_id, client) for session_id, client in clients.items()))
         taken = {}
         for session_id, warm in zip(clients, read, strict=True):
@@ -88,7 +88,7 @@ class WarmClients:
             del self._clients[session_id], self._session_ids[key]
 
     def damaged(self) -> Collection[str]:
-        """Return those of which the kernel has lost something, and those that cover a node or a router by now."""
+        """Return the clients that have lost kernel state, and those that now cover a node or a router."""
         found = [self._session_ids[key] for key in self._path.damaged() if key in self._session_ids]
         surroundings = self._guard.surroundings
         if surroundings.hosts != self._hosts:
@@ -103,7 +103,7 @@ class WarmClients:
         passage.open_until(until_ns)
 
     def switch(self, staying: Mapping[str, str]) -> None:
-        """Hand all warm clients to the gateway. The data path follows before it answers any later question."""
+        """Hand all warm clients to the gateway. The data path switches before it handles any later request."""
         self._to_initiate = {}
         for session_id, client in self._clients.items():
             peer, _, dialled = client.at(staying.get(session_id, client.remote))
@@ -117,7 +117,7 @@ class WarmClients:
         self._follow(self._do(self._path.switch, list(self._to_initiate.values())))
 
     def call(self) -> None:
-        """Call the clients that are still here, and then give their routes their usual place."""
+        """Initiate handshakes with the clients that are still here, and then move their routes to the main table."""
         to_initiate, self._to_initiate = self._to_initiate, {}
         peers = [peer for session_id, peer in to_initiate.items() if peer.key in self._served.get(session_id, ())]
         if to_initiate:
@@ -131,7 +131,7 @@ class WarmClients:
                 del peers[:AT_ONCE]
 
     def _follow(self, work: Awaitable[object]) -> None:
-        """Log an error. The next comparison with the kernel then sets the missing routes, and calls those clients."""
+        """Run the work and log any error. The next comparison then repairs the routes and the handshakes."""
         task = asyncio.get_running_loop().create_task(self._loops.attempt(SWITCH, lambda: work))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

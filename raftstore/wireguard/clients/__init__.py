@@ -1,5 +1,5 @@
-"""What a WireGuard client is. Begin at `entry.py`, which has its entry in the shared table.
+"""WireGuard clients. Start with `entry.py`, which defines a client's entry in the shared table.
 
-`roster.py` judges whether it fits beside the others, and beside the nodes and routers of `hosts.py`. `keys.py` has its
-keys, and `client_file.py` its configuration.
+`roster.py` checks that a client does not conflict with other clients, or with the nodes and routers in `hosts.py`.
+`keys.py` handles its keys, and `client_file.py` writes its configuration file.
 """

@@ -1,4 +1,4 @@
-"""Splits a change of many clients into operations that the cluster takes."""
+"""Splits a change to many clients into operations that are small enough for the cluster."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ Changes = Mapping[str, bytes | None]
 
 
 class Batch(NamedTuple):
-    """One change of the shared table."""
+    """One change to the shared table."""
 
     names: list[str]  # of the clients that it changes
     changes: dict[str, bytes | None]
 
 
 def batches(clients: Iterable[tuple[str, Changes]], bounds: TableChanges) -> Iterator[Batch]:
-    """Yield the clients' changes in their order, in as few operations as possible.
+    """Yield the clients' changes in order, in as few operations as possible.
 
-    The changes of one client always fit into one operation and stay together, so none ever lacks its expiry date.
+    One client's changes always fit in one operation and stay together, so a client is never without its expiry date.
     """
     batch = Batch([], {})
     batch_bytes = 0

@@ -1,4 +1,4 @@
-"""Writes the configuration file of a client, and decides what the client reaches through the tunnel."""
+"""Writes a client's configuration file, and decides what the client reaches through the tunnel."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from raftstore.wireguard.clients.entry import ClientEntry, Host, Network
 from raftstore.wireguard.clients.keys import check_key
 from raftstore.wireguard.clients.long_lines import list_lines
 
-KEEPALIVE_S = 25  # Most NATs forget a client that is silent for longer than 30 seconds.
-OWN_KEY_PLACEHOLDER = "YOUR-PRIVATE-KEY"  # in the file of a client that keeps its private key for itself
-QR_CODE_BYTES_MAX = 2_953  # A QR code holds no more. In a client's file, only a longer list takes several lines.
+KEEPALIVE_S = 25  # Most NATs drop a mapping that is idle for more than 30 seconds.
+OWN_KEY_PLACEHOLDER = "YOUR-PRIVATE-KEY"  # in the file of a client that supplies its own private key
+QR_CODE_BYTES_MAX = 2_953  # The capacity of a QR code. In a client file, only a longer list is split across lines.
 
 
 def client_file(
@@ -34,8 +34,8 @@ def client_file(
 ) -> str:
     """Return the configuration of the client with this entry.
 
-    `gateways` is what `for_files` returns. `all_clients` are the clients of the table, and `endpoints` the addresses of
-    the host that it dials.
+    `gateways` is the result of `for_files`. `all_clients` are the clients in the table, and `endpoints` are the
+    addresses of the host that this client dials.
     """
     return configuration(
         private_key,
@@ -53,11 +53,11 @@ def client_file(
 def allowed_ips(
     gateways: WireguardTable, entry: ClientEntry, all_clients: Iterable[ClientEntry], endpoints: Iterable[Host]
 ) -> list[Network]:
-    """Return what the client sends into the tunnel.
+    """Return the client's AllowedIPs: the destinations that it sends into the tunnel.
 
-    That is what the settings name, the networks behind other clients, the gateways' addresses in the tunnel and the
-    DNS servers. What lies behind the client itself is left out, and so are the `endpoints` that it dials, which
-    would lead the tunnel through itself.
+    These are the networks in the settings, the networks behind other clients, the gateways' tunnel addresses and the
+    DNS servers. Networks behind the client itself are excluded. So are the `endpoints` that it dials, or the tunnel
+    would be routed through itself.
     """
     own = [ip_network(text) for text in entry.networks]
     holes = [*own, *map(ip_network, endpoints)]
@@ -81,10 +81,10 @@ def _dns_servers(gateways: WireguardTable) -> Iterator[Network]:
 
 
 def without(network: Network, holes: Iterable[Network]) -> list[Network]:
-    """Return the parts of the network that remain. A larger hole takes nothing, because the longer prefix wins.
+    """Return what remains of the network. A larger hole removes nothing, because the longer prefix wins.
 
-    A default route stays whole. Only then do the WireGuard programs keep their own packets out of the tunnel, and they
-    let the machine's other routes go first.
+    A default route is never split. WireGuard's tools keep their own packets out of the tunnel only for a whole default
+    route, and they then give the machine's other routes precedence.
     """
     inner = [hole for hole in holes if hole.overlaps(network) and hole.prefixlen >= network.prefixlen]
     if not inner or network.prefixlen == 0:
@@ -106,12 +106,12 @@ def configuration(
     mtu: int | None = None,
     listen_port: int | None = None,
 ) -> str:
-    """Return the configuration of a client, for `wg-quick` and the WireGuard apps.
+    """Return a client configuration for `wg-quick` and the WireGuard apps.
 
-    Without `private_key`, the client has to put its own into the first lines.
+    Without `private_key`, the file has a placeholder that the user replaces with their own key.
 
-    `server_key` is the public key of the gateways, `endpoint` the "host:port" that they share, and `networks` what the
-    client reaches through them. A client that the gateways dial needs a `listen_port`.
+    `server_key` is the gateways' public key, `endpoint` is their shared "host:port", and `networks` is what the client
+    reaches through them. A client that the gateways dial needs a `listen_port`.
     """
     interface = {
         "PrivateKey": OWN_KEY_PLACEHOLDER if private_key is None else check_key(private_key),
@@ -135,10 +135,10 @@ def _lines(section: Mapping[str, object]) -> str:
 
 
 def _setting(key: str, value: object) -> Iterable[str]:
-    """Only a very long list repeats its key.
+    """Return the lines for one setting. Only a very long list repeats its key.
 
-    `wg-quick` and the WireGuard apps add up such lines. But they take room in a QR code, and an importer that reads
-    each key once would lose networks.
+    `wg-quick` and the WireGuard apps merge repeated lines. But they take up space in a QR code, and an importer that
+    reads each key only once would lose networks.
     """
     if not isinstance(value, list):
         return [f"{key} = {value}"]
@@ -147,7 +147,7 @@ def _setting(key: str, value: object) -> Iterable[str]:
 
 
 def qr_code(text: str) -> str:
-    """Return the text as a QR code for a terminal, which the WireGuard app of a phone can read."""
+    """Render the text as a QR code for the terminal, which the WireGuard mobile apps can scan."""
     try:
         import segno
     except ImportError:
@@ -161,7 +161,7 @@ def qr_code(text: str) -> str:
 
 
 def _pip() -> str:
-    """Return the command for the pip of this Python. That in PATH installs for another one."""
+    """Return the pip command for this interpreter. The one in PATH may install into a different Python."""
     pip = Path(sys.prefix, "bin", "pip")
     is_own = sys.prefix != sys.base_prefix and pip.exists()
     return quoted(pip) if is_own else f"{quoted(sys.executable)} -m pip"

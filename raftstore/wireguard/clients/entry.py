@@ -1,4 +1,4 @@
-"""The entry of a client in the shared table, which is all that the gateways know about it."""
+"""A client's entry in the shared table, which is all that the gateways know about it."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from raftstore.members import LEVEL_MIN
 from raftstore.system.programs import CommandError
 from raftstore.system.shell import shell_command
 
-CLIENTS = "wireguard/"  # The names of the clients' entries in the shared table begin with this.
-DISABLED = "wireguard-off/"  # The entry of a disabled client stands under this name instead, which no gateway reads.
-LABELS = "wireguard-label/"  # A label that was changed stands here, because a changed entry interrupts its tunnel.
-FULL_ENTRY_LEVEL = 2  # A gateway that speaks only protocol level 1 reads no more than the first three fields.
+CLIENTS = "wireguard/"  # key prefix of client entries in the shared table
+DISABLED = "wireguard-off/"  # A disabled client's entry moves under this prefix, which no gateway reads.
+LABELS = "wireguard-label/"  # A changed label is stored here, because changing the entry interrupts the tunnel.
+FULL_ENTRY_LEVEL = 2  # A gateway that speaks only protocol level 1 reads just the first three fields.
 
 KEEPALIVE_S_MAX = 65_535  # as in WireGuard
 
@@ -37,20 +37,20 @@ _UNSAFE = re.compile(
 
 
 class ClientEntry(NamedTuple):
-    """What all gateways know about a client. It is in the shared table, under `CLIENTS` and the client's name.
+    """What all gateways know about a client. It is stored in the shared table under `CLIENTS` plus its name.
 
-    The client's session has the client's name as its id. The address of a removed client may go to another one at once,
-    because gateways serve a new entry only when a whole lease has passed. By then the former gateway has stopped.
+    The client's name is also its session id. A removed client's address can be reused immediately, because gateways
+    serve a new entry only after a full lease has passed. By then the previous gateway has stopped.
     """
 
     key: str  # the client's public key
-    addresses: tuple[str, ...]  # on the inside, such as "10.0.0.129" and "fd00::8:1"
-    server_key: str  # the public key that the client expects of its gateway
-    label: str | None = None  # free text for people
+    addresses: tuple[str, ...]  # inside the tunnel, such as "10.0.0.129" and "fd00::8:1"
+    server_key: str  # the public key that the client expects its gateway to have
+    label: str | None = None  # free text
     sealed_key: str | None = None  # its preshared key, encrypted (`keys.py`)
-    networks: tuple[str, ...] = ()  # that lie behind it, such as "192.168.7.0/24"
+    networks: tuple[str, ...] = ()  # networks behind it, such as "192.168.7.0/24"
     endpoint: str | None = None  # "host:port" that the gateway dials
-    keepalive: int | None = None  # every so many seconds the gateway sends it a packet
+    keepalive: int | None = None  # the gateway's persistent keepalive interval, in seconds
 
     @property
     def level(self) -> int:
@@ -59,17 +59,18 @@ class ClientEntry(NamedTuple):
         return FULL_ENTRY_LEVEL if is_full else LEVEL_MIN
 
     def pack(self) -> bytes:
-        """Return the value for the table. It is a new one each time.
+        """Serialize the entry for the table. The value is different on every call.
 
-        A client may be removed and added again while a gateway is cut off, and its address may have gone to another one
-        in between. If the value were the former one, that gateway would notice nothing and serve the client at once.
+        A client may be removed and added again while a gateway is partitioned, and its address may have gone to another
+        client in between. If the value were unchanged, that gateway would not notice and would serve the client
+        immediately.
         """
         fields = {name: value for name, value in self._asdict().items() if value or name not in self._field_defaults}
         return with_new_nonce(orjson.dumps(fields))
 
     @classmethod
     def read(cls, value: bytes) -> ClientEntry:
-        """Return what `pack` has packed. Fields of a newer release are ignored."""
+        """Parse a value written by `pack`. Fields added by a newer release are ignored."""
         fields = orjson.loads(value)
         return cls(
             key=fields["key"],
@@ -84,12 +85,12 @@ class ClientEntry(NamedTuple):
 
 
 def with_new_nonce(value: bytes) -> bytes:
-    """Return a value that says the same and is another one, as `ClientEntry.pack` explains. Unknown fields stay."""
+    """Return an equivalent value with different bytes; `ClientEntry.pack` explains why. Unknown fields are kept."""
     return orjson.dumps(orjson.loads(value) | {"written": secrets.token_hex(8)})
 
 
 def pack_label(entry: ClientEntry) -> bytes:
-    """Return the value under `LABELS`. It names the key, because an earlier release removes a client without it."""
+    """Return the value for `LABELS`. It includes the key, because an older release leaves it behind on removal."""
     return orjson.dumps({"key": entry.key, "label": entry.label})
 
 
@@ -99,9 +100,9 @@ def _with_label(entry: ClientEntry, value: bytes | None) -> ClientEntry:
 
 
 def clients_in(entries: Mapping[str, bytes], prefix: str = CLIENTS) -> dict[str, ClientEntry]:
-    """Return the clients that are in the shared table, by their names. Raises CommandError if one cannot be read.
+    """Return the clients in the shared table, by name. Raises CommandError if an entry is unreadable.
 
-    With the prefix DISABLED these are the disabled ones.
+    Pass the prefix DISABLED to get the disabled clients.
     """
     found = {}
     for name in (name.removeprefix(prefix) for name in entries if name.startswith(prefix)):
@@ -113,34 +114,34 @@ def clients_in(entries: Mapping[str, bytes], prefix: str = CLIENTS) -> dict[str,
 
 
 def all_clients_in(entries: Mapping[str, bytes]) -> dict[str, ClientEntry]:
-    """Return the enabled and the disabled clients together."""
+    """Return all clients, both enabled and disabled."""
     return clients_in(entries, DISABLED) | clients_in(entries)
 
 
 def unreadable(name: str) -> CommandError:
-    """Return the error for a client whose entry is damaged. Other programs may write into the table, too."""
+    """Return the error for a client whose entry is corrupt. Other programs can write to the table too."""
     problem = f"the entry for {name} in the shared table is unreadable"
     return CommandError(f"{problem}; run `{shell_command('raftstore wireguard remove', name)}`")
 
 
 def printable(text: str) -> str:
-    """Return free text, such as a label, as one line that cannot steer a terminal. What could is escaped as in Python.
+    """Return free text, such as a label, as one line with terminal control characters escaped as in Python.
 
-    `str.isprintable` is too strict for this, because ordinary text has joiners and spaces of other widths.
+    `str.isprintable` is too strict for this, because ordinary text contains joiners and non-standard spaces.
     """
     return _UNSAFE.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
 
 
 def check_name(name: str) -> str:
-    """Return the name if a client may have it. Otherwise raise InvalidArgument."""
+    """Return the name if it is a valid client name, or raise InvalidArgument."""
     if not _NAME.fullmatch(name):
         raise InvalidArgument("name", "use 1 to 48 letters, digits, dots, - and _, starting with a letter or a digit")
     return name
 
 
 def one_address(text: str) -> IPv4Address | IPv6Address:
-    """Read an address, which may end in /32 or /128 as in the files of WireGuard."""
-    bare = text.strip().replace("%", " ")  # No address here belongs to one device only.
+    """Parse a single address, which may end in /32 or /128 as in WireGuard's files."""
+    bare = text.strip().replace("%", " ")  # Reject zone ids: these addresses are not scoped to an interface.
     try:
         if "/" not in bare:
             return ip_address(bare)

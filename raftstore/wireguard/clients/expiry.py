@@ -1,4 +1,4 @@
-"""When a client expires. That stands beside its entry in the shared table, so a new date interrupts no tunnel."""
+"""Client expiry dates. They are stored next to the client's entry, so changing a date does not interrupt the tunnel."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ import orjson
 from raftstore.system.wording import counted
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 
-EXPIRES = "wireguard-until/"  # With the longest name of a client, 16 characters are all that fit.
-EXPIRED = "wireguard-ended/"  # The date moves here when it disables its client, so the audit event tells the cause.
-EXPIRY_LEVEL = 3  # A gateway that speaks only protocol level 2 lets no client expire.
-EXPIRY_MAX_S = 253_370_764_800  # the beginning of the year 9999
+EXPIRES = "wireguard-until/"  # The longest client name leaves only 16 characters for the prefix.
+EXPIRED = "wireguard-ended/"  # The date moves here when it disables its client, so the audit event shows the cause.
+EXPIRY_LEVEL = 3  # A gateway that speaks only protocol level 2 does not expire clients.
+EXPIRY_MAX_S = 253_370_764_800  # the start of the year 9999
 
 
 class Expiry(NamedTuple):
     """The end of one client's access."""
 
-    key: str  # of the client, because an earlier release removes a client and leaves this behind
+    key: str  # the client's, because an older release leaves this record behind when it removes the client
     at_s: int  # Unix time
-    has_disabled: bool = False  # whether the client is disabled for no other reason
+    has_disabled: bool = False  # whether expiry is the only reason that the client is disabled
 
 
 def expiry_of(entries: Mapping[str, bytes], name: str) -> Expiry | None:
-    """Return the expiry of an enabled or a disabled client. What cannot be read counts as none."""
+    """Return the expiry of an enabled or disabled client. An unreadable record counts as no expiry."""
     has_disabled = EXPIRES + name not in entries
     value = entries.get((EXPIRED if has_disabled else EXPIRES) + name)
     client = entries.get(CLIENTS + name) or entries.get(DISABLED + name)
@@ -43,14 +43,14 @@ def expiry_of(entries: Mapping[str, bytes], name: str) -> Expiry | None:
 
 
 class ExpiredClients(NamedTuple):
-    """The names of the clients that their dates have disabled, sorted."""
+    """The sorted names of the clients that were disabled by expiry."""
 
     on_time: list[str]
-    early: list[str]  # Their dates lie ahead by this machine's clock, so some clock is or was wrong.
+    early: list[str]  # Their dates are in the future by this machine's clock, so some clock is or was wrong.
 
 
 def expired_in(entries: Mapping[str, bytes]) -> ExpiredClients:
-    """Return the clients that are disabled for no other reason than their dates."""
+    """Return the clients that are disabled only because they expired."""
     found = ExpiredClients([], [])
     now_s = time.time()
     for name in sorted(place.removeprefix(EXPIRED) for place in entries if place.startswith(EXPIRED)):
@@ -61,7 +61,7 @@ def expired_in(entries: Mapping[str, bytes]) -> ExpiredClients:
 
 
 def with_expired(problem: str, entries: Mapping[str, bytes]) -> str:
-    """Add to a refusal for lack of room how many expired clients could make some."""
+    """Append to an out-of-space error how many expired clients could be removed to make room."""
     count = len(expired_in(entries).on_time)
     if not count:
         return problem
@@ -70,7 +70,7 @@ def with_expired(problem: str, entries: Mapping[str, bytes]) -> str:
 
 
 def storing(entries: Mapping[str, bytes], name: str, expiry: Expiry | None) -> dict[str, bytes | None]:
-    """Return the changes of the table after which a client has this expiry, or none."""
+    """Return the table changes that give a client this expiry, or remove its expiry."""
     wanted: dict[str, bytes | None] = {EXPIRES + name: None, EXPIRED + name: None}
     if expiry is not None:
         place = (EXPIRED if expiry.has_disabled else EXPIRES) + name
@@ -79,6 +79,6 @@ def storing(entries: Mapping[str, bytes], name: str, expiry: Expiry | None) -> d
 
 
 def expiring(entries: Mapping[str, bytes], name: str, expiry: Expiry) -> dict[str, bytes | None]:
-    """Return the changes of the table that disable an enabled client, because its time has come."""
+    """Return the table changes that disable an enabled client because it has expired."""
     disabling = {CLIENTS + name: None, DISABLED + name: entries[CLIENTS + name]}
     return disabling | storing(entries, name, expiry._replace(has_disabled=True))

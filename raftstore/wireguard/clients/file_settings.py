@@ -1,6 +1,6 @@
-"""The settings of clients' files that the shared table holds, so that each machine writes the same files.
+"""Settings for client files, kept in the shared table so that every machine writes the same files.
 
-They take the place of the keys with the same names in [wireguard], but only in those files. No gateway reads them.
+They override the keys of the same name in [wireguard], but only in client files. No gateway reads them.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from raftstore.errors import InvalidArgument
 from raftstore.ops import TABLE_VALUE_BYTES_MAX
 from raftstore.system.programs import CommandError
 
-FILE_SETTINGS = "wireguard-files"  # the name of the entry
+FILE_SETTINGS = "wireguard-files"  # the key in the shared table
 FILE_KEYS = ("endpoint", "dns", "networks", "mtu")
 
 
 def for_files(gateways: WireguardTable, entries: Mapping[str, bytes], **changes: object) -> WireguardTable:
-    """Return [wireguard] as it counts for the files of clients, by the shared table and then by these changes.
+    """Return the effective [wireguard] settings for client files, overridden by the shared table and `changes`.
 
-    Raises InvalidArgument for a change that cannot be right, and CommandError for such a value in the table. Other
-    programs may write there, and `wg-quick` runs lines of a file as root.
+    Raises InvalidArgument for an invalid change, and CommandError for an invalid value in the table. Other programs can
+    write to the table, and `wg-quick` runs some lines of a file as root.
     """
     changed = _with_values(gateways, read_typed_keys(changes, may_be_empty=True))
     if "mtu" in changes and (doubt := doubt_about_mtu(changed.mtu)):

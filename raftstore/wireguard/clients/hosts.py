@@ -1,4 +1,4 @@
-"""The hosts whose addresses no client may have or cover. `wireguard add`, `doctor` and the gateways judge by these."""
+"""Hosts whose addresses no client may use or cover. `wireguard add`, `doctor` and the gateways check against these."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from raftstore.wireguard.clients.entry import Host, Network
 from raftstore.wireguard.kernel.client_networks import why_not_routable
 from raftstore.wireguard.resolver import BackgroundResolver
 
-Sites = Mapping[Host, Collection[Network]]  # the networks behind a client, by each of its addresses
+Sites = Mapping[Host, Collection[Network]]  # the networks behind a client, keyed by each of its addresses
 
 
 @dataclass(frozen=True)
 class HostsInUse:
-    """What the cluster and the gateways' machines must go on to reach without the tunnel."""
+    """The hosts that the cluster and the gateways' machines must still reach outside the tunnel."""
 
-    named: Mapping[Host, str] = field(default_factory=dict)  # The values say whose it is, in words for a message.
+    named: Mapping[Host, str] = field(default_factory=dict)  # Each value describes the owner, for messages.
     routers: Mapping[Host, Collection[Network]] = field(default_factory=dict)  # with the destinations of their routes
 
     def owners(self, sites: Sites) -> dict[Host, str]:
-        """Return for each address whose it is.
+        """Return the owner of each address.
 
-        A route to the network of a site has that site's address as its next hop. This makes no router of the site.
+        A route to a site's network has the site's address as its next hop. That does not make the site a router.
         """
         routers = {}
         for router, destinations in self.routers.items():
@@ -41,16 +41,16 @@ class HostsInUse:
 
 
 class NamedHosts:
-    """The nodes, and the addresses that the table [wireguard] names. Call the methods in the event loop."""
+    """The nodes, and the addresses configured in [wireguard]. Call the methods from the event loop."""
 
     def __init__(self, settings: WireguardTable) -> None:
         self._settings = settings
         self._names = BackgroundResolver()
 
     async def find(self, config: ClusterConfig, cluster_map: ClusterMap | None) -> dict[Host, str]:
-        """Return for each address whose it is.
+        """Return the owner of each address.
 
-        While the name server fails, a name keeps the addresses that it had. One that never had any is left out.
+        While DNS is failing, a name keeps its last known addresses. A name that has never resolved is omitted.
         """
         nodes = {node.peer: node.id for node in config.nodes}
         if cluster_map is not None:
@@ -62,12 +62,12 @@ class NamedHosts:
 
 
 def named_in(settings: WireguardTable) -> dict[Host, str]:
-    """Return the addresses that the table [wireguard] names, and whose they are."""
+    """Return the addresses configured in [wireguard], with their owners."""
     named = {settings.address: "all gateways", settings.health_address: "the host in health_address"}
     return {ip_address(address): whose for address, whose in named.items() if address}
 
 
 def sites_of(addresses: Iterable[str], networks: Iterable[str]) -> Sites:
-    """Return what one client with these addresses and networks adds to the sites."""
+    """Return the site entries for one client with these addresses and networks."""
     behind = [ip_network(text) for text in networks]
     return {ip_address(text): behind for text in addresses} if behind else {}

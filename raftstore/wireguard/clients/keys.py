@@ -1,8 +1,8 @@
-"""Makes, reads and checks WireGuard keys, and encrypts the preshared keys of clients.
+"""Generates, reads and validates WireGuard keys, and encrypts the clients' preshared keys.
 
-The shared table reaches the witness, backups and everybody with the role `read`. So a preshared key stands there only
-*sealed* (`raftstore/sealing.py`) with the gateways' private key. The client's public key is the context, so a sealed
-key cannot be copied to another client.
+The shared table is visible to the witness, to backups and to anyone with the `read` role. A preshared key is therefore
+only stored there *sealed* (`raftstore/sealing.py`) with the gateways' private key. The client's public key is the
+context, so a sealed key cannot be copied to another client.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from raftstore.system.file_kinds import WIREGUARD_KEY, other_kind
 from raftstore.system.programs import CommandError
 from raftstore.system.text_files import QUOTES, read_named, with_plain_spaces
 
-PURPOSE = b"raftstore preshared keys 1"  # Another way to seal needs another text here.
+PURPOSE = b"raftstore preshared keys 1"  # Change this if the sealing scheme changes.
 PROBE_PURPOSE = b"raftstore probe of "
 
-KEY_LENGTH = 44  # characters of base64
-KEY_FILE_BYTES_MAX = 65_536  # room for comments beside the key
+KEY_LENGTH = 44  # base64 characters
+KEY_FILE_BYTES_MAX = 65_536  # leaves room for comments
 
 _KEY_LABEL = re.compile(r"(private|public|preshared) ?key ?[=:]", re.IGNORECASE)  # as in wg0.conf and in `wg show`
 _KEY_PRINTERS = {"private": "wg genkey", "public": "wg pubkey", "preshared": "wg genpsk"}
@@ -36,7 +36,7 @@ KeyKind = Literal["private", "public", "preshared"]
 
 
 def new_key() -> str:
-    """Return a new private key, as WireGuard writes it."""
+    """Return a new private key in WireGuard's base64 format."""
     return b64encode(X25519PrivateKey.generate().private_bytes_raw()).decode()
 
 
@@ -46,13 +46,13 @@ def new_preshared_key() -> str:
 
 
 def public_key(private_key: str) -> str:
-    """Return the public key that belongs to this private key."""
+    """Return the public key for this private key."""
     raw = b64decode(check_key(private_key))
     return b64encode(X25519PrivateKey.from_private_bytes(raw).public_key().public_bytes_raw()).decode()
 
 
 def read_key(file: str | Path | IO[bytes], kind: KeyKind = "private") -> str:
-    """Return the key in this file, which may have comments behind "#". Raises ConfigError if it has something else."""
+    """Return the key in this file, which may have "#" comments. Raises ConfigError if it contains anything else."""
     source, text = read_named(file, KEY_FILE_BYTES_MAX)
     lines = (line.partition("#")[0].strip() for line in with_plain_spaces(text).split("\n"))
     filled = {number: line for number, line in enumerate(lines, 1) if line}
@@ -69,9 +69,9 @@ def read_key(file: str | Path | IO[bytes], kind: KeyKind = "private") -> str:
 
 
 def pasted_key(text: str, kind: KeyKind) -> str:
-    """Return the key without the spaces, quotes and "PublicKey =" that were copied with it.
+    """Return the key without any spaces, quotes or "PublicKey =" that were pasted with it.
 
-    Raises InvalidArgument, which does not show the text, if it is no key or is labelled as one of another kind.
+    Raises InvalidArgument, without echoing the text, if it is not a key or is labeled as a different kind of key.
     """
     text = " ".join(with_plain_spaces(text).split()).strip(QUOTES)
     if label := _KEY_LABEL.match(text):
@@ -86,12 +86,12 @@ def pasted_key(text: str, kind: KeyKind) -> str:
 
 
 def why_no_key(text: str) -> str:
-    """Say what is wrong with a text that `check_key` refuses, without showing it."""
+    """Describe why `check_key` rejects this text, without echoing it."""
     return "is not valid base64 for 32 bytes" if len(text) == KEY_LENGTH else f"has {len(text)} characters"
 
 
 def check_key(key: str) -> str:
-    """Return the key if it has the form of a WireGuard key. Otherwise raise InvalidArgument."""
+    """Return the key if it is a well-formed WireGuard key, or raise InvalidArgument."""
     try:
         if b64encode(b64decode(key, validate=True)).decode() == key and len(b64decode(key)) == 32:
             return key
@@ -101,17 +101,17 @@ def check_key(key: str) -> str:
 
 
 class PresharedKeySeal:
-    """Seals and opens preshared keys. All keys are texts, as WireGuard writes them."""
+    """Seals and opens preshared keys. All keys are base64 strings, as in WireGuard."""
 
     def __init__(self, server_private_key: str) -> None:
         self._seal = raftstore.sealing.Seal(_clamped(b64decode(server_private_key)), PURPOSE)
 
     def seal(self, preshared_key: str, client_key: str) -> str:
-        """Return what may stand in the entry of the client with this public key."""
+        """Return the sealed key to store in the entry of the client with this public key."""
         return b64encode(self._seal.seal(b64decode(preshared_key), client_key)).decode()
 
     def open(self, sealed: str, client_key: str) -> str:
-        """Return the preshared key. Raises CommandError if it was sealed with another key, or has been changed."""
+        """Return the preshared key. Raises CommandError if it was sealed with a different key, or was modified."""
         try:
             return b64encode(self._seal.open(b64decode(sealed, validate=True), client_key)).decode()
         except (raftstore.sealing.SealError, ValueError):
@@ -120,18 +120,18 @@ class PresharedKeySeal:
 
 
 class ProbeKeys:
-    """The keys with which gateways probe each other. They follow from the gateways' key, so none has to be shared."""
+    """The keys that gateways use to probe each other. They are derived from the server key, so need no exchange."""
 
     def __init__(self, server_private_key: str) -> None:
         self._secret = _clamped(b64decode(server_private_key))
         self.gateway_key = public_key(server_private_key)
 
     def private_key(self, node_id: str) -> str:
-        """Return the key of the peer that only this gateway has. So no other one can answer in its place."""
+        """Return the key of the probe peer that only this gateway has, so that no other gateway can answer for it."""
         derivation = HKDF(SHA256(), length=32, salt=None, info=PROBE_PURPOSE + node_id.encode())
         return b64encode(derivation.derive(self._secret)).decode()
 
 
 def _clamped(key: bytes) -> bytes:
-    """X25519 ignores five bits of a private key, and `wg showconf` may print them otherwise than the file has them."""
+    """X25519 ignores five bits of a private key, and `wg showconf` may print them differently from the key file."""
     return bytes((key[0] & 0xF8, *key[1:31], key[31] & 0x7F | 0x40))

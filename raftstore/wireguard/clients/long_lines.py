@@ -1,14 +1,14 @@
-"""Spreads a list over several lines of a file for `wg-quick`, whose time for a line grows with its length squared."""
+"""Splits a list across several lines of a `wg-quick` file, because its parse time is quadratic in the line length."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-LINE_CHARS_MAX = 256  # of a line that lists addresses in a file for wg-quick. A longer list takes several lines.
+LINE_CHARS_MAX = 256  # The longest line of addresses in a wg-quick file. A longer list is split across lines.
 
 
 def list_lines(start: str, items: Iterable[object], separator: str = ", ", end: str = "") -> Iterator[str]:
-    """Yield lines that each have some of the items between `start` and `end`. No items give no line."""
+    """Yield lines with some of the items between `start` and `end`. An empty list yields no lines."""
     room = LINE_CHARS_MAX - len(start) - len(end)
     listed = ""
     for item in map(str, items):

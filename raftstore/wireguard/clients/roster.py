@@ -1,4 +1,4 @@
-"""Judges whether a client may join those in the shared table. Whatever adds or enables a client asks here first."""
+"""Decides whether a client may be added to the shared table. Everything that adds or enables a client checks here."""
 
 from __future__ import annotations
 
@@ -37,15 +37,15 @@ _NOT_ROUTED = tuple(map(ip_network, ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/4", 
 
 
 class ClashError(InvalidArgument):
-    """The name, the key, an address or a network is somebody else's."""
+    """The name, key, address or network is already in use."""
 
 
 class Roster:
-    """The clients of a table, disabled ones included, and those that `admit` has accepted since.
+    """The clients in a table, including disabled ones, plus those that `admit` has accepted since.
 
-    `entries` is the shared table. Without `config`, nothing is known of the ranges and of the nodes' addresses, so
-    these are not checked. `hosts` takes the place of the addresses that stand in `config`, and `tunnel_addresses` count
-    in addition to those of `config`. The time for one `admit` does not depend on the number of clients.
+    `entries` is the shared table. Without `config`, the client ranges and node addresses are unknown and are not
+    checked. `hosts` replaces the addresses in `config`, and `tunnel_addresses` adds to those in `config`. The cost of
+    one `admit` does not depend on the number of clients.
     """
 
     def __init__(
@@ -62,9 +62,9 @@ class Roster:
         self._networks_of_ranges = [ip_network(text) for text in self._ranges]
         self._hosts = hosts or HostsInUse({} if config is None else _written_in(config))
         self._entries = entries
-        self._names: dict[str, str] = {}  # The values say whose it is, in words for a message.
+        self._names: dict[str, str] = {}  # Each value describes the owner, for messages.
         self._keys: dict[str, str] = {}
-        self._allowed: dict[Network, str] = {}  # A single address counts as a network of one.
+        self._allowed: dict[Network, str] = {}  # A single address is stored as a host network.
         self._sites: dict[Host, Collection[Network]] = {}
         self._unaddressed: dict[Network, str] = {}  # networks of clients that have no address of that IP version
         for address in (*tunnel_addresses, *(() if gateways is None else gateways.tunnel_addresses)):
@@ -79,10 +79,11 @@ class Roster:
         return name in self._names
 
     def admit(self, name: str, entry: ClientEntry, *, disabled: bool = False) -> ClientEntry:
-        """Count the client in, and return its entry with each value in its usual form.
+        """Add the client, and return its entry with all values normalized.
 
-        Raises InvalidArgument if it may not join, and then nothing has changed. That is a ClashError if only somebody
-        else is in the way. The protocol level is for `check_level`, and the room in the table for whoever writes.
+        Raises InvalidArgument, and changes nothing, if the client is rejected. The error is a ClashError if the only
+        problem is a conflict with another owner. `check_level` checks the protocol level, and the writer checks for
+        space in the table.
         """
         check_name(name)
         entry = in_usual_form(entry)
@@ -98,7 +99,7 @@ class Roster:
         return entry
 
     def objections(self, allowed_ips: Iterable[str]) -> dict[Network, str]:
-        """Return those of the AllowedIPs of a peer that `admit` would refuse, each with the reason."""
+        """Return the AllowedIPs of a peer that `admit` would reject, each with the reason."""
         addresses, networks = self.split(allowed_ips)
         in_use = self._hosts.owners(ChainMap(dict(sites_of(addresses, networks)), self._sites))
         found = {}
@@ -112,7 +113,7 @@ class Roster:
         return found
 
     def check_is_new(self, name: str, entry: ClientEntry) -> None:
-        """Raise ClashError if the name or the key is somebody else's. This is a part of `admit`."""
+        """Raise ClashError if the name or the key is already in use. `admit` includes this check."""
         if name in self._names:
             problem = f"{self._names[name]} already exists. Choose another name, or remove the client first."
             raise ClashError("name", problem)
@@ -122,10 +123,10 @@ class Roster:
             raise ClashError("key", f"{self._keys[entry.key]} already has this key. Each client needs its own.")
 
     def free_addresses(self) -> tuple[str, ...]:
-        """Return the first address of each IP version that no client, node or router has.
+        """Return the first address of each IP version that no client, node or router uses.
 
-        A client without an address whose network covers a whole range may use any address of it. Raises InvalidArgument
-        if only such ranges are left.
+        If a client has no address and its network covers a whole range, it may use any address in that range. Raises
+        InvalidArgument if only such ranges are left.
         """
         covered = {
             clients: f"{network} of {whose}"
@@ -151,7 +152,7 @@ class Roster:
     def split(self, allowed_ips: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the `addresses` and the `networks` of the entry for a peer with these AllowedIPs.
 
-        A single address outside of the ranges lies behind the client, so it becomes a network of one.
+        A single address outside the client ranges is behind the client, so it becomes a host network.
         """
         addresses, networks = [], []
         for network in map(_network, allowed_ips):
@@ -165,7 +166,7 @@ class Roster:
         return any(address in network for network in self._networks_of_ranges)
 
     def _check_is_free(self, field: str, text: str, in_use: Mapping[Host, str]) -> None:
-        """One network may lie within another one, as in WireGuard. The longer prefix wins."""
+        """Networks may be nested, as in WireGuard. The longer prefix wins."""
         network = ip_network(text)
         if network in self._allowed:
             raise ClashError(field, f"{text} is taken by {self._allowed[network]}")
@@ -189,7 +190,7 @@ class Roster:
 
 
 def check_level(applied: ClusterMap | None, name: str, entry: ClientEntry) -> None:
-    """Raise Unavailable if a gateway of this cluster might misread the entry. No gateway reads a disabled one."""
+    """Raise Unavailable if a gateway in this cluster might misread the entry. Gateways never read disabled entries."""
     features = {
         "a preshared key": entry.sealed_key,
         "a network": entry.networks,
@@ -202,9 +203,9 @@ def check_level(applied: ClusterMap | None, name: str, entry: ClientEntry) -> No
 
 
 def in_usual_form(entry: ClientEntry) -> ClientEntry:
-    """Return the entry with each value in its usual form. Raises InvalidArgument if no table may hold it.
+    """Return the entry with all values normalized. Raises InvalidArgument if it is invalid in any table.
 
-    It also reads stored entries, so an endpoint that somebody has just typed must pass `check_endpoint` first.
+    This also reads stored entries, so an endpoint from user input must pass `check_endpoint` first.
     """
     addresses = tuple(dict.fromkeys(str(one_address(text)) for text in entry.addresses))
     singles = {ip_network(address) for address in addresses}
@@ -230,10 +231,10 @@ def in_usual_form(entry: ClientEntry) -> ClientEntry:
 
 
 def free_addresses(ranges: Iterable[str], taken: Iterable[str]) -> tuple[str, ...]:
-    """Return the first address that is not among `taken`, of IPv4 and of IPv6, if there are ranges of both kinds.
+    """Return the first address that is not in `taken`, for each IP version that has a range.
 
-    `taken` may hold networks. They are left out, unless one covers the whole range. So are the first and the last
-    address of an IPv4 range, because they may be those of the whole network.
+    `taken` may contain networks. These are skipped, unless one covers the whole range. The first and last address of an
+    IPv4 range are skipped too, because they may be the network and broadcast addresses.
     """
     used = [ip_network(text) for text in taken]
     networks = [ip_network(text) for text in ranges]
@@ -249,7 +250,7 @@ def free_addresses(ranges: Iterable[str], taken: Iterable[str]) -> tuple[str, ..
 
 
 def _first_free(within: Network, used: Iterable[Network]) -> str | None:
-    """Jump over what is used, because one network behind a client may have more addresses than anybody can count."""
+    """Skip over used blocks, because a network behind a client may have far too many addresses to iterate over."""
     free = int(next(iter(within.hosts())))
     has_broadcast = within.version == 4 and within.num_addresses > 2
     last = int(within.broadcast_address) - has_broadcast
@@ -262,7 +263,7 @@ def _first_free(within: Network, used: Iterable[Network]) -> str | None:
 
 
 def _written_in(config: ClusterConfig) -> dict[Host, str]:
-    """The addresses that the cluster itself needs, and whose they are. A host name has no address here."""
+    """Return the addresses that the cluster itself needs, with their owners. Host names are not resolved here."""
     of_nodes = {ip: f"node {node.id}" for node in config.nodes if (ip := node.peer.ip)}
     return of_nodes if config.wireguard is None else of_nodes | named_in(config.wireguard)
 
@@ -294,16 +295,16 @@ def _label(label: str) -> str:
 
 
 def check_endpoint(text: str, behind: Iterable[Network] = ()) -> str:
-    """Return the usual form of a new endpoint for a client with these networks, or raise InvalidArgument."""
+    """Normalize a new endpoint for a client with these networks, or raise InvalidArgument."""
     with reading("endpoint"):
         endpoint = read_endpoint(text)
     return _outside_of(endpoint, behind)
 
 
 def _stored_endpoint(text: str, behind: Iterable[Network]) -> str:
-    """Releases have stored typos such as 203.0.113.256:51820. Such a client must stay readable and changeable."""
+    """Older releases stored typos such as 203.0.113.256:51820. Such a client must remain readable and editable."""
     try:
-        endpoint = Address.parse(text.strip().replace("%", " "))  # The gateways' devices may have different names.
+        endpoint = Address.parse(text.strip().replace("%", " "))  # Interface names may differ between gateways.
     except ValueError as error:
         advice = "write it like site.example.org:51820"
         raise InvalidArgument("endpoint", f"{text!r} cannot be used: {error}; {advice}") from None

@@ -1,1 +1,1 @@
-"""What a WireGuard gateway sets up in its machine's kernel, and what it reads there. Begin at `data_path.py`."""
+"""What a WireGuard gateway configures in the kernel, and what it reads from it. Start with `data_path.py`."""

@@ -1,10 +1,10 @@
-"""Decides what a gateway does with the packets of clients that it does not serve, and keeps the kernel to that.
+"""Decides what a gateway does with packets for clients that it does not serve, and keeps the kernel in sync.
 
-The packets get to the client's gateway through `inner`, or they are dropped. They never take the default route
-(`fallback_routes.py`), and they never go to another client or come from one (`placeholder.py`).
+The packets either reach the client's gateway through `inner` or are dropped. They never take the default route
+(`fallback_routes.py`), and they are never sent to or accepted from a different client (`placeholder.py`).
 
-There is one exception. Without NAT the inner network has a way back to the clients, which may be its router. A gateway
-that serves nobody is an inside host like any other, and answers clients by that way.
+There is one exception. Without NAT, the inner network has a return path to the clients, possibly through its router. A
+gateway that serves no clients is an inside host like any other, and replies to clients over that path.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ class AbsencePlan:
 
     ways: Ways
     ways_when_idle: Ways
-    nested: frozenset[str]  # the prefixes that lie within another client's network
-    unreachable: Mapping[Network, str]  # networks that no other gateway can find, with the names of their clients
-    without_lan: Set[int]  # the IP versions in which `inner` cannot look for another gateway
+    nested: frozenset[str]  # the prefixes nested inside another client's network
+    unreachable: Mapping[Network, str]  # networks that no other gateway can route to, with their clients' names
+    without_lan: Set[int]  # the IP versions for which `inner` has no ARP or NDP to find another gateway
 
 
 def plan_absences(settings: WireguardTable, clients: Mapping[str, Prefixes], surroundings: Surroundings) -> AbsencePlan:
-    """Return the plan. It leaves out what the gateway would refuse, so that no route covers a node or a router."""
+    """Return the plan. It omits what the gateway would reject, so that no route covers a node or a router."""
     on_link = NextHop(settings.inner, None)
     machine = surroundings.machine
     hosts = [ip_network(host) for host in surroundings.hosts]
@@ -70,7 +70,7 @@ def plan_absences(settings: WireguardTable, clients: Mapping[str, Prefixes], sur
 
 
 def _is_on_link(route: KernelRoute | None) -> bool:
-    """A default route without a router, as that of PPP, leads to no LAN."""
+    """A default route without a next hop, as with PPP, does not lead to a LAN."""
     return route is not None and route.destination.prefixlen > 1 and all(not hop.router for hop in route.next_hops)
 
 
@@ -81,7 +81,7 @@ def _is_return_path(settings: WireguardTable, route: KernelRoute | None) -> bool
 
 
 def _nested(clients: Mapping[str, Prefixes]) -> set[Network]:
-    """The time for this grows with the number of different prefix lengths, and not with that of the networks."""
+    """The cost grows with the number of distinct prefix lengths, not with the number of networks."""
     owners: defaultdict[tuple[int, int], dict[int, str]] = defaultdict(dict)  # by IP version and mask
     for name, client in clients.items():
         for network in client.networks:
@@ -98,9 +98,9 @@ def _nested(clients: Mapping[str, Prefixes]) -> set[Network]:
 
 
 class AbsentClients:
-    """Carries a plan out. All methods block, and belong into the thread of the data path.
+    """Applies a plan. All methods block, and must run in the data path thread.
 
-    No client fails because of an error here. `has_failed` asks for `restore`, which raises it if it lasts.
+    An error here never fails a client. `has_failed` requests a `restore`, which raises the error if it persists.
     """
 
     def __init__(self, settings: WireguardTable, restore_masquerade: Callable[[], object]) -> None:
@@ -110,12 +110,12 @@ class AbsentClients:
         self._plan: AbsencePlan | None = None
         self.has_failed = False  # Any thread may read this.
         self._has_idle_ways = False
-        self._may_have_placeholder = True  # An earlier process may have left one.
+        self._may_have_placeholder = True  # A previous process may have left one.
 
     def restore(self, plan: AbsencePlan, *, is_idle: Callable[[], bool]) -> None:
-        """Make the kernel follow this plan. `is_idle` asks whether the gateway serves no client.
+        """Apply this plan to the kernel. `is_idle` returns whether the gateway serves no clients.
 
-        The device is asked only where that matters, because it takes long with thousands of peers.
+        The device is queried only when it matters, because that is slow with thousands of peers.
         """
         self._plan = plan
         self.has_failed = False
@@ -130,7 +130,7 @@ class AbsentClients:
 
     def _set_routes(self, ways: Ways) -> None:
         if set_fallback_routes(self._tunnel, ways) and self._settings.masquerade:
-            self._restore_masquerade()  # It spares the packets for sites.
+            self._restore_masquerade()  # NAT exempts packets for sites.
 
     def before_arrival(self) -> None:
         """Prepare for clients that will be served from now on."""

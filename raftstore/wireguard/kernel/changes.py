@@ -1,10 +1,11 @@
-"""Says when a look at the kernel is due: soon after a notification, and now and then for what sends none.
+"""Schedules checks of kernel state: soon after a notification, and periodically for changes that send none.
 
-A notification only makes a look due, and the look reads all that it needs. So it does no harm if one is about something
-else. A look that mends something causes notifications itself. The next look finds nothing to mend, and that ends it.
+A notification only makes a check due, and the check reads everything that it needs, so an unrelated notification is
+harmless. A check that fixes something triggers notifications itself. The next check finds nothing to fix, which ends
+the cycle.
 
-Two looks keep a pause. So a storm of notifications costs as much as polling at that pace, and so does a subject to
-which this process cannot listen.
+There is a minimum pause between checks. A storm of notifications therefore costs no more than polling at that rate, and
+the same goes for a subject that this process cannot subscribe to.
 """
 
 from __future__ import annotations
@@ -18,26 +19,26 @@ from collections.abc import Collection, Iterator
 from raftstore.wireguard.kernel import routes
 from raftstore.wireguard.kernel.notifications import Notifications, Subject
 
-ASK_EVERY_S = 1.0  # how often a gateway asks whether a look is due
-PAUSE_S = 4.0  # However many notifications come, the next look of one kind waits for so long.
-SWEEP_S = 60.0  # After so long a look is due without a notification.
+ASK_EVERY_S = 1.0  # how often a gateway asks whether a check is due
+PAUSE_S = 4.0  # The minimum time between two checks of one kind, however many notifications arrive.
+SWEEP_S = 60.0  # After this long, a check is due even without a notification.
 
-ROUTING = (Subject.SETUP, Subject.LEARNED_ROUTES)  # whatever changes the answer of `machine_routes`
+ROUTING = (Subject.SETUP, Subject.LEARNED_ROUTES)  # everything that affects the result of `machine_routes`
 
 
 class KernelChanges:
-    """Counts the changes of these subjects for several schedules. Only one thread may use them at a time."""
+    """Counts changes to these subjects for several schedules. Only one thread may use them at a time."""
 
     def __init__(self, subjects: Collection[Subject], tunnel: str, inner: str) -> None:
         self._tunnel = tunnel
         self.notifications = Notifications(subjects, tunnel, inner)
         self._counts: Counter[Subject] = Counter()
-        self._routes_at_s: set[float] = set()  # when `machine_routes` will show the changes that were notified
+        self._routes_at_s: set[float] = set()  # when `machine_routes` will reflect the notified changes
 
     def count(self, subjects: Collection[Subject]) -> int:
-        """Return a number that grows when one of these subjects may have changed. This never waits.
+        """Return a number that grows when one of these subjects may have changed. This never blocks.
 
-        A large routing table is not read again at once. So its changes count when a look can see them.
+        A large routing table is not reread immediately, so its changes count only once a check can see them.
         """
         news = self.notifications.news()
         self._counts.update(news - {Subject.LEARNED_ROUTES})
@@ -49,7 +50,7 @@ class KernelChanges:
 
 
 class CheckSchedule:
-    """When one kind of look is due. The first one is due at once."""
+    """Decides when one kind of check is due. The first one is due immediately."""
 
     def __init__(
         self,
@@ -63,20 +64,20 @@ class CheckSchedule:
         self._subjects = subjects
         self.pause_s = PAUSE_S if pause_s is None else pause_s
         self.sweep_s = SWEEP_S if sweep_s is None else sweep_s
-        self._seen: int | None = None  # the count of changes when the last look began, if that has settled them
+        self._seen: int | None = None  # the change count when the last check started, if that check settled them
         self._is_hurried = False
         self._ended_s = -math.inf
 
     def hurry(self) -> None:
-        """Make a look due now, even if one is under way."""
+        """Make a check due now, even if one is in progress."""
         self._is_hurried = True
 
     def repeat(self) -> None:
-        """Make a look due after the pause, as a notification does."""
+        """Make a check due after the pause, as a notification does."""
         self._seen = None
 
     def is_due(self) -> bool:
-        """Return whether to look now."""
+        """Return whether to run the check now."""
         rested_s = time.monotonic() - self._ended_s
         if self._is_hurried or rested_s >= self.sweep_s:
             return True
@@ -84,7 +85,7 @@ class CheckSchedule:
 
     @contextlib.contextmanager
     def checking(self) -> Iterator[None]:
-        """Enclose a look. What changes meanwhile makes another one due, and so does an exception."""
+        """Wrap a check. A change during the check makes another one due, and so does an exception."""
         self._is_hurried = False
         self._seen = self._changes.count(self._subjects)
         try:

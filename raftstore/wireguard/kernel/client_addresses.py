@@ -1,9 +1,9 @@
 """The clients' addresses on the inner network.
 
-The gateway that serves a client has a route to it through the tunnel, and a proxy entry by which the kernel answers the
-inside hosts that look for it, by ARP for IPv4 and by NDP for IPv6. Its proxy entries have the protocol `MARK`.
+The gateway that serves a client has a route to it through the tunnel, and a proxy neighbour entry that makes the kernel
+answer inside hosts on its behalf: by ARP for IPv4 and by NDP for IPv6. These proxy entries have protocol `MARK`.
 
-So each client is a neighbour of the inside hosts, and counts towards their limit `gc_thresh3`.
+Each client is therefore a neighbour of the inside hosts, and counts toward their `gc_thresh3` limit.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from raftstore.wireguard.kernel.warm_routes import WarmRoutes
 
 
 def proxy_entries(device: str) -> dict[str, bool]:
-    """Return the address of each proxy entry of a device, and whether it is marked."""
+    """Return the address of each proxy entry on a device, and whether it is marked."""
     entries = kernel.ip_json("neigh", "show", "proxy", "dev", device, ignore=error_texts.NO_DEVICE)
     return {entry["dst"]: entry.get("protocol") == str(MARK) for entry in entries}
 
 
 def routed_elsewhere(addresses: Iterable[str], tunnel: str) -> set[str]:
-    """Return those of the addresses that have a route of their own through another device."""
+    """Return the addresses that have a host route through another device."""
     hosts = [ip_network(address) for address in addresses]
     found = set()
     for version in {host.version for host in hosts}:
@@ -50,7 +50,7 @@ def routed_elsewhere(addresses: Iterable[str], tunnel: str) -> set[str]:
 
 
 class ClientAddresses:
-    """Routes through the device `tunnel` and proxy entries on the device `inner`. Those of others stay as they are."""
+    """Manages routes through `tunnel` and proxy entries on `inner`. Entries that are not ours are left alone."""
 
     def __init__(self, inner: str, tunnel: str) -> None:
         self._inner = inner
@@ -58,14 +58,14 @@ class ClientAddresses:
         self._ours: set[str] = set()  # Only these are ever released.
         self.warm = WarmRoutes(tunnel)
         self._mac_watch = MacWatch(inner)
-        self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)  # The caller must close it, which takes long.
+        self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)  # The caller must close it, which is slow.
 
     def adopt(self, of_peers: Collection[str], unmarked_in: Collection[Network]) -> set[str]:
-        """Take over the proxy entries of an earlier process, and return their addresses.
+        """Adopt the proxy entries of a previous process, and return their addresses.
 
-        These are the marked ones, and those of the device's peers. In the ranges `unmarked_in` all count, because the
-        earlier process was of the release that marked none. An address that is routed to another device belongs to
-        another gateway on this machine.
+        These are the marked entries, and those of the device's peers. In the `unmarked_in` ranges every entry counts,
+        because the previous process ran the release that did not mark them. An address that is routed to another device
+        belongs to another gateway on this machine.
         """
         entries = proxy_entries(self._inner)
         left = {a for a, is_marked in entries.items() if is_marked or any(ip_address(a) in n for n in unmarked_in)}
@@ -75,13 +75,13 @@ class ClientAddresses:
         return adopted
 
     def claim(self, addresses: Collection[str]) -> None:
-        """Send packets for these clients into the tunnel, and tell the inside hosts to send them here."""
+        """Route these clients into the tunnel, and announce their addresses to the inside hosts."""
         self._ours.update(addresses)
         self._route(addresses, map(self._proxy_command, addresses))
         self.announce(addresses)
 
     def _route(self, addresses: Collection[str], more_lines: Iterable[str]) -> None:
-        # "replace" would destroy a route that somebody else has to the same address.
+        # "replace" would overwrite a route to the same address that is not ours.
         lines = [f"route prepend {address} dev {self._tunnel}" for address in addresses]
         lines += (*self.warm.removing(addresses), *more_lines)
         expected = (*error_texts.ENTRY_EXISTS, *(error_texts.ENTRY_IS_GONE if self.warm.addresses else ()))
@@ -89,7 +89,7 @@ class ClientAddresses:
         self.warm.addresses.difference_update(addresses)
 
     def prepare(self, addresses: Collection[str]) -> None:
-        """Set all that `claim` does, but so that it has no effect while the gate is shut."""
+        """Set up everything that `claim` does, in a way that has no effect while the gate is closed."""
         self.warm.deactivate()
         self._ours.update(addresses)
         if addresses:
@@ -97,11 +97,11 @@ class ClientAddresses:
             run("ip", "-force", "-batch", "-", text="\n".join(lines))
 
     def unprepared(self) -> set[str]:
-        """Ask the kernel which of the prepared addresses have lost their route or their proxy entry."""
+        """Return the prepared addresses that have lost their route or their proxy entry in the kernel."""
         return self.warm.addresses - (self.warm.routed() & self.claimed())
 
     def settle(self, addresses: Collection[str]) -> None:
-        """Give these prepared addresses their routes in the main table."""
+        """Move the routes of these prepared addresses to the main table."""
         if addresses:
             self._route(addresses, ())
         if not self.warm.addresses:
@@ -111,16 +111,16 @@ class ClientAddresses:
         return f"neigh replace proxy {address} dev {self._inner} protocol {MARK}"
 
     def release(self, addresses: Iterable[str], *, has_tunnel: bool = True) -> None:
-        """Answer for these clients no more. Unknown addresses do no harm.
+        """Stop answering for these clients. Unknown addresses are ignored.
 
-        If the tunnel has gone, so have its routes, and another device may have its name.
+        If the tunnel is gone, so are its routes, and another device may have taken its name.
         """
         ours = self._ours.intersection(addresses)
         in_main = [f"route del {address} dev {self._tunnel}" for address in ours if address not in self.warm.addresses]
         routes = in_main + self.warm.removing(ours) if has_tunnel else []
         try:
             run("ip", "-batch", "-", text="\n".join(self._unproxy_commands(ours) + routes))
-        except CommandError:  # `ip` ends at a proxy entry that has gone, even with -force.
+        except CommandError:  # `ip` aborts on a missing proxy entry, even with -force.
             lines = self._unproxy_commands(ours.intersection(proxy_entries(self._inner))) + routes
             run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=error_texts.ENTRY_IS_GONE)
         self._ours -= ours
@@ -130,31 +130,31 @@ class ClientAddresses:
         return [f"neigh del proxy {address} dev {self._inner}" for address in addresses]
 
     def own_among(self, addresses: Iterable[str]) -> set[str]:
-        """Return those of the addresses that were claimed and not released."""
+        """Return the addresses that were claimed and not released."""
         return self._ours.intersection(addresses)
 
     def claimed(self) -> set[str]:
-        """Ask the kernel for which clients' addresses this machine answers."""
+        """Return the client addresses that the kernel has proxy entries for."""
         return {address for address, is_marked in proxy_entries(self._inner).items() if is_marked}
 
     def routed(self) -> set[str]:
-        """Ask the kernel which addresses it sends into the tunnel. It forgets them when the tunnel is switched off."""
+        """Return the addresses that the kernel routes into the tunnel. It drops them when the tunnel goes down."""
         routes = kernel.ip_json("route", "show", "table", "all", "dev", self._tunnel)
         return {route["dst"] for route in routes if "table" not in route or self.warm.carries(route.get("table"))}
 
     def restore_settings(self, versions: Collection[int]) -> list[str]:
-        """Let the kernel answer at once for clients of these IP versions, and return what had to be changed."""
+        """Make the kernel answer without delay for clients of these IP versions, and return what was changed."""
         settings = proxy_settings(self._inner, self._tunnel, versions)
         return [changed for name, value in settings.items() for changed in kernel.ensure_setting(name, value)]
 
     def watch(self) -> None:
-        """Announce all clients when `inner` has got another MAC address. Call this about once a second."""
+        """Announce all clients when the MAC address of `inner` changes. Call this about once a second."""
         if self._mac_watch.has_just_changed():
             self.announce(self._ours)
 
     def announce(self, addresses: Iterable[str]) -> None:
-        """Send an unasked answer for each address to all inside hosts, so that they forget the former gateway."""
-        with contextlib.suppress(OSError):  # The device may be down. `has_link` tells.
+        """Send a gratuitous ARP or unsolicited NA for each address, so that inside hosts forget the old gateway."""
+        with contextlib.suppress(OSError):  # The device may be down, which `has_link` reports.
             own = mac_of(self._inner)
             for address in map(ip_address, addresses):
                 if address.version == 4:
@@ -166,10 +166,10 @@ class ClientAddresses:
 
 
 def proxy_settings(inner: str, tunnel: str, versions: Collection[int]) -> dict[str, int]:
-    """Return the sysctls with which the kernel answers at once for clients of these IP versions."""
+    """Return the sysctls that make the kernel answer without delay for clients of these IP versions."""
     settings = {f"ipv{version}/neigh/{inner}/proxy_delay": 0 for version in versions}
     if 6 in versions:
         settings[f"ipv6/conf/{tunnel}/disable_ipv6"] = 0
         settings[f"ipv6/conf/{inner}/proxy_ndp"] = 1
-        settings["ipv6/conf/all/proxy_ndp"] = 1  # Only this one counts when a host checks a neighbour by unicast.
+        settings["ipv6/conf/all/proxy_ndp"] = 1  # Only this one applies when a host probes a neighbour by unicast.
     return settings

@@ -1,7 +1,7 @@
-"""Turns a client's entry into the peer that the device gets.
+"""Converts a client's entry into the peer to configure on the device.
 
-Whoever may change the shared table can write anything there, and many peers share one command. So each field is checked
-here, where a damaged one concerns only its own client.
+Anyone with write access to the shared table can store anything there, and many peers share one command. So each field
+is validated here, where a corrupt one affects only its own client.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ from raftstore.wireguard.clients.keys import PresharedKeySeal, check_key, public
 from raftstore.wireguard.kernel.device import NO_PRESHARED_KEY, Peer
 from raftstore.wireguard.kernel.placeholder import PLACEHOLDER_KEYS
 
-_DAMAGE = (InvalidArgument, AttributeError, KeyError, TypeError, ValueError)  # what a field of a wrong kind causes
+_DAMAGE = (InvalidArgument, AttributeError, KeyError, TypeError, ValueError)  # raised by a field of the wrong type
 
 
 class ClientSetup(NamedTuple):
-    """What an entry asks of a gateway."""
+    """What an entry requires of a gateway."""
 
     peer: Peer  # without an endpoint
-    dialled: Address | None  # where the gateway has to reach it
+    dialled: Address | None  # the endpoint that the gateway must dial
 
 
 class Prefixes(NamedTuple):
     """The allowed IPs of a client."""
 
-    addresses: tuple[Network, ...] = ()  # each as a network of one
+    addresses: tuple[Network, ...] = ()  # each as a host network
     networks: tuple[Network, ...] = ()
 
 
 def prefixes_of(value: bytes) -> Prefixes:
-    """Return the allowed IPs of an entry. A damaged one has none, because no gateway serves it."""
+    """Return the allowed IPs of an entry. A corrupt entry has none, because no gateway serves it."""
     try:
         entry = ClientEntry.read(value)
         addresses = tuple(ip_network(one_address(text)) for text in entry.addresses)
@@ -47,7 +47,7 @@ def prefixes_of(value: bytes) -> Prefixes:
 
 
 class EntryReader:
-    """Reads entries for the gateway that has this private key."""
+    """Parses entries for the gateway that has this private key."""
 
     def __init__(self, settings: WireguardTable, private_key: str) -> None:
         self._settings = settings
@@ -67,7 +67,7 @@ class EntryReader:
         return client
 
     def read_if_among(self, value: bytes, peers: Mapping[str, Peer]) -> ClientSetup | None:
-        """Return the client if it can be served, and one of these peers is set exactly as its entry says."""
+        """Return the client if it can be served and one of these peers matches its entry exactly."""
         with contextlib.suppress(CommandError, *_DAMAGE):
             if (peer := peers.get(ClientEntry.read(value).key)) is not None:
                 client = self.read(value)
@@ -75,7 +75,7 @@ class EntryReader:
         return None
 
     def _read(self, entry: ClientEntry) -> ClientSetup:
-        if entry.server_key != self._public_key:  # WireGuard would ignore the client without a word.
+        if entry.server_key != self._public_key:  # WireGuard would silently ignore the client.
             advice = "copy it from where the client was added or the key was rotated, and restart this gateway"
             raise CommandError(f"{self._settings.key} is not the key that this client expects; {advice}")
         if entry.key in PLACEHOLDER_KEYS:

@@ -1,10 +1,10 @@
-"""All that a WireGuard gateway sets up in its kernel, and the order in which it does so.
+"""Everything that a WireGuard gateway configures in the kernel, and the order in which it does so.
 
-Each part has a method that compares the kernel with what it should be and mends the difference. The same methods set
-the data path up and restore it later, so nothing is made once and then forgotten.
+Each part has a method that compares the kernel with the desired state and fixes any difference. The same methods set up
+the data path and restore it later, so nothing is created once and then forgotten.
 
-All methods block, except `findings`. `WireguardGateway` calls them in one thread, so that they take effect in the order
-of the calls.
+All methods block, except `findings`. `WireguardGateway` calls them from a single thread, so they take effect in call
+order.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ from raftstore.wireguard.kernel.state import Address
 from raftstore.wireguard.kernel.tunnel_addresses import restore_tunnel_addresses
 from raftstore.wireguard.other_gateways import Membership
 
-Step = Callable[[], list[str]]  # It mends one part, and returns what it had to change.
+Step = Callable[[], list[str]]  # fixes one part, and returns what it changed
 
 
 class OuterAddress(Protocol):
-    """The address to which clients' packets come. `VirtualIp` describes each member."""
+    """The address that clients send to. `VirtualIp` documents each member."""
 
     readers: dict[socket.socket, Callable[[], None]]
 
@@ -58,15 +58,16 @@ class OuterAddress(Protocol):
 
 
 class KernelPath:
-    """The device, the addresses on the inside and the outside, and the forwarding between them."""
+    """The device, the inside and outside addresses, and the forwarding between them."""
 
     def __init__(self, settings: WireguardTable, node_id: str, make_virtual_ip: Callable[[], OuterAddress]) -> None:
         self._settings = settings
         self._make_virtual_ip = make_virtual_ip
         self._node_id = node_id
-        self.is_lenient = False  # whether `open` goes on without what may be there already, or needed by few packets
+        # whether `open` tolerates failures in parts that may already exist, or that few packets need
+        self.is_lenient = False
         self.has_announce_program = (
-            False  # Then the network may accept the virtual IP as a source only from its holder.
+            False  # If true, the network may accept the virtual IP as a source only from its holder.
         )
         self.device: Device
         self.watch = PeerWatch(settings, self.peers)
@@ -84,23 +85,24 @@ class KernelPath:
         self.membership = Membership()  # Any thread may read this.
         self.own_addresses: list[Address] = []  # that the other gateways must know. Any thread may read this.
         self.lans: list[FurtherLan] = []  # Any thread may read this, too.
-        self._has_leftovers = True  # whether a former configuration may have left something
+        self._has_leftovers = True  # whether a previous configuration may have left something behind
         self._answers: ReturnPathWatch | None = None
-        self._ranges = {ip_network(text) for text in settings.clients}  # and the clients that are outside of them
-        self._numbers: dict[str, int] = {}  # of the devices. Without them nobody may be let in.
+        self._ranges = {ip_network(text) for text in settings.clients}  # plus clients outside these ranges
+        self._numbers: dict[str, int] = {}  # interface indexes. While this is empty, no client may be admitted.
         self._route_findings: list[Finding] = []
         self._address_findings: list[Finding] = []
         self._have_sessions_ended = False  # whether all peers need a new handshake
-        self._initiated_before: set[str] = set()  # the peers that were called between the last two glances
-        self._has_unserved_peers = False  # whether the last comparison of the clients had to leave some out
-        self._need_initiation: set[str] = set()  # the peers whose call may have had a wrong source, or has never left
+        self._initiated_before: set[str] = set()  # the peers sent an initiation between the last two quick checks
+        self._has_unserved_peers = False  # whether the last comparison of the clients had to skip some
+        # the peers whose initiation may have had the wrong source, or was never sent
+        self._need_initiation: set[str] = set()
 
-    # --- life ---------------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
     def check(self, gate: Gate | None) -> str:
-        """Refuse a machine on which the gateway would do harm or cannot work. Returns the key, and changes nothing."""
+        """Reject a machine where the gateway would do harm or cannot work. Returns the key, and changes nothing."""
         settings = self._settings
         if settings.health_address and not self.is_lenient:
-            require("ping")  # If the command is missing, say so before anybody is served.
+            require("ping")  # Report a missing command before any client is served.
         key = read_key(settings.key)
         findings = inspection.check_device(settings, self._node_id) + inspection.check_links(settings)
         findings += inspection.check_port(settings, self._node_id)
@@ -109,13 +111,13 @@ class KernelPath:
         return key
 
     def is_intact(self, gate: Gate | None) -> bool:
-        """Return whether the devices and the gate are as `open` has left them. Otherwise let nobody in any more."""
+        """Return whether the devices and the gate are as `open` left them. If not, stop admitting clients."""
         if self._numbers != _device_numbers(self._settings) or (gate is not None and not gate.is_attached()):
             self._numbers = {}
         return bool(self._numbers)
 
     def open(self, gate: Gate | None) -> None:
-        """Set everything up, unless `check` refuses the machine."""
+        """Set everything up, unless `check` rejects the machine."""
         settings = self._settings
         key = self.check(gate)
         remove_old_devices(settings, self._node_id)
@@ -134,7 +136,7 @@ class KernelPath:
         for step in self._steps():
             try:
                 step()
-            except CommandError:  # The next comparison tries again, and tells what is wrong.
+            except CommandError:  # The next comparison retries, and reports the error.
                 if not self.is_lenient or step == self._restore_device:
                     raise
         self._have_sessions_ended &= has_peers
@@ -145,10 +147,10 @@ class KernelPath:
         return Device(self._settings.device, key=key, port=self._settings.port)
 
     def _clean_up(self) -> bool:
-        """Remove the clients that an earlier process has left half done, and return whether others stay.
+        """Remove the clients that a previous process left half configured, and return whether any others remain.
 
-        Peers without allowed IPs go too. The mode `balanced` has left them, and only its own device hides them.
-        So do warm peers, and the peer for probes, which is set anew when the cluster is known.
+        Peers without allowed IPs are removed too: `balanced` mode left them, and only its own device class hides them.
+        So are warm peers, and the probe peer, which is recreated once the cluster is known.
         """
         is_unmarked = not kernel.links()[self.device.name].alias and self.device.has_key()
         is_of_old_release = is_unmarked or self._source_routes.is_of_old_release()
@@ -159,7 +161,7 @@ class KernelPath:
         self.sockets.append(addresses.socket)
         claimed = addresses.adopt(of_peers, self._ranges if is_of_old_release else ())
         of_warm = addresses.warm.adopt()
-        self.addresses = addresses  # Until now, only the former object knew what it may release.
+        self.addresses = addresses  # Until now, only the previous object knew what it could release.
         served = (peer for peer in peers.values() if peer.allowed_ips and peer.key != self.probe_peer.key)
         claimed_for_good = claimed - of_warm
         whole = [peer for peer in served if claimed_for_good >= peer.addresses and routed >= peer.networks]
@@ -173,7 +175,7 @@ class KernelPath:
         return bool(whole)
 
     def close(self) -> None:
-        """Let nobody in any more. The kernel stays as it is."""
+        """Stop admitting clients. The kernel state is left as it is."""
         self._numbers = {}
         self.handshakes.clear()
         self.watch.close()
@@ -183,23 +185,23 @@ class KernelPath:
             self._answers.close()
 
     def follow(self, membership: Membership) -> None:
-        """Take the virtual IP when the node has joined a cluster, and keep it out of packets for other gateways."""
+        """Add the virtual IP once the node has joined a cluster, and keep it out of packets to other gateways."""
         if membership != self.membership:
             self.membership = membership
             for step in (self._restore_masquerade, self._restore_virtual_ip, self._restore_source_routes):
-                with contextlib.suppress(CommandError):  # `open` or the next comparison tries again, and tells.
+                with contextlib.suppress(CommandError):  # `open` or the next comparison retries, and reports it.
                     self.check_devices()
                     step()
 
     def admit_probes(self, admission: ProbeAdmission | None) -> None:
-        """Let the other gateways probe this one in this way, or not at all."""
+        """Allow the other gateways to probe this one as `admission` specifies, or not at all if it is None."""
         self.check_devices()
         self.probe_peer.admit(admission)
         if self._settings.masquerade:
             self._restore_masquerade()
 
     def check_devices(self) -> None:
-        """Raise NotReadyYet if a device was made anew since `open`. It has no gate, and may be somebody else's."""
+        """Raise NotReadyYet if a device was recreated since `open`. It has no gate, and may not be ours."""
         now = _device_numbers(self._settings)
         for name in (self._settings.device, self._settings.outer, self._settings.inner):
             if name not in now or now[name] != self._numbers.get(name):
@@ -207,7 +209,7 @@ class KernelPath:
 
     # --- clients ------------------------------------------------------------------------------------------------------
     def peers(self) -> dict[str, Peer]:
-        """Ask the device for its peers. It cannot tell a network of one host from an address, but the routes can."""
+        """Return the device's peers. WireGuard cannot tell a host network from an address, but our routes can."""
         peers = self.device.peers()
         if not self._networks.ours:
             return peers
@@ -218,7 +220,7 @@ class KernelPath:
         return peers
 
     def add_peers(self, peers: list[Peer]) -> None:
-        """Set the peers, which calls them, and then announce their addresses and route their networks."""
+        """Add the peers and initiate handshakes, then announce their addresses and route their networks."""
         self.check_devices()
         self._make_room(peers)
         self.absent.before_arrival()
@@ -227,11 +229,11 @@ class KernelPath:
         self._claim_networks(networks_of(peers))
 
     def _make_room(self, peers: list[Peer]) -> None:
-        """Let the probe, the gate and the forwarding allow for the addresses of these peers."""
+        """Adjust the probe peer, the gate and forwarding to the addresses of these peers."""
         of_probes = self.probe_peer.addresses
         self.probe_peer.yield_to(peers)
         if self._settings.masquerade and self.probe_peer.addresses != of_probes:
-            with contextlib.suppress(CommandError):  # The next comparison tries again, and tells.
+            with contextlib.suppress(CommandError):  # The next comparison retries, and reports it.
                 self._restore_masquerade()
         addresses = addresses_of(peers)
         self._gating.cover(addresses)
@@ -244,38 +246,39 @@ class KernelPath:
             self._restore_forwarding()
 
     def _widen_ranges(self, addresses: Iterable[str]) -> bool:
-        """Forward also for clients that were added while `clients` had other ranges. Returns whether there are any."""
+        """Also forward for clients that were added when `clients` had other ranges. Returns whether any are new."""
         outside = {ip_network(a) for a in map(ip_address, addresses) if not any(a in known for known in self._ranges)}
         self._ranges |= outside
         return bool(outside)
 
     def initiate(self, peers: list[Peer], *, is_repeated: bool = True) -> None:
-        """Set the peers. Those with an endpoint get a handshake initiation when their turn has come."""
+        """Configure the peers, and queue a handshake initiation for those that have an endpoint."""
         self.handshakes.forget(peer.key for peer in peers)
         self.handshakes.ask(self._set_peers(peers), is_repeated=is_repeated)
 
     def _set_peers(self, peers: list[Peer]) -> list[Peer]:
         self.check_devices()
-        self.absent.before_departure([peer for peer in peers if peer.endpoint])  # They leave for a moment.
+        self.absent.before_departure([peer for peer in peers if peer.endpoint])  # They are briefly removed.
         return self.device.set(peers)
 
     def continue_handshakes(self) -> float | None:
-        """Take the next step of the calls, as `Handshaker.step` does."""
+        """Send the next handshake initiations, as `Handshaker.step` does."""
         try:
             self.check_devices()
-        except NotReadyYet:  # The gateway finds that at its next look, and opens the data path anew.
+        except NotReadyYet:  # The gateway notices at its next poll, and reopens the data path.
             return None
         return self.handshakes.step()
 
     def announce(self, peers: list[Peer]) -> None:
-        """Send the gratuitous ARP for those of these peers that are still here."""
+        """Send a gratuitous ARP for those of the peers that are still here."""
         if peers and self._numbers:
             self.addresses.announce(self.addresses.own_among(addresses_of(peers)))
 
     def dial(self, peers: list[Peer]) -> None:
-        """Call these peers at their endpoints, unless they have left or answered meanwhile.
+        """Initiate handshakes with these peers at their endpoints, unless they have since left or answered.
 
-        One that has had a session here is not set anew, so that it keeps its counters, and its session if that lasts.
+        A peer that has had a session here is not recreated, so it keeps its counters and any session that is still
+        valid.
         """
         self.check_devices()
         there = self.peers()
@@ -285,7 +288,7 @@ class KernelPath:
         self.handshakes.ask([peer for peer in silent if peer.last_handshake], is_repeated=False)
 
     def remove_peers(self, peers: Collection[Peer]) -> None:
-        """Remove these peers with their addresses and networks. A device that has gone has taken its peers along."""
+        """Remove these peers with their addresses and networks. If the device is gone, its peers are already gone."""
         self.handshakes.forget(peer.key for peer in peers)
         has_tunnel = self.device.exists()
         if has_tunnel:
@@ -294,12 +297,12 @@ class KernelPath:
         if has_tunnel:
             self.device.remove(peer.key for peer in peers)
         if self._networks.release(networks_of(peers), has_tunnel=has_tunnel):
-            with contextlib.suppress(CommandError):  # The clients have left. The next comparison tells what is wrong.
+            with contextlib.suppress(CommandError):  # The clients are removed. The next comparison reports the error.
                 self.check_devices()
                 self._restore_forwarding()
 
     def poll(self, must_sweep: bool = False) -> Mapping[str, Peer]:
-        """Return what `PeerWatch.peers` does, note whether inside hosts answer them, and look after the addresses."""
+        """Return `PeerWatch.peers`, track whether inside hosts reply to them, and maintain the addresses."""
         self.check_devices()
         self.virtual_ip.watch()
         self._address_findings = self.virtual_ip.findings()
@@ -309,19 +312,19 @@ class KernelPath:
         return self.watch.peers(must_sweep)
 
     def findings(self) -> list[Finding]:
-        """Return what was found wrong with the virtual IP, and with the routes to clients. Any thread may ask."""
+        """Return the problems found with the virtual IP and the routes to clients. Any thread may call this."""
         of_answers = self._answers.findings() if self._answers else []
         return self._route_findings + self._address_findings + self._gating.findings + of_answers
 
     # --- comparing and restoring --------------------------------------------------------------------------------------
     def machine_steps(self) -> list[Step]:
-        """Return the steps that restore all but the clients. Each one returns what it had to change."""
+        """Return the steps that restore everything except the clients. Each returns what it changed."""
         return self._checked(self._steps())
 
     def quick_steps(self) -> list[Step]:
-        """Return the steps for the sysctls and the multicast address, of which the kernel notifies no change.
+        """Return the steps for the sysctls and the multicast address, for which the kernel sends no notifications.
 
-        The NAT table is among them, so that a failure of `nft` shows.
+        The NAT table is included, so that a failing `nft` is noticed.
         """
         of_nat = [self._restore_masquerade] if self._settings.masquerade else []
         of_tunnel = partial(restore_tunnel_addresses, self._settings)
@@ -330,7 +333,7 @@ class KernelPath:
         )
 
     def device_steps(self) -> list[Step]:
-        """Return the steps for WireGuard's key and port, of which the kernel notifies no change either."""
+        """Return the steps for WireGuard's key and port, for which the kernel sends no notifications either."""
         return self._checked([partial(self._restore_device, asks_wireguard=True)])
 
     def _checked(self, steps: Iterable[Step]) -> list[Step]:
@@ -353,7 +356,7 @@ class KernelPath:
         )
 
     def _remove_leftovers(self) -> list[str]:
-        """Do it once in each process. The gate goes last, because it guards the others."""
+        """Run once per process. The gate is removed last, because it guards the rest."""
         if self._has_leftovers:
             remove_leftovers(self._settings, self._node_id)
             remove_old_forwarding(self._settings, self._ranges)
@@ -366,11 +369,11 @@ class KernelPath:
         return restore_masquerade(self._settings, self.membership.addresses, probes)
 
     def _restore_virtual_ip(self) -> list[str]:
-        """A node that has just started may not know its cluster yet. So an address that is there stays."""
+        """A node that has just started may not know its cluster yet, so an existing address is left in place."""
         return self.virtual_ip.restore() if self.membership.is_member else []
 
     def _restore_device(self, *, asks_wireguard: bool = False) -> list[str]:
-        """WireGuard tells its key and its port only with all peers. So a device that is in service is seldom asked."""
+        """WireGuard returns its key and port only in a full dump, so a device in service is rarely queried."""
         settings = self._settings
         links = kernel.links()
         if not links.keys() >= {settings.device, settings.outer}:
@@ -395,28 +398,28 @@ class KernelPath:
 
     def _restore_source_routes(self) -> list[str]:
         changed = self._source_routes.restore() if self.membership.is_member else []
-        if changed:  # A client that was called from another address has not heard it, or sends there now.
+        if changed:  # An initiation from the wrong address never arrived, or the client now sends to that address.
             self._need_initiation |= self._initiated_before | self.handshakes.initiated
         self._initiated_before, self.handshakes.initiated = set(), set()
         self._route_findings = self._source_routes.findings() + inspection.check_links(self._settings)
         return changed
 
     def _age_initiations(self) -> list[str]:
-        """Forget the calls from before the last glance. Had their source been wrong, a notification had told by now."""
+        """Forget initiations older than the last quick check. A wrong source would have been notified by now."""
         self._initiated_before, self.handshakes.initiated = self.handshakes.initiated, set()
         return []
 
     def owes_comparison_of_clients(self) -> bool:
-        """Return whether `restore_clients` has work of which no notification tells. Any thread may ask."""
+        """Return whether `restore_clients` has work that no notification signals. Any thread may call this."""
         has_handshakes = self._have_sessions_ended or bool(self._need_initiation)
         return has_handshakes or self._has_unserved_peers or self.probe_peer.is_retry_due()
 
     def restore_clients(self, served: Mapping[str, Peer]) -> tuple[list[str], list[str]]:
-        """Restore those peers in `served` that are in the device, so that no removed one comes back.
+        """Restore the peers in `served` that are still in the device, so that no removed peer comes back.
 
-        This also helps a client whose address belonged to one that was released late. Returns what had to be changed,
-        and the keys of the peers that need a new handshake. The kernel's WireGuard forgets its sessions when the device
-        is switched off, and the lost routes are the only trace of that.
+        This also repairs a client whose address belonged to one that was released late. Returns what was changed, and
+        the keys of the peers that need a new handshake. Kernel WireGuard drops its sessions when the device goes down,
+        and the lost routes are the only sign of that.
         """
         self.check_devices()
         there = self.device.peers()
@@ -438,12 +441,12 @@ class KernelPath:
         to_initiate = [
             p.key for p in wanted if self._have_sessions_ended or p.key in self._need_initiation or p.key in unrouted
         ]
-        if wanted or not there:  # At its first look, a new process does not know yet whom it serves.
+        if wanted or not there:  # At its first poll, a new process does not yet know which clients it serves.
             self._have_sessions_ended = False
             self._need_initiation = set()
         counts = {"peers": len(altered), "addresses": len(lost), "networks": len(lost_networks)}
         changed = [f"{count} of the clients' {what}" for what, count in counts.items() if count]
-        with contextlib.suppress(CommandError):  # The probes fail then, and say so.
+        with contextlib.suppress(CommandError):  # The probes then fail, and report it.
             changed += self.probe_peer.restore(self.device.probe_peer, routed, claimed)
         return changed, to_initiate
 
@@ -464,6 +467,6 @@ def networks_of(peers: Iterable[Peer]) -> set[str]:
 
 
 def _device_numbers(settings: WireguardTable) -> dict[str, int]:
-    """This takes microseconds, also on a machine with thousands of devices."""
+    """This takes microseconds, even on a machine with thousands of devices."""
     numbers = {name: kernel.number_of(name) for name in (settings.device, settings.outer, settings.inner)}
     return {name: number for name, number in numbers.items() if number}

@@ -1,4 +1,4 @@
-"""The WireGuard device of a gateway, with its key and its peers. It is one of the kernel or of `wireguard-go`."""
+"""A gateway's WireGuard device, with its key and peers. It is backed by the kernel or by `wireguard-go`."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from raftstore.wireguard.clients.keys import public_key
 from raftstore.wireguard.kernel.placeholder import PLACEHOLDER_KEYS
 from raftstore.wireguard.kernel.state import Link
 
-AT_ONCE = 500  # Clients in one command. Their arguments stay far below the kernel's limit, and others get a turn.
-# When an unanswered handshake initiation is repeated. With many clients that comes later, or is left out.
+AT_ONCE = 500  # Clients per command. The arguments stay far below the kernel's limit, and other work gets a turn.
+# When to retry an unanswered handshake initiation. With many clients, retries are delayed or skipped.
 AGAIN_AFTER_S = (0.25, 0.75, 1.75, 3.75)
-OVERHEAD_BYTES = 80  # what WireGuard adds to a packet that it sends by IPv6
-INTERNET_MTU = 1_500  # The way to a client is no wider, even if `outer` is.
-HANDSHAKE_EVERY_S = 180  # A client makes a new handshake at least so often while it sends.
-NO_PRESHARED_KEY = "A" * 43 + "="  # WireGuard takes 32 bytes of zero for none.
+OVERHEAD_BYTES = 80  # WireGuard's overhead per packet over IPv6
+INTERNET_MTU = 1_500  # The path MTU to a client is no larger, even if the MTU of `outer` is.
+HANDSHAKE_EVERY_S = 180  # While it is sending, a client completes a new handshake at least this often.
+NO_PRESHARED_KEY = "A" * 43 + "="  # WireGuard treats 32 zero bytes as no key.
 
 _NONE = "(none)"
 _KEEPALIVE = "persistent-keepalive"
@@ -36,13 +36,13 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """A client in the device, or what it should be like there."""
+    """A client's peer in the device, either actual or desired."""
 
     key: str
-    addresses: frozenset[str]  # single ones, without a prefix length
-    endpoint: str | None = None  # "host:port", from where the client sent last
-    last_handshake: int = 0  # Unix time in seconds, or 0 if there was none since the peer was set
-    networks: frozenset[str] = frozenset()  # that lie behind it, each with its prefix length
+    addresses: frozenset[str]  # single addresses, without a prefix length
+    endpoint: str | None = None  # the "host:port" that the client last sent from
+    last_handshake: int = 0  # Unix time in seconds, or 0 if there has been none since the peer was added
+    networks: frozenset[str] = frozenset()  # networks behind it, each with its prefix length
     preshared_key: str | None = field(default=None, repr=False)
     keepalive: int = 0  # seconds, or 0 for none
     received_bytes: int = field(default=0, compare=False)
@@ -50,7 +50,7 @@ class Peer:
 
     @property
     def allowed_ips(self) -> frozenset[str]:
-        """Its addresses and networks, as WireGuard writes them."""
+        """Its addresses and networks, in WireGuard's notation."""
         return self.networks.union(map(host_network, self.addresses))
 
     @property
@@ -59,24 +59,24 @@ class Peer:
         return time.time() - self.last_handshake < HANDSHAKE_EVERY_S
 
     def is_set_like(self, other: Peer) -> bool:
-        """Return whether the two agree in all that a client's entry decides."""
+        """Return whether the two peers agree on everything that a client's entry determines."""
         is_same_client = self.key == other.key and self.preshared_key == other.preshared_key
         if not is_same_client or self.keepalive != other.keepalive:
             return False
-        is_written_alike = self.addresses == other.addresses and self.networks == other.networks  # quick to tell
+        is_written_alike = self.addresses == other.addresses and self.networks == other.networks  # the fast path
         return is_written_alike or self.allowed_ips == other.allowed_ips
 
 
 def host_network(address: str) -> str:
-    """Return the network that consists of this one address."""
+    """Return the host network (/32 or /128) for this address."""
     return f"{address}/128" if ":" in address else f"{address}/32"
 
 
 def usable_endpoint(remote: str) -> str | None:
-    """Return where to send a handshake initiation, or None if that is unknown.
+    """Return the endpoint to send a handshake initiation to, or None if `remote` is not an IP address and port.
 
-    Anything else would spoil the command for all, or hold it up for half a minute. Whoever may change a session can
-    write it there. A gateway may also lack the device that is named in a local IPv6 address.
+    Anything else would fail the command for all peers, or stall it for half a minute, and anyone who may change a
+    session can store such a value. A gateway may also lack the interface named in a link-local IPv6 address.
     """
     with contextlib.suppress(ValueError):
         place = Address.parse(remote)
@@ -85,19 +85,19 @@ def usable_endpoint(remote: str) -> str | None:
 
 
 def tunnel_mtu(settings: WireguardTable, outer_mtu: int) -> int:
-    """Return the MTU for the device. Below the least one of IPv6, the kernel would route no IPv6 through it."""
+    """Return the MTU for the device. Below the IPv6 minimum, the kernel would not route IPv6 through it."""
     has_ipv6 = any(":" in text for text in (*settings.clients, *settings.tunnel_addresses))
     least = IPV6_MTU_MIN if has_ipv6 else IPV4_MTU_MIN
     return settings.mtu or max(least, min(outer_mtu, INTERNET_MTU) - OVERHEAD_BYTES)
 
 
 class Device:
-    """The device of this name, which is made if there is none. One that exists keeps its peers and their sessions.
+    """The device with this name, which is created if missing. An existing one keeps its peers and their sessions.
 
-    The caller must have made sure that it is nobody else's (`check_device` in inspection.py).
+    The caller must have checked that no other program owns it (`check_device` in inspection.py).
 
-    The kernel's WireGuard is used if there is one, and `wireguard-go` otherwise. With systemd, a service that uses
-    `wireguard-go` needs `KillMode=process`, or its clients lose their connection at each restart.
+    Kernel WireGuard is used if available, and `wireguard-go` otherwise. A systemd service that uses `wireguard-go`
+    needs `KillMode=process`, or its clients are disconnected on every restart.
     """
 
     def __init__(self, name: str, *, key: str, port: int) -> None:
@@ -105,37 +105,37 @@ class Device:
         self._key = key
         self._port = port
         self.public_key = public_key(key)
-        self.probe_key: str | None = None  # of the peer by which other gateways probe this one
-        self.probe_peer: Peer | None = None  # as the last dump has shown it
-        self._read: dict[str, Peer] = {}  # by their lines in the last dump, most of which stay the same
+        self.probe_key: str | None = None  # of the peer that other gateways use to probe this one
+        self.probe_peer: Peer | None = None  # as of the last dump
+        self._read: dict[str, Peer] = {}  # keyed by their lines in the last dump, most of which do not change
         self._keepalives: dict[str, int] = {}  # of all peers, as far as this process knows
-        self.revision = 0  # It grows before this process changes what `peers` returns, other than by a call.
+        self.revision = 0  # incremented before this process changes what `peers` returns, except by `initiate`
         if name not in (known for _, known in socket.if_nameindex()):
             try:
                 run("ip", "link", "add", name, "type", "wireguard")
             except CommandError as problem:
                 if not error_texts.says(problem, error_texts.UNKNOWN_DEVICE_TYPE):
                     raise
-                # A flood of packets must not take the CPU from the node. It keeps the node's OOM score, because all
-                # clients depend on it.
+                # Run it at normal priority, so that a packet flood cannot starve the node of CPU. It keeps the node's
+                # OOM score, because all clients depend on it.
                 run("wireguard-go", name, within=at_normal_priority())
         self._number = socket.if_nametoindex(name)
 
     @property
     def keys(self) -> Collection[str]:
-        """The keys of all peers that the last dump has shown or that were set since, also those that `peers` hides."""
+        """The keys of all peers in the last dump or added since, including those that `peers` hides."""
         return self._keepalives.keys()
 
     def exists(self) -> bool:
-        """Return whether this very device is still there. Another one may have got its name."""
+        """Return whether this exact device still exists. Another one may have taken its name."""
         return self._number in (number for number, _ in socket.if_nameindex())
 
     def has_key(self) -> bool:
-        """Ask the device whether it has our key."""
+        """Return whether the device has our key."""
         return run("wg", "show", self.name, "public-key").strip() == self.public_key
 
     def restore_link(self, link: Link, *, alias: str, mtu: int) -> list[str]:
-        """Give the device, which is like `link` now, this alias and this MTU. Returns what had to be changed."""
+        """Set this alias and MTU on the device, whose current state is `link`. Returns what was changed."""
         changes = {}
         if link.alias != alias:
             changes["alias"] = alias
@@ -146,7 +146,7 @@ class Device:
         return [f"the {what} {value} of {self.name}" for what, value in changes.items()]
 
     def restore_service(self, link: Link) -> list[str]:
-        """Give the device its key and port, and switch it on. Returns what had to be changed, which costs sessions."""
+        """Set the device's key and port, and bring it up. Returns what was changed; any change ends sessions."""
         changed = []
         try:
             if not self.has_key():
@@ -166,8 +166,8 @@ class Device:
         return changed
 
     def peers(self) -> dict[str, Peer]:
-        """Ask the device for its peers, and return them by key. The placeholder and the probe are left out."""
-        lines = run("wg", "show", self.name, "dump").splitlines()[1:]  # The first one is about the device itself.
+        """Dump the device's peers, and return them by key. The placeholder and the probe peer are omitted."""
+        lines = run("wg", "show", self.name, "dump").splitlines()[1:]  # The first line describes the device itself.
         known = self._read
         self._read = {line: known.get(line) or _read_peer(line) for line in lines}
         peers = {peer.key: peer for peer in self._read.values() if peer.key not in PLACEHOLDER_KEYS}
@@ -176,20 +176,20 @@ class Device:
         return peers
 
     def set(self, peers: Collection[Peer]) -> list[Peer]:
-        """Let these clients in, and return those that need a `initiate`. Other peers stay as they are.
+        """Admit these clients, and return those that need `initiate`. Other peers are left alone.
 
-        Without an endpoint a client's session goes on. With one it ends, because WireGuard begins no second handshake
-        within five seconds unless the peer is new. Such a peer gets its keepalive only with the call, or it would
-        begin a handshake at once.
+        Without an endpoint, a client's session continues. With one, the peer is recreated and the session ends, because
+        WireGuard does not initiate a second handshake within five seconds unless the peer is new. Such a peer gets its
+        keepalive only from `initiate`, or it would start a handshake immediately.
         """
         self.remove(peer.key for peer in peers if peer.endpoint and peer.key in self.keys)
         self.update(map(silenced, peers))
         return [peer for peer in peers if peer.endpoint]
 
     def update(self, peers: Iterable[Peer]) -> None:
-        """Set these peers, which keep their sessions and counters.
+        """Configure these peers, keeping their sessions and counters.
 
-        All goes through a pipe, because every user can read a command line.
+        The configuration goes through a pipe, because any user can read a command line.
         """
         if peers := list(peers):
             self.revision += 1
@@ -197,10 +197,11 @@ class Device:
             run("wg", "addconf", self.name, "/dev/stdin", text="".join(map(_section, peers)))
 
     def initiate(self, peers: Iterable[Peer]) -> None:
-        """Give these peers their endpoints and keepalives, and send each a packet. Unknown ones are left out.
+        """Set the endpoints and keepalives of these peers, and send each a packet. Unknown peers are skipped.
 
-        A keepalive that is switched on makes WireGuard send, and begin a handshake if there is no session. It gets the
-        client's own value at once, or the gateway would go on to call clients that have left.
+        Enabling a persistent keepalive makes WireGuard send one, and initiate a handshake if there is no session. The
+        client's own interval is restored immediately, or the gateway would keep sending initiations to clients that
+        have left.
         """
         words: list[str] = []
         for peer in (peer for peer in peers if peer.key in self.keys):
@@ -213,11 +214,11 @@ class Device:
             run("wg", "set", self.name, *words)
 
     def send_keepalives(self, keys: Iterable[str]) -> None:
-        """Send each of these peers a packet, and change nothing."""
+        """Send each of these peers a keepalive, without changing its configuration."""
         self.initiate([Peer(key, frozenset(), keepalive=self._keepalives[key]) for key in keys if key in self.keys])
 
     def remove(self, keys: Iterable[str]) -> None:
-        """Serve these clients no more. When this returns, the device drops their packets. Unknown keys do no harm."""
+        """Stop serving these clients. Once this returns, the device drops their packets. Unknown keys are ignored."""
         keys = list(keys)
         for start in range(0, len(keys), AT_ONCE):
             some = keys[start : start + AT_ONCE]
@@ -228,12 +229,12 @@ class Device:
 
 
 def silenced(peer: Peer) -> Peer:
-    """Return the peer as it is in the device until its call."""
+    """Return the peer as it is configured until its handshake initiation is sent."""
     return replace(peer, keepalive=0) if peer.endpoint and peer.keepalive else peer
 
 
 def _read_peer(line: str) -> Peer:
-    """Read a line of `wg show DEVICE dump`. It has the preshared key, so no message may quote it."""
+    """Parse a line of `wg show DEVICE dump`. It contains the preshared key, so no message may quote it."""
     key, preshared_key, endpoint, ranges, handshake, received, sent, keepalive, *_ = line.split("\t")
     allowed = {text.removesuffix("/128" if ":" in text else "/32") for text in ranges.split(",")} - {_NONE}
     networks = frozenset(text for text in allowed if "/" in text)
@@ -251,7 +252,7 @@ def _read_peer(line: str) -> Peer:
 
 
 def _section(peer: Peer) -> str:
-    """Return the peer as a configuration file has it. Its allowed IPs replace the former ones, even if it has none."""
+    """Return the peer's [Peer] section. Its allowed IPs replace the previous ones, even if it has none."""
     lines = [
         "[Peer]",
         f"PublicKey = {peer.key}",
@@ -264,22 +265,22 @@ def _section(peer: Peer) -> str:
 
 
 class Batches(Generic[T]):
-    """Gathers items while the work on earlier ones is under way. So many clients need few commands."""
+    """Collects items while earlier ones are being processed, so that many clients need only a few commands."""
 
     def __init__(self, work: Callable[[list[T]], Awaitable[None]]) -> None:
         self._work = work
-        self._items: list[T] = []  # those of the next batch
+        self._items: list[T] = []  # the next batch
         self._lock = asyncio.Lock()
         self._next: asyncio.Task[None]
         self._unfinished = 0  # batches
 
     @property
     def is_busy(self) -> bool:
-        """Whether the work on some item is not done yet."""
+        """Whether any item is still being processed."""
         return self._unfinished > 0
 
     async def add(self, item: T) -> None:
-        """Return when the work on this item is done."""
+        """Return once this item has been processed."""
         if not self._items or len(self._items) == AT_ONCE:
             self._items = []
             self._unfinished += 1
@@ -290,7 +291,7 @@ class Batches(Generic[T]):
     async def _run(self, items: list[T]) -> None:
         async with self._lock:
             if items is self._items:
-                self._items = []  # What comes from now on belongs to another batch.
+                self._items = []  # Later items go into a new batch.
             try:
                 await self._work(items)
             finally:

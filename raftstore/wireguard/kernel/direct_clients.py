@@ -1,11 +1,11 @@
-"""Finds *direct clients*: those that dial this gateway's own address in place of the virtual IP, as by an AAAA record.
+"""Finds *direct clients*, which dial this gateway's own address instead of the virtual IP, often via an AAAA record.
 
-They work until another gateway gets them. That one sends from another address, which a NAT or a firewall before the
-client drops, and the client goes on to dial the former gateway.
+They work until they move to another gateway. That gateway sends from a different address, which a NAT or firewall in
+front of the client drops, and the client keeps dialling the previous gateway.
 
-WireGuard answers from the address that a client has dialled, and only when it has authenticated the client. So the
-source of what it sends (`message_tap.py`) tells, and no stranger can raise the warning. Where the tap shows nothing, an
-endpoint of the other IP version still tells.
+WireGuard replies from the address that the client dialled, and only after authenticating the client. So the source
+address of its packets (`message_tap.py`) identifies direct clients, and an unauthenticated sender cannot trigger the
+warning. Where the tap sees nothing, an endpoint of the other IP version still gives them away.
 """
 
 from __future__ import annotations
@@ -15,16 +15,17 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from raftstore.wireguard.kernel.state import Address, Link
 
-CLIENTS_SHOWN_MAX = 3  # So many clients, and addresses, the warning names. It counts the other clients.
+CLIENTS_SHOWN_MAX = 3  # The warning lists this many clients and addresses, and counts the remaining clients.
 
-# Each stands for an address of which only the IP version is known.
+# Placeholders for an address of which only the IP version is known.
 _SOME_ADDRESS: dict[int, Address] = {4: IPv4Address(0), 6: IPv6Address(0)}
 
 
 class DirectClients:
-    """Knows what each peer dials, if that is not `virtual_ip`. The thread of the data path keeps it up to date.
+    """Tracks what each peer dials, if that is not `virtual_ip`. The data path thread keeps it up to date.
 
-    Without a virtual IP a balancer translates the destination, so all clients seem to dial the gateway. None counts.
+    Without a virtual IP, a load balancer translates the destination, so all clients appear to dial the gateway. None of
+    them counts as direct.
     """
 
     def __init__(self, virtual_ip: str) -> None:
@@ -33,20 +34,20 @@ class DirectClients:
         self._routed: frozenset[Address] = frozenset()
 
     def note_links(self, links: Iterable[Link]) -> None:
-        """Leave out the addresses of `lo` and of dummy devices from now on. Routes or programs may move those."""
+        """Ignore the addresses on `lo` and dummy devices from now on. Routes or programs may move those."""
         holders = (link for link in links if link.name == "lo" or link.kind == "dummy")
         routed = {own.ip for link in holders for own in link.addresses if not own.is_loopback}
         self._routed = frozenset(routed | {_SOME_ADDRESS[address.version] for address in routed})
 
     def note_answer(self, key: str, source: bytes) -> None:
-        """Take note that WireGuard has answered this peer from this packed address."""
+        """Record that WireGuard replied to this peer from this packed address."""
         if self._virtual_ip is None or source == self._virtual_ip.packed:
             self._dialled.pop(key, None)
         else:
             self._dialled[key] = ip_address(source)
 
     def note_endpoint(self, key: str, endpoint: str) -> None:
-        """Take note that a dump shows a session with this peer at this endpoint."""
+        """Record that a dump shows a session with this peer at this endpoint."""
         version = 6 if endpoint.startswith("[") else 4
         known = self._dialled.get(key, self._virtual_ip)
         if self._virtual_ip is not None and known is not None and known.version != version:
@@ -58,12 +59,12 @@ class DirectClients:
         self._dialled = {key: address for key, address in self._dialled.items() if key in keys}
 
     def found(self) -> dict[str, Address]:
-        """Return the own address that each direct client has dialled last, by its key. Any thread may ask."""
+        """Return, by key, the gateway address that each direct client last dialled. Any thread may call this."""
         return {key: address for key, address in self._dialled.copy().items() if address not in self._routed}
 
 
 def warnings_of(dialled: Mapping[str, Address], virtual_ip: str) -> list[str]:
-    """Return one warning for all these direct clients, which are given by their names, or none."""
+    """Return a single warning for all these direct clients, keyed by name, or none if there are none."""
     if not dialled:
         return []
     names = sorted(dialled)

@@ -1,11 +1,11 @@
-"""The routes for clients that this gateway does not serve. Without them such packets would take the default route.
+"""Routes for clients that this gateway does not serve. Without them, such packets would take the default route.
 
     10.8.0.0/24 dev eth1                     The gateway that serves the client answers ARP or NDP there.
-    192.168.7.0/24 via 10.8.0.7 dev eth1     A site is found by its address.
-    blackhole 10.8.0.0/24                    This stays when eth1 goes down, and likewise one for each site.
+    192.168.7.0/24 via 10.8.0.7 dev eth1     A site is reached via its address.
+    blackhole 10.8.0.0/24                    This remains when eth1 goes down. Each site has one too.
 
-Their metrics are so high that the routes to served clients win, and so does an operator's route for the same network.
-The metric also tells whose they are: it follows from the number of the gateway's device.
+Their metrics are high, so that routes to served clients win, as does an operator's route for the same network. The
+metric also identifies the owner: it is derived from the interface index of the gateway's device.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.routes import FALLBACK_METRICS, NextHop
 from raftstore.wireguard.kernel.state import KEPT, Network
 
-Ways = Mapping[Network, NextHop | None]  # where packets for each destination go. With None they are dropped.
+Ways = Mapping[Network, NextHop | None]  # the next hop for each destination, or None to drop the packets
 
 
 class _Place(NamedTuple):
-    """That by which the kernel finds a route."""
+    """The key by which the kernel identifies a route."""
 
     destination: Network
     metric: int
@@ -35,14 +35,14 @@ class _Place(NamedTuple):
 
 
 def set_fallback_routes(tunnel: str, ways: Ways) -> bool:
-    """Make the routes of the gateway with this device what they should be, and return whether any had to be changed.
+    """Reconcile the fallback routes of the gateway with this device, and return whether any changed.
 
-    If the kernel refuses one, the others are set all the same, and CommandError is raised.
+    If the kernel rejects one, the others are still set, and CommandError is raised.
     """
     metric = _metric_of(socket.if_nametoindex(tunnel))
     wanted: dict[_Place, NextHop | None] = {_Place(destination, metric + 1): None for destination in ways}
     hops = ((destination, hop) for destination, hop in ways.items() if hop is not None)
-    # The kernel takes an IPv6 router only if it has a route to it.
+    # The kernel accepts an IPv6 next hop only if it already has a route to it.
     wanted |= {_Place(to, metric): hop for to, hop in sorted(hops, key=lambda way: way[1].router is not None)}
     current = _current_routes([tunnel])
     lines = [_replacing(place, hop) for place, hop in wanted.items() if (place, hop) not in current.items()]
@@ -50,7 +50,7 @@ def set_fallback_routes(tunnel: str, ways: Ways) -> bool:
 
 
 def remove_fallback_routes(tunnels: Collection[str], covering: Collection[kernel.Address] | None = None) -> None:
-    """Remove the routes of the gateway with these devices. With `covering`, only those that cover such a host go."""
+    """Remove the routes of the gateway with these devices. With `covering`, only those that cover such a host."""
     places = (
         p for p in _current_routes(tunnels) if covering is None or any(host in p.destination for host in covering)
     )
@@ -58,12 +58,12 @@ def remove_fallback_routes(tunnels: Collection[str], covering: Collection[kernel
 
 
 def has_fallback_routes(tunnels: Collection[str]) -> bool:
-    """Return whether `remove_fallback_routes` would remove something."""
+    """Return whether `remove_fallback_routes` would remove anything."""
     return bool(_current_routes(tunnels))
 
 
 def site_addresses(tunnel: str) -> set[kernel.Address]:
-    """Ask the kernel for the next hops of the routes to sites."""
+    """Return the next hops of the kernel's routes to sites."""
     return {ip_address(hop.router) for hop in _current_routes([tunnel]).values() if hop is not None and hop.router}
 
 
@@ -72,7 +72,7 @@ def _metric_of(device_number: int) -> int:
 
 
 def _current_routes(tunnels: Collection[str]) -> dict[_Place, NextHop | None]:
-    """Leave out those of other gateways on this machine. The routes of a device that has gone are nobody else's."""
+    """Skip the routes of other gateways on this machine. Those of a deleted device count as ours."""
     others = (number for number, name in socket.if_nameindex() if name not in tunnels)
     of_others = {_metric_of(number) + step for number in others for step in (0, 1)}
     found = {}

@@ -1,4 +1,4 @@
-"""What a look at a gateway's machine has found."""
+"""The results of inspecting a gateway's machine."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from typing import NamedTuple
 class Severity(enum.Enum):
     """What a finding means for the gateway."""
 
-    REFUSES = "refuses"  # It does not start until an operator has acted.
-    WAITS = "waits"  # It cannot start yet, but that may pass by itself.
-    UNHEALTHY = "unhealthy"  # It runs, but no client's packets pass. So its clients leave.
-    WARNS = "warns"  # It serves clients, but something fails for some of them, or at a failover.
-    NOTE = "note"  # This machine cannot tell whether it is a fault. A running gateway raises no alarm for it.
+    REFUSES = "refuses"  # It does not start until an operator intervenes.
+    WAITS = "waits"  # It cannot start yet, but the cause may be transient.
+    UNHEALTHY = "unhealthy"  # It runs, but no client traffic gets through, so its clients move away.
+    WARNS = "warns"  # It serves clients, but something fails for some of them, or during a failover.
+    NOTE = "note"  # This may or may not be a fault. A running gateway raises no alarm for it.
 
 
 class Finding(NamedTuple):
-    """A fault and its remedy. Both are parts of a sentence, without a full stop."""
+    """A fault and its remedy. Both are sentence fragments without a final period."""
 
     severity: Severity
     problem: str

@@ -1,15 +1,16 @@
-"""Lets the machine forward packets from and to clients, and no others that it did not forward before.
+"""Enables forwarding to and from clients, without forwarding anything else that the machine did not forward before.
 
-The kernel's switches are too coarse for that. That of IPv4 counts for all that comes in through a device, and that of
-IPv6 for the whole machine. So each device that forwards only because of the gateway gets rules of policy routing:
+The forwarding sysctls are too coarse for that. The IPv4 one applies to everything that arrives on an interface, and the
+IPv6 one to the whole machine. So each interface that forwards only because of the gateway gets policy routing rules:
 
     81: to NETWORK lookup main suppress_prefixlength 23      packets for a /24 behind a client that is served here
     82: iif DEVICE lookup local                              packets for the machine itself
     82: to CLIENTS lookup main suppress_prefixlength 31      packets for a client that is served here
     83: iif DEVICE blackhole                                 all others
 
-The gateway sets a switch to `MARK`, which the kernel takes for "on" like any number but 0. So the switch itself tells a
-later process who has set it. When an operator or Docker sets it to 1, the machine is meant to route, and the rules go.
+The gateway sets such a sysctl (a *switch*) to `MARK`, which the kernel treats as "on" like any nonzero value. The value
+itself thus shows a later process who set it. If an operator or Docker sets it to 1, the machine is meant to route, and
+the rules are removed.
 """
 
 from __future__ import annotations
@@ -29,22 +30,22 @@ ALLOW_PRIORITY = MARK
 DENY_PRIORITY = MARK + 1
 
 _IPV6_SWITCH = "ipv6/conf/all/forwarding"
-_BLACKHOLE = ("6", "blackhole")  # as releases of `ip` print it
+_BLACKHOLE = ("6", "blackhole")  # as printed by different versions of `ip`
 
 
 class FurtherLan(NamedTuple):
-    """The IPv4 network of a card that is neither `outer` nor `inner`. IPv6 has one switch for all cards."""
+    """The IPv4 network of an interface other than `outer` and `inner`. IPv6 has one switch for all interfaces."""
 
     interface: str
     network: Network
 
     def is_forwarded(self) -> bool:
-        """Ask the kernel whether the answers of this network get to the clients."""
+        """Return whether the kernel forwards replies from this network to the clients."""
         return bool(kernel.setting(f"ipv4/conf/{self.interface}/forwarding"))
 
 
 def further_lans(settings: WireguardTable, links: Iterable[Link]) -> list[FurtherLan]:
-    """Return the further LANs of a machine with these devices, if its clients use IPv4."""
+    """Return the extra LANs of a machine with these devices, if its clients use IPv4."""
     if all(ip_network(text).version == 6 for text in settings.clients):
         return []
     known = (settings.device, settings.outer, settings.inner)
@@ -54,9 +55,9 @@ def further_lans(settings: WireguardTable, links: Iterable[Link]) -> list[Furthe
 
 
 def restore_forwarding(settings: WireguardTable, clients: Collection[Network]) -> list[str]:
-    """Forward for the clients in these ranges and for the networks behind them, and return what had to be changed.
+    """Enable forwarding for clients in these ranges and the networks behind them, and return what was changed.
 
-    The rules come before the switches, so that the machine is no open router for a moment.
+    The rules are added before the switches are set, so that the machine is never an open router, even briefly.
     """
     tunnel = settings.device
     devices = [link.name for link in kernel.links().values() if link.name != tunnel and _leads_to_a_network(link)]
@@ -67,9 +68,10 @@ def restore_forwarding(settings: WireguardTable, clients: Collection[Network]) -
 
 
 def remove_old_forwarding(settings: WireguardTable, clients: Collection[Network]) -> None:
-    """End the forwarding for devices and ranges that this gateway had before, unless another gateway may need it.
+    """Disable forwarding for devices and ranges that this gateway no longer uses, unless another gateway may need it.
 
-    The switches go first, so that the machine is no open router for a moment. `restore_forwarding` removes their rules.
+    The switches are cleared first, so that the machine is never an open router, even briefly. `restore_forwarding`
+    removes their rules.
     """
     if any(link.alias.startswith(ALIAS) and link.name != settings.device for link in kernel.links().values()):
         return
@@ -87,19 +89,19 @@ def remove_old_forwarding(settings: WireguardTable, clients: Collection[Network]
 
 
 def has_remains() -> bool:
-    """Return whether a gateway has left a switch or a rule."""
+    """Return whether a gateway has left a switch or a rule behind."""
     return bool(_marked_switches()) or any(_words_of(rule) for v in kernel.ip_versions() for rule in kernel.rules(v))
 
 
 def end_forwarding() -> None:
-    """Switch off what gateways have switched on, and only then remove the rules. No gateway may run on this machine."""
+    """Clear the switches that gateways set, and only then remove the rules. No gateway may be running here."""
     _switch_off(_marked_switches())
     for version in kernel.ip_versions():
         _set_rules(version, [], [])
 
 
 def _switch_off(switches: Iterable[str]) -> None:
-    # The switch for all of IPv6 also clears these, which somebody else has set.
+    # Clearing the global IPv6 switch also clears these, which are not ours.
     forced = [name for name in kernel.settings_like("ipv6/conf/*/force_forwarding") if kernel.setting(name)]
     for name in switches:
         kernel.ensure_setting(name, 0)
@@ -112,13 +114,13 @@ def _marked_switches() -> list[str]:
 
 
 def _rules_to_clients(version: int, clients: Iterable[Network]) -> list[str]:
-    """The networks are those of all gateways on this machine, so that none removes the rule of another."""
+    """Include the networks of all gateways on this machine, so that none removes another's rule."""
     to_ranges = [_to_range(network) for network in clients if network.version == version]
     return to_ranges + [_to_network(network) for network in routed_networks(version)]
 
 
 def _leads_to_a_network(link: Link) -> bool:
-    """The machine's own packets come in through `lo` or a VRF, and those of clients through a gateway's device."""
+    """The machine's own packets arrive on `lo` or a VRF, and client packets on a gateway's device."""
     return not (link.name == "lo" or link.kind == "vrf" or link.is_port or link.alias.startswith(ALIAS))
 
 
@@ -138,14 +140,14 @@ def _restore_ipv6(inner: str, devices: list[str], to_clients: list[str]) -> list
     switch = kernel.setting(_IPV6_SWITCH)
     is_needed = bool(to_clients) and switch == 0
     is_ours = is_needed or switch == MARK
-    # From Linux 6.17 on, a single device can be told to forward. That one did so before.
+    # Since Linux 6.17, forwarding can be forced per interface. Such an interface was already forwarding.
     guarded = [device for device in devices if not kernel.setting(f"ipv6/conf/{device}/force_forwarding")]
     changed = _set_rules(6, guarded if is_ours else [], to_clients)
     if is_needed:
         for device in (*devices, "default"):
             changed += _keep_learning_routes(device)
         changed += kernel.ensure_setting(_IPV6_SWITCH, MARK)
-    if to_clients and kernel.setting(f"ipv6/conf/{inner}/forwarding") == 0:  # Without it the kernel is no NDP proxy.
+    if to_clients and kernel.setting(f"ipv6/conf/{inner}/forwarding") == 0:  # The kernel proxies NDP only with this.
         changed += _keep_learning_routes(inner)
         changed += kernel.ensure_setting(f"ipv6/conf/{inner}/forwarding", MARK)
     for device in devices:
@@ -155,16 +157,16 @@ def _restore_ipv6(inner: str, devices: list[str], to_clients: list[str]) -> list
 
 
 def _keep_learning_routes(device: str) -> list[str]:
-    """A device that forwards IPv6 forgets the routes that routers have advertised, unless `accept_ra` is 2."""
+    """An interface that forwards IPv6 drops routes from router advertisements, unless `accept_ra` is 2."""
     name = f"ipv6/conf/{device}/accept_ra"
     return kernel.ensure_setting(name, 2) if kernel.setting(name) == 1 else []
 
 
 def _set_rules(version: int, devices: Collection[str], to_clients: Iterable[str]) -> list[str]:
-    """Let these devices forward only to clients. What allows is added first and removed last.
+    """Restrict these devices to forwarding to clients. Allow rules are added first and removed last.
 
-    While there are such devices, no rule for a range is removed. It may be that of another gateway on this machine, and
-    it only leads to clients that are served here. The rule for a network goes with its route.
+    While any such device exists, no rule for a range is removed. It may belong to another gateway on this machine, and
+    it only leads to clients that are served here. The rule for a network is removed with its route.
     """
     current = [words for rule in kernel.rules(version) if (words := _words_of(rule))]
     wanted = [_to_machine(device) for device in devices]
@@ -196,7 +198,7 @@ def _nowhere(device: str) -> str:
 
 
 def _words_of(rule: RoutingRule) -> str | None:
-    """Return the words that have made this rule, or None if it is not the gateway's."""
+    """Return the `ip rule` arguments that created this rule, or None if it is not the gateway's."""
     if not rule.is_kept:
         return None
     match rule.fields:

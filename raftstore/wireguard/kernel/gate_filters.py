@@ -29,18 +29,18 @@ class DeviceFilters(NamedTuple):
 
     device: str
     ours: list[GateFilter]
-    has_others: bool  # whether anybody else has a tc filter there
+    has_others: bool  # whether the device has tc filters that are not ours
 
     @classmethod
     def read(cls, bpffs: str, node_id: str, device: str) -> DeviceFilters:
-        """Ask the kernel. A device that has gone has no filters."""
+        """Read them from the kernel. A deleted device has no filters."""
         ours = []
         count = 0
         for direction in ("ingress", "egress"):
             shown = show_filters(device, direction)
             found = re.findall(rf" handle (0x\w+) raftstore-{node_id}-({USES}):", shown)
             ours += [GateFilter(direction, handle, use) for handle, use in found]
-            # Each priority has a heading, and each of its filters a line that goes on after the chain.
+            # Each priority has a header line, and each of its filters has a line that continues after the chain.
             count += len(re.findall(r"^filter .* chain \d+ +\S", shown, re.MULTILINE))
         has_others = count > len(ours)
         for link in _links_on(bpffs, node_id, device):
@@ -57,7 +57,7 @@ class DeviceFilters(NamedTuple):
         return None
 
     def remove(self, filters: Collection[GateFilter]) -> None:
-        """Remove these of our filters."""
+        """Remove these filters, which must be ours."""
         for each in filters:
             if each.link is not None:
                 each.link.remove()
@@ -66,13 +66,13 @@ class DeviceFilters(NamedTuple):
             return
         places = (f"dev {self.device} {each.direction} prio 1 handle {each.handle} protocol all" for each in of_tc)
         lines = [f"filter del {place} bpf" for place in places]
-        if len(filters) == len(self.ours) and not self.has_others:  # The qdisc takes its filters along.
+        if len(filters) == len(self.ours) and not self.has_others:  # Deleting the qdisc deletes its filters.
             lines = [f"qdisc del dev {self.device} clsact"]
         run("tc", "-batch", "-", text="\n".join(lines))
 
 
 def gated_devices(bpffs: str, node_id: str) -> list[DeviceFilters]:
-    """Return the filters of each device that has some of this node's gate."""
+    """Return the filters of each device that has part of this node's gate."""
     if which("tc") is None:
         return []
     with_qdisc = re.findall(r"^qdisc clsact \S+ dev (\S+) ", run("tc", "qdisc", "show"), re.MULTILINE)
@@ -91,6 +91,6 @@ def _numbers_with_links(bpffs: str, node_id: str) -> set[int]:
 
 def _links_on(bpffs: str, node_id: str, device: str) -> list[GateLink]:
     if not _numbers_with_links(bpffs, node_id):
-        return []  # A node that has never had a gate may lack the right to ask the kernel.
+        return []  # A node that has never had a gate may lack the privileges to query the kernel.
     links = (link for way in ("ingress", "egress") for link in (tcx_programs(bpffs, device, way) or {}).values())
     return [link for link in links if link is not None and link.gate == node_id]

@@ -1,13 +1,13 @@
-"""Where a WireGuard gateway attaches its gate, and when a filter of a former configuration may go.
+"""Where a WireGuard gateway attaches its gate, and when a filter from a previous configuration may be removed.
 
-The gate guards the tunnel, the UDP port on `outer`, and each ARP or NDP answer that claims a client's address. The
-kernel gives such answers on `inner` because of our proxy entries. On a card with the sysctl `proxy_arp` it gives them
-because of our routes into the tunnel.
+The gate guards the tunnel, the UDP port on `outer`, and every ARP or NDP reply that claims a client's address. The
+kernel sends such replies on `inner` because of our proxy entries. On an interface with the `proxy_arp` sysctl, it sends
+them because of our routes into the tunnel.
 
-**Why removing a filter lets no second gateway serve a client.** Filters go only after the present ones were attached,
-and after the devices and proxy entries of former configurations have gone. Each client's packet passes a tunnel, and
-ours keeps its gate. If another device has this node's gate as a tunnel and could pass packets, all filters stay. So
-does the filter of a former port at which something listens.
+**Why removing a filter never lets a second gateway serve a client.** Filters are removed only after the current ones
+are attached, and after the devices and proxy entries of previous configurations are gone. Every client packet passes
+through a tunnel, and ours keeps its gate. If another device has this node's tunnel filter and could still pass packets,
+all filters stay. So does the filter for an old port that something is still listening on.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.gate_filters import DeviceFilters, gated_devices
 from raftstore.wireguard.kernel.probe_passage import ProbePassage
 
-PROXY_INTERFACES_MAX = 16  # Of more cards with `proxy_arp`, the oldest are gated. Containers have the newest.
+PROXY_INTERFACES_MAX = 16  # If more interfaces have `proxy_arp`, the oldest are gated. The newest belong to containers.
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -38,12 +38,12 @@ class Gating:
         self._node_id = node_id
         self._gate = gate
         self._ranges = [ip_network(text) for text in settings.clients]
-        self._outsiders: set[kernel.Address] = set()  # the clients' addresses that are in none of the ranges
-        self._done: set[tuple[str, str]] = set()  # the cards with `proxy_arp`, and the uses that were attached there
+        self._outsiders: set[kernel.Address] = set()  # client addresses outside all of the ranges
+        self._done: set[tuple[str, str]] = set()  # the interfaces with `proxy_arp`, and the uses attached to them
         self.findings: list[Finding] = []  # Any thread may read this.
 
     def attach(self, passage: ProbePassage | None) -> None:
-        """Gate the tunnel, the port and the clients' ranges. Call this before the device gets its first peer."""
+        """Gate the tunnel, the port and the client ranges. Call this before the device gets its first peer."""
         settings = self._settings
         if self._gate is None:
             return
@@ -57,7 +57,7 @@ class Gating:
             self._gate.attach_addresses(settings.inner, clients)
 
     def cover(self, addresses: Iterable[str]) -> None:
-        """Also gate the clients that were added while `clients` had other ranges. Call this before claiming them."""
+        """Also gate the clients that were added when `clients` had other ranges. Call this before claiming them."""
         outsiders = {a for a in map(ip_address, addresses) if not any(a in clients for clients in self._ranges)}
         if self._gate is not None and not outsiders <= self._outsiders:
             self._gate.attach_hosts(self._settings.inner, map(str, outsiders))
@@ -65,7 +65,7 @@ class Gating:
             self.restore_proxy_interfaces()
 
     def restore_proxy_interfaces(self) -> list[str]:
-        """Gate the cards with `proxy_arp`, and return what had to be changed. One that cannot be gated is a warning."""
+        """Gate the interfaces with `proxy_arp`, and return what was changed. A failure becomes a warning."""
         if self._gate is None:
             return []
         changed = []
@@ -91,9 +91,9 @@ class Gating:
         return interfaces[:PROXY_INTERFACES_MAX]
 
     def _restore_proxy_interface(self, gate: Gate, interface: str) -> list[str]:
-        """Attach to each card once in each process, because a filter of an earlier one has that one's hosts.
+        """Attach to each interface once per process, because a previous process's filter has that process's hosts.
 
-        Attaching again also puts the gate first again.
+        Reattaching also moves the gate back to the front.
         """
         ours = DeviceFilters.read(gate.bpffs, self._node_id, interface).ours
         current = {each.use for each in ours if each.link is None and (interface, each.use) in self._done}
@@ -110,7 +110,7 @@ class Gating:
                 gate.attach_hosts(interface, (str(address) for address in self._outsiders if address.version == 4))
         finally:
             if interface != self._settings.outer:
-                gate.forget(interface)  # It may go at any time, and the gateway works without it.
+                gate.forget(interface)  # It may disappear at any time, and the gateway works without it.
         self._done |= {(interface, use) for use in missing}
         return [f"the gate on {interface}"] if missing else []
 
@@ -119,7 +119,7 @@ class Gating:
         return of_ranges | {use_of_hosts(v) for v in versions if any(a.version == v for a in self._outsiders)}
 
     def remove_stale(self) -> None:
-        """Remove the filters that no longer fit. `attach` and `cover` must be done, and all other leftovers gone."""
+        """Remove stale filters. Call this after `attach` and `cover`, once all other leftovers are gone."""
         if self._gate is None:
             return
         settings = self._settings

@@ -1,22 +1,22 @@
-"""Decides which clients get a handshake initiation next. It has no socket and no clock.
+"""Decides which clients get a handshake initiation next. It uses no sockets and no clock.
 
-With 128 handshake messages in its queue, `wireguard-go` assumes an attack, and the kernel's WireGuard does with 512. It
-then drops responses and sends cookie replies, so that each of those clients waits another five seconds. Therefore the
-number of unfinished handshakes is limited. One is finished when WireGuard *sends* in the new session, because a
+`wireguard-go` considers itself under load with 128 handshake messages in its queue, and kernel WireGuard with 512. It
+then drops responses and sends cookie replies, so each affected client waits another five seconds. We therefore limit
+the number of unfinished handshakes. A handshake is finished when WireGuard *sends* in the new session, because a
 response that has merely arrived may still be in that queue.
 
-**The window** is `WINDOW_MIN`, and grows for the calls that burden only the network:
+**The window** starts at `WINDOW_MIN`, and grows to cover initiations that load only the network:
 
-- by as many calls as have ended within the shortest round trip, because so many are under way at this pace;
-- by the calls that nobody has answered within `RESPONSE_TIMEOUT_S`. Each answer halves this part.
+- by the number of handshakes that ended within the shortest round trip, because that many are in flight at this rate;
+- by the number of initiations not answered within `RESPONSE_TIMEOUT_S`. Each response halves this part.
 
-It does not grow while WireGuard sends cookie replies, because the silence is then not that of the clients.
+It does not grow while WireGuard is sending cookie replies, because the silence is then not the clients' doing.
 
-**A silent client gives its place up** as soon as a later call is answered. WireGuard works in order, so that client's
-response is not in its queue. So near clients make room while far ones are still under way. That
-relies on WireGuard handling a response about as fast as it makes an initiation, and both take two X25519 operations.
+**A silent client gives up its slot** as soon as a later initiation is answered. WireGuard processes its queue in order,
+so that client's response cannot be in it. Nearby clients thus free up slots while distant ones are still in flight.
+This relies on WireGuard handling a response about as fast as it creates an initiation; both take two X25519 operations.
 
-**Clients that are sending** go first, and have some places beyond the window.
+**Clients that are sending** go first, and get a few slots beyond the window.
 """
 
 from __future__ import annotations
@@ -30,43 +30,44 @@ from itertools import count, islice
 
 from raftstore.wireguard.kernel.device import AGAIN_AFTER_S, Peer
 
-WINDOW_MIN = 96  # So many handshakes may always be unfinished. Further calls wait, one for each client at most.
-WINDOW_MAX = 2_048  # The window grows no further. That is 8,000 calls a second if nobody answers.
-IN_FLIGHT_SHARE = 0.9  # The window counts on so many of the calls that should be under way, since they come in bursts.
-SENDERS_RESERVE = 16  # further unfinished handshakes with clients that are sending
-BATCH_MAX = 96  # in one command, so that even a wide window sends no burst
-BATCH_MIN = 32  # While more calls wait, no command is spent on fewer, except for clients that are sending.
-RESPONSE_TIMEOUT_S = 0.25  # After this time an unanswered call leaves the window.
-UNDER_LOAD_S = 1.0  # For so long WireGuard goes on with cookie replies after its queue was too long.
-REKEY_TIMEOUT_S = 5.0  # WireGuard repeats an initiation after so long. A repetition that still waits is dropped.
-SENDERS_MAX = 32_768  # So many senders are remembered. Then the list begins anew.
+WINDOW_MIN = 96  # This many handshakes may always be unfinished. Others are queued, at most one per client.
+WINDOW_MAX = 2_048  # The largest window. That is 8,000 initiations per second if no client answers.
+IN_FLIGHT_SHARE = 0.9  # The window allows for this share of the initiations expected in flight, as they are bursty.
+SENDERS_RESERVE = 16  # extra unfinished handshakes allowed for clients that are sending
+BATCH_MAX = 96  # initiations per command, so that even a large window does not send a burst
+BATCH_MIN = 32  # The smallest batch while more handshakes are queued, except for clients that are sending.
+RESPONSE_TIMEOUT_S = 0.25  # After this long, an unanswered initiation leaves the window.
+UNDER_LOAD_S = 1.0  # WireGuard keeps sending cookie replies for this long after its queue was too long.
+# WireGuard retries an initiation after this long. A retry of ours that is still queued is dropped.
+REKEY_TIMEOUT_S = 5.0
+SENDERS_MAX = 32_768  # This many senders are remembered. After that, the set is cleared.
 
 
 @dataclass(slots=True, eq=False)
 class Handshake:
     """The handshake initiations to one client."""
 
-    peer: Peer  # with the endpoint for the call, and the keepalive that it has afterwards
+    peer: Peer  # with the endpoint to send to, and the keepalive that it gets afterward
     is_repeated: bool = True
-    announces: bool = False  # whether the gratuitous ARP goes out with the first initiation
+    announces: bool = False  # whether to send the gratuitous ARP with the first initiation
     attempts: int = 0
-    number: int = 0  # of the last attempt, among those to all clients
+    number: int = 0  # sequence number of the last attempt, across all clients
     sent_s: float = 0.0
 
 
 class Window:
-    """Counts the unfinished handshakes, and knows how many there may be."""
+    """Counts the unfinished handshakes, and computes how many are allowed."""
 
     def __init__(self) -> None:
-        self._unfinished: deque[tuple[int, float]] = deque()  # the number and the time of each call
-        self._ended_s: deque[float] = deque(maxlen=WINDOW_MAX)  # when calls were answered or overtaken
-        self._round_trip_s = RESPONSE_TIMEOUT_S  # the shortest. No call counts for longer.
+        self._unfinished: deque[tuple[int, float]] = deque()  # the sequence number and time of each initiation
+        self._ended_s: deque[float] = deque(maxlen=WINDOW_MAX)  # when initiations were answered or overtaken
+        self._round_trip_s = RESPONSE_TIMEOUT_S  # the shortest seen. No initiation counts for longer than the timeout.
         self._for_silent = 0
-        self._given_up = 0  # the number of the last call that has outlasted the patience
+        self._given_up = 0  # the sequence number of the last initiation that timed out
         self.overloaded_until_s = 0.0
 
     def room(self, now_s: float) -> int:
-        """Return how many calls may begin now. That is negative if there are too many."""
+        """Return how many initiations may be sent now. The result is negative if too many are unfinished."""
         while self._unfinished and now_s >= self._unfinished[0][1] + RESPONSE_TIMEOUT_S:
             self._given_up, _ = self._unfinished.popleft()
             self._for_silent = min(WINDOW_MAX, self._for_silent + 1)
@@ -79,11 +80,11 @@ class Window:
         return min(WINDOW_MAX, WINDOW_MIN + in_flight + self._for_silent) - len(self._unfinished)
 
     def note_initiation(self, handshake: Handshake) -> None:
-        """Count a call that has just left."""
+        """Count an initiation that was just sent."""
         self._unfinished.append((handshake.number, handshake.sent_s))
 
     def note_answer(self, handshake: Handshake, now_s: float) -> None:
-        """End this call and all earlier ones."""
+        """Finish this handshake and all earlier ones."""
         self._round_trip_s = min(self._round_trip_s, now_s - handshake.sent_s)
         self._for_silent //= 2
         if handshake.number <= self._given_up:
@@ -94,7 +95,7 @@ class Window:
 
 
 class _Fifo:
-    """Calls in the order of their arrival. The preferred ones among them can be taken first."""
+    """Handshakes in arrival order. Preferred ones can be taken first."""
 
     def __init__(self) -> None:
         self.handshakes: OrderedDict[str, Handshake] = OrderedDict()  # by key
@@ -122,42 +123,42 @@ class _Fifo:
 
 
 class HandshakeQueue:
-    """The calls that wait or are unanswered. Give each call that is taken to `note_sent`, even if it has failed."""
+    """The queued and unanswered handshakes. Pass each one that you take to `note_sent`, even if sending failed."""
 
     def __init__(self) -> None:
         self._handshakes: dict[str, Handshake] = {}  # by key
-        self._keys_at: dict[str | None, set[str]] = {}  # by endpoint. A NAT may have given one to several in turn.
+        self._keys_at: dict[str | None, set[str]] = {}  # by endpoint, which a NAT may have reused for several clients
         self._first = _Fifo()
         self._again = _Fifo()
         self._connected: dict[str, Handshake] = {}
-        self._timers: list[tuple[float, int, Handshake]] = []  # a heap that tells when a call is repeated or ends
+        self._timers: list[tuple[float, int, Handshake]] = []  # a heap of the times to retry or give up
         self._senders: set[str] = set()
         self._numbers = count(1)
         self._window = Window()
 
     @property
     def keys(self) -> Collection[str]:
-        """The clients whose calls wait or are unanswered."""
+        """The clients whose handshakes are queued or unanswered."""
         return self._handshakes.keys()
 
     @property
     def waiting(self) -> Collection[str]:
-        """The clients that have had no initiation yet."""
+        """The clients that have not been sent an initiation yet."""
         return self._first.handshakes.keys()
 
     @property
     def has_repetitions(self) -> bool:
-        """Whether some calls wait for their repetition."""
+        """Whether any retries are queued."""
         return bool(self._again.handshakes)
 
     @property
     def next_timer_s(self) -> float:
-        """When the next unanswered call is repeated or ends."""
+        """When the next unanswered handshake is retried or given up."""
         return self._timers[0][0] if self._timers else math.inf
 
     def add(self, handshakes: Iterable[Handshake], *, are_sending: bool = False) -> None:
-        """Let these calls wait. Each replaces an earlier one to the same client."""
-        if not self._handshakes:  # What was learnt about other clients, or long ago, says nothing about these.
+        """Queue these handshakes. Each replaces any earlier one with the same client."""
+        if not self._handshakes:  # Measurements of other clients, or from long ago, do not apply to these.
             self._window = Window()
             self._senders = set()
             self._timers = []
@@ -169,7 +170,7 @@ class HandshakeQueue:
             self._first.add(handshake, is_preferred=are_sending or peer.endpoint in self._senders)
 
     def remove(self, key: str) -> None:
-        """End the call to this client, if there is one."""
+        """Cancel the handshake with this client, if there is one."""
         if (handshake := self._handshakes.pop(key, None)) is not None:
             self._first.remove(key)
             self._again.remove(key)
@@ -179,7 +180,7 @@ class HandshakeQueue:
                 del self._keys_at[handshake.peer.endpoint]
 
     def note_senders(self, endpoints: Collection[str]) -> None:
-        """Prefer the clients at these endpoints, also those whose calls come later."""
+        """Prefer the clients at these endpoints, including those that are queued later."""
         if len(self._senders) >= SENDERS_MAX:
             self._senders = set()
         self._senders.update(endpoints)
@@ -189,7 +190,7 @@ class HandshakeQueue:
                 self._again.prefer(key)
 
     def note_session(self, key: str, now_s: float) -> None:
-        """Take note that WireGuard has a session with this client now."""
+        """Record that WireGuard now has a session with this client."""
         handshake = self._handshakes.get(key)
         if handshake is not None and handshake.attempts:
             self._window.note_answer(handshake, now_s)
@@ -198,22 +199,22 @@ class HandshakeQueue:
             self._connected[key] = handshake
 
     def note_overload(self, now_s: float) -> None:
-        """Take note that WireGuard has sent a cookie reply."""
+        """Record that WireGuard sent a cookie reply."""
         self._window.overloaded_until_s = now_s + UNDER_LOAD_S
 
     def take_connected(self) -> list[Handshake]:
-        """Return the calls that need no initiation, because their clients have got a session while they waited."""
+        """Return the handshakes that need no initiation, because their clients connected while they were queued."""
         taken = list(self._connected.values())
         for handshake in taken:
             self.remove(handshake.peer.key)
         return taken
 
     def take_first(self, now_s: float) -> list[Handshake]:
-        """Return the calls whose first initiation leaves now."""
+        """Return the handshakes whose first initiation should be sent now."""
         return self._take(self._first, now_s, only_senders=False)
 
     def take_repetitions(self, now_s: float) -> list[Handshake]:
-        """Return the calls that are repeated now. Only clients that are sending get that while first calls wait."""
+        """Return the handshakes to retry now. While first initiations are queued, only senders get a retry."""
         return self._take(self._again, now_s, only_senders=bool(self.waiting))
 
     def _take(self, fifo: _Fifo, now_s: float, *, only_senders: bool) -> list[Handshake]:
@@ -225,7 +226,7 @@ class HandshakeQueue:
         return taken
 
     def note_sent(self, handshakes: Iterable[Handshake], now_s: float) -> None:
-        """Take note that the initiations of these calls have left, in this order."""
+        """Record that the initiations for these handshakes were sent, in this order."""
         for handshake in handshakes:
             handshake.attempts += 1
             handshake.number = next(self._numbers)
@@ -236,7 +237,7 @@ class HandshakeQueue:
             )
 
     def follow_timers(self, now_s: float) -> list[Handshake]:
-        """Let unanswered calls wait for their repetition. End those that get none, and return them."""
+        """Queue retries for unanswered handshakes. Give up on those that have none left, and return them."""
         ended = []
         for handshake in self._due(now_s):
             if _pause_s(handshake) is None or handshake.peer.key in self._again.handshakes:
@@ -255,10 +256,10 @@ class HandshakeQueue:
 
 
 def _pause_s(handshake: Handshake) -> float | None:
-    """Return the time from the last initiation until the next, or None if there is none.
+    """Return the time from the last initiation to the next, or None if there is no next one.
 
-    Each initiation breaks off the handshake before it. So the pauses grow, or a client whose round trip is longer than
-    the pause could never answer.
+    Each initiation aborts the previous handshake. So the pauses grow, or a client whose round trip is longer than the
+    pause could never answer in time.
     """
     after_s = (0.0, *AGAIN_AFTER_S)
     if not handshake.is_repeated or handshake.attempts >= len(after_s):

@@ -1,10 +1,10 @@
 """Makes WireGuard send handshake initiations to clients, in the order and at the pace set by `handshake_queue.py`.
 
-So a client learns within one round trip that this gateway serves it now.
+This way a client learns within one round trip that this gateway now serves it.
 
-**Why no call lets a packet pass.** A first call sets nothing but the endpoint and the keepalive of a peer that is in
-the device. A repetition sets the peer anew, but only as the device has just told it. All of this runs in the thread of
-the data path, so no release comes in between.
+**Why an initiation never lets a packet through.** A first initiation sets only the endpoint and keepalive of a peer
+that is already in the device. A retry recreates the peer, but only as the device has just reported it. All of this runs
+in the data path thread, so no release can happen in between.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from raftstore.wireguard.kernel.handshake_queue import Handshake, HandshakeQueue
 from raftstore.wireguard.kernel.peer_watch import PeerWatch
 from raftstore.wireguard.kernel.senders import SenderWatch
 
-POLL_S = 0.005  # how often a full window is looked at
-REPEATING_SHARE = 0.2  # of the time, at most, the device is asked for all peers in order to repeat calls
+POLL_S = 0.005  # how often to recheck a full window
+REPEATING_SHARE = 0.2  # the largest share of time spent dumping all peers for retries
 
 
 class Handshaker:
-    """The calls of one data path. All methods block, and belong into its thread.
+    """Sends the handshake initiations of one data path. All methods block, and must run in its thread.
 
-    `recreate` removes peers and sets them again. `announce` sends the gratuitous ARP for their addresses.
+    `recreate` removes peers and adds them again. `announce` sends the gratuitous ARP for their addresses.
     """
 
     def __init__(
@@ -44,38 +44,39 @@ class Handshaker:
         self._recreate = recreate
         self._announce = announce
         self._queue = HandshakeQueue()
-        self._unanswered: dict[str, Peer] = {}  # by key. WireGuard goes on calling them by itself.
+        self._unanswered: dict[str, Peer] = {}  # by key. WireGuard keeps retrying these on its own.
         self._device: Device
-        self._senders: SenderWatch | None = None  # only while it can matter, because it looks at each packet
+        self._senders: SenderWatch | None = None  # open only while needed, because it inspects every packet
         self._may_hear_senders = True
         self._repeat_at_s = 0.0  # at the earliest
-        self._delayed_ns = 0  # when the last call left that had to wait
+        self._delayed_ns = 0  # when the last initiation that had to wait was sent
         self._is_delaying = False
-        self.initiated: set[str] = set()  # the keys of all that were called. Whoever has read it may empty it.
-        self.wake: Callable[[], object] = lambda: None  # It is told when `step` has work.
+        self.initiated: set[str] = set()  # the keys of all peers sent an initiation. The reader may clear it.
+        self.wake: Callable[[], object] = lambda: None  # called when `step` has work
         watch.on_session = self._note_session
         watch.on_cookie = lambda: self._queue.note_overload(time.monotonic())
 
     def open(self, device: Device) -> None:
-        """Begin to call with this device."""
+        """Start using this device."""
         self._device = device
         self._may_hear_senders = True
 
     @property
     def waiting(self) -> Collection[str]:
-        """The keys of the peers that have had no initiation yet. They lack their keepalive until then."""
+        """The keys of the peers that have not been sent an initiation yet. They have no keepalive until then."""
         return self._queue.waiting
 
     def delayed_until_ns(self) -> int:
-        """Return until when calls to served clients have waited for the window. Any thread may ask."""
+        """Return the last time that handshakes with served clients waited for the window. Any thread may call this."""
         return SystemClock.now_ns() if self._is_delaying else self._delayed_ns
 
     def ask(self, peers: Collection[Peer], *, is_repeated: bool = True, announces: bool = False) -> None:
-        """Call these peers at their endpoints, at once if the window has room. Each gets its keepalive with that.
+        """Initiate handshakes with these peers, immediately if the window has room. This also sets their keepalives.
 
-        They must be in the device. WireGuard begins no handshake with a peer that has a session, and no second one
-        within five seconds. With `announces` the gratuitous ARP of each goes out with its call. That of a call which
-        has to wait always does, because a gate that was shut for a moment may have dropped an earlier one.
+        The peers must be in the device. WireGuard does not initiate a handshake with a peer that has a session, nor a
+        second one within five seconds. With `announces`, each peer's gratuitous ARP is sent with its initiation. An
+        initiation that has to wait always gets one, because a gate that was briefly closed may have dropped an earlier
+        ARP.
         """
         handshakes = [Handshake(peer, is_repeated, announces) for peer in peers if peer.endpoint]
         self._add(handshakes, are_sending=False)
@@ -83,31 +84,31 @@ class Handshaker:
             handshake.announces = self._is_delaying = True
 
     def answer_hints(self, peers: Collection[Peer]) -> None:
-        """Call these peers once, and before others, because packets have come from their endpoints."""
+        """Send these peers one initiation, ahead of others, because packets have arrived from their endpoints."""
         self._add([Handshake(peer, is_repeated=False) for peer in peers], are_sending=True)
 
     def _add(self, handshakes: list[Handshake], *, are_sending: bool) -> None:
         if handshakes:
-            self._watch.read()  # What it has seen of former sessions is no answer.
+            self._watch.read()  # Packets from previous sessions must not count as responses.
             self._watch.expect(handshake.peer for handshake in handshakes)
             self._queue.add(handshakes, are_sending=are_sending)
             self.wake()
             self._initiate_first()
 
     def forget(self, keys: Iterable[str]) -> None:
-        """Call these peers no more. Unknown keys do no harm."""
+        """Cancel the handshakes with these peers. Unknown keys are ignored."""
         for key in keys:
             self._queue.remove(key)
             self._unanswered.pop(key, None)
 
     def clear(self) -> None:
-        """Call nobody any more."""
+        """Cancel all handshakes."""
         self._queue = HandshakeQueue()
         self._unanswered = {}
         self._note_rest()
 
     def step(self) -> float | None:
-        """Send the initiations that are due. Returns in how many seconds to do this again, or None if all is done."""
+        """Send the initiations that are due. Returns the seconds until the next step, or None if all are done."""
         queue = self._queue
         self._watch.read()
         self._unanswered.update(
@@ -124,13 +125,13 @@ class Handshaker:
         return queue.next_timer_s - time.monotonic() if queue.keys else None
 
     def _note_session(self, key: str) -> None:
-        """What has kept a client from answering in time may also have dropped each gratuitous ARP for it."""
+        """Whatever kept a client from answering in time may also have dropped every gratuitous ARP for it."""
         self._queue.note_session(key, time.monotonic())
         if (peer := self._unanswered.pop(key, None)) is not None:
             self._announce([peer])
 
     def _note_rest(self) -> None:
-        """No first call waits any more."""
+        """Record that no first initiation is queued anymore."""
         if self._is_delaying:
             self._delayed_ns = SystemClock.now_ns()
             self._is_delaying = False
@@ -157,13 +158,13 @@ class Handshaker:
         if self._senders is None and self._may_hear_senders:
             try:
                 self._senders = SenderWatch(self._settings.outer, self._settings.port)
-            except (GateError, OSError):  # Then the clients are called in the order of their arrival.
+            except (GateError, OSError):  # Handshakes then run in arrival order.
                 self._may_hear_senders = False
 
     def _repeat(self, handshakes: list[Handshake]) -> None:
-        """Repeat the initiation and the gratuitous ARP, because either may get lost.
+        """Resend the initiation and the gratuitous ARP, because either may get lost.
 
-        That ends a session. So the device is asked first, since a client may have answered on another card.
+        This ends any session. So query the device first, because a client may have answered on another interface.
         """
         if not handshakes:
             return
@@ -185,7 +186,7 @@ class Handshaker:
 
     @contextlib.contextmanager
     def _sending(self, handshakes: list[Handshake]) -> Iterator[None]:
-        """A call whose command fails counts as one whose packet was lost."""
+        """Treat an initiation whose command fails like one whose packet was lost."""
         try:
             yield
         finally:

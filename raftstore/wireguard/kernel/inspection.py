@@ -1,7 +1,8 @@
-"""Looks whether this machine can be the gateway that a table [wireguard] describes. Nothing here changes anything.
+"""Checks whether this machine can be the gateway that a [wireguard] table describes. Nothing here changes anything.
 
-Each check returns its findings, and none if all is well. It may run before or after the gateway has started. It blocks,
-and raises CommandError if a program or a right is missing. The gateway itself uses the same checks.
+Each check returns its findings, which are empty if there is no problem. It may run before or after the gateway has
+started. It blocks, and raises CommandError if a program or a privilege is missing. The gateway itself uses the same
+checks.
 """
 
 from __future__ import annotations
@@ -43,15 +44,15 @@ __all__ = [
     "raise_if_unable",
 ]
 
-ALIAS = "raftstore-"  # The alias of a gateway's device is this and the id of its node.
-_WIREGUARD_KINDS = ("wireguard", "tun")  # of the kernel, and of `wireguard-go`
+ALIAS = "raftstore-"  # The alias of a gateway's device is this prefix plus its node id.
+_WIREGUARD_KINDS = ("wireguard", "tun")  # kernel WireGuard and `wireguard-go`
 _TCP_LISTEN = "0A"
 
-ReadLinks = Callable[[], Mapping[str, Link]]  # With another one than the kernel's, a check judges a later state.
+ReadLinks = Callable[[], Mapping[str, Link]]  # Pass a substitute to check a future state instead of the kernel's.
 
 
 def raise_if_unable(findings: Iterable[Finding]) -> None:
-    """Raise CommandError if a finding keeps the gateway from starting. It is NotReadyYet if all such may pass."""
+    """Raise CommandError if a finding keeps the gateway from starting, or NotReadyYet if all such are transient."""
     by_severity = {finding.severity: finding for finding in reversed(list(findings))}
     if refusal := by_severity.get(Severity.REFUSES):
         raise CommandError(str(refusal))
@@ -60,7 +61,7 @@ def raise_if_unable(findings: Iterable[Finding]) -> None:
 
 
 def check_device(settings: WireguardTable, node_id: str, read_links: ReadLinks = kernel.links) -> list[Finding]:
-    """Look whether the name in `device` belongs to a device of somebody else."""
+    """Check whether the name in `device` is taken by a device that is not ours."""
     link = read_links().get(settings.device)
     if link is None or link.alias == ALIAS + node_id:
         return []
@@ -74,10 +75,10 @@ def check_device(settings: WireguardTable, node_id: str, read_links: ReadLinks =
 
 
 def _why_foreign(link: Link, settings: WireguardTable) -> str:
-    """Return why a device without a gateway's alias cannot be adopted, or an empty text.
+    """Return why a device without a gateway's alias cannot be adopted, or an empty string.
 
-    An empty device can, and so can one with our key and no address, as the release without aliases has left it. A
-    server of `wg-quick` may have our key too, if it is about to be replaced, but it has an address.
+    An empty device can be adopted, and so can one with our key and no address, as left by the release that set no
+    aliases. A `wg-quick` server that is about to be replaced may have our key too, but it has an address.
     """
     if link.kind not in _WIREGUARD_KINDS:
         return "is not a WireGuard device"
@@ -98,7 +99,7 @@ def _why_foreign(link: Link, settings: WireguardTable) -> str:
 
 
 def check_links(settings: WireguardTable, read_links: ReadLinks = kernel.links) -> list[Finding]:
-    """Look whether `outer` and `inner` exist and are connected, and whether the virtual IP is free and fits `outer`."""
+    """Check that `outer` and `inner` exist and have a link, and that the virtual IP is free and matches `outer`."""
     links = read_links()
     found = []
     for key, name in (("outer", settings.outer), ("inner", settings.inner)):
@@ -117,7 +118,7 @@ def check_links(settings: WireguardTable, read_links: ReadLinks = kernel.links) 
 
 
 def _check_virtual_ip(settings: WireguardTable, links: Iterable[Link]) -> list[Finding]:
-    """A routing daemon may announce it from a dummy device, for which the kernel answers no ARP on `outer`."""
+    """A routing daemon may announce it from a dummy device, for which the kernel does not answer ARP on `outer`."""
     holders = [link for link in links if settings.address in (str(address.ip) for address in link.addresses)]
     problem = "the virtual IP {} is also an address of {}, so only this gateway gets packets"
     remedy = "remove it there, because the gateway adds it automatically, or set wireguard.address to a free address"
@@ -129,7 +130,7 @@ def _check_virtual_ip(settings: WireguardTable, links: Iterable[Link]) -> list[F
 
 
 def _check_outer(settings: WireguardTable, links: Iterable[Link]) -> list[Finding]:
-    """Only `outer` answers ARP and NDP for the virtual IP. In the mode `balanced` routes lead to it instead."""
+    """Only `outer` answers ARP and NDP for the virtual IP. In `balanced` mode, it is reached by routing instead."""
     if settings.mode == BALANCED:
         return []
     address = ip_address(settings.address)
@@ -149,7 +150,7 @@ def _check_outer(settings: WireguardTable, links: Iterable[Link]) -> list[Findin
 
 
 def check_port(settings: WireguardTable, node_id: str) -> list[Finding]:
-    """Look whether something listens on the UDP port other than `device`, or the device of a former configuration."""
+    """Check that nothing listens on the UDP port except `device`, or our device from a previous configuration."""
     if not is_port_in_use("udp", settings.port):
         return []
     for link in kernel.links().values():
@@ -159,19 +160,19 @@ def check_port(settings: WireguardTable, node_id: str) -> list[Finding]:
                 if listen_port(link.name) == settings.port:
                     return []
             except CommandError as problem:
-                if link.alias == ALIAS + node_id:  # Of another device, `check_device` tells.
+                if link.alias == ALIAS + node_id:  # `check_device` reports on other devices.
                     return [Finding(Severity.WAITS, str(problem), f"find out why `wg show {quoted(link.name)}` fails")]
     remedy = "stop whatever `ss -ulpn` or `wg` shows on it, or set wireguard.port to a free port on all gateways"
     return [Finding(Severity.REFUSES, f"UDP port {settings.port} is in use", remedy)]
 
 
 def listen_port(device: str) -> int:
-    """Ask a WireGuard device for its UDP port."""
+    """Return the UDP port of a WireGuard device."""
     return int(run("wg", "show", device, "listen-port"))
 
 
 def is_port_in_use(protocol: Literal["udp", "tcp"], port: int) -> bool:
-    """Return whether a socket takes packets or connections at this port, on any address."""
+    """Return whether a socket is listening on this port, on any address."""
     tables = [path for name in (protocol, f"{protocol}6") if (path := kernel.TABLES / name).exists()]
     rows = (line.split() for table in tables for line in table.read_text().splitlines()[1:])
     places = (place for _, place, _, state, *_ in rows if protocol == "udp" or state == _TCP_LISTEN)
@@ -179,7 +180,7 @@ def is_port_in_use(protocol: Literal["udp", "tcp"], port: int) -> bool:
 
 
 def check_filters(settings: WireguardTable, read_links: ReadLinks = kernel.links) -> list[Finding]:
-    """Look whether the gate fits beside the `tc` filters and addresses here. A gateway without one need not ask."""
+    """Check that the gate is compatible with the existing `tc` filters and addresses. Only needed with a gate."""
     both = ("ingress", "egress")
     needed = {settings.inner: both[1:], settings.outer: both, settings.device: both}
     links = read_links()
@@ -193,12 +194,12 @@ def check_filters(settings: WireguardTable, read_links: ReadLinks = kernel.links
 
 
 def check_firewall(settings: WireguardTable) -> list[Finding]:
-    """Look whether the firewall drops the clients' packets, or the connections that move here."""
+    """Check whether the firewall drops client packets, or connections that move to this gateway."""
     return firewall_findings(list_firewall(), settings, exits(settings))
 
 
 def check_forwarding(settings: WireguardTable) -> list[Finding]:
-    """Look whether the machine is a router of its own accord. Then the gateway does not keep its networks apart."""
+    """Check whether the machine forwards regardless of the gateway, which then cannot isolate its networks."""
     switches = {4: "ipv4/conf/all/forwarding", 6: "ipv6/conf/all/forwarding"}
     versions = [f"IPv{version}" for version, name in switches.items() if kernel.setting(name) == 1]
     if not versions or settings.outer == settings.inner:
@@ -209,12 +210,12 @@ def check_forwarding(settings: WireguardTable) -> list[Finding]:
 
 
 def check_routes(settings: WireguardTable) -> list[Finding]:
-    """Look whether handshake initiations reach the clients, with the virtual IP as their source."""
+    """Check that handshake initiations reach the clients, with the virtual IP as their source."""
     return source_routes_of(settings).findings()
 
 
 def check_senders(settings: WireguardTable) -> list[Finding]:
-    """Look whether the mode `balanced` can see who sends to the port. This listens for a moment, on no real device."""
+    """Check that `balanced` mode can see who sends to the port. This listens briefly, on the loopback device."""
     try:
         SenderWatch("lo", settings.port).close()
     except GateError as problem:
@@ -225,7 +226,7 @@ def check_senders(settings: WireguardTable) -> list[Finding]:
 
 
 def check_client_ranges(settings: WireguardTable) -> list[Finding]:
-    """Look whether inside hosts find the clients without a route. Whether they have one cannot be seen from here."""
+    """Check whether inside hosts need a route to the clients. Whether they have one cannot be seen from here."""
     problem = "the range {} is not part of the network on {}, so inside hosts need a route to it"
     return [
         Finding(Severity.NOTE, problem.format(clients, settings.inner), route_remedy(clients))
@@ -234,13 +235,13 @@ def check_client_ranges(settings: WireguardTable) -> list[Finding]:
 
 
 def route_remedy(clients: Network) -> str:
-    """Return what to do about a range that is no part of the inner network."""
+    """Return the remedy for a range that is not part of the inner network."""
     route = f"run `ip route add {clients} dev LAN` on the router of the inner network, where LAN is its interface"
     return f"{route}, or set wireguard.clients to a free part of the inner network, or wireguard.masquerade to true"
 
 
 def inner_networks(settings: WireguardTable) -> list[Network]:
-    """Return the networks that `inner` reaches without a router."""
+    """Return the networks that are directly connected to `inner`."""
     return [
         route.destination
         for version in kernel.ip_versions()
@@ -250,7 +251,7 @@ def inner_networks(settings: WireguardTable) -> list[Network]:
 
 
 def ranges_outside(settings: WireguardTable) -> list[Network]:
-    """Return those of the clients' ranges that need a route, because they are no part of the inner network."""
+    """Return the client ranges that need a route, because they are not part of the inner network."""
     if settings.masquerade:
         return []  # Inside hosts never see their addresses.
     inner = inner_networks(settings)
@@ -260,7 +261,7 @@ def ranges_outside(settings: WireguardTable) -> list[Network]:
 
 
 def exits(settings: WireguardTable) -> list[str]:
-    """Return the devices by which clients' packets may leave: `inner`, `outer`, and those that lead to `networks`."""
+    """Return the output interfaces for client packets: `inner`, `outer`, and those that lead to `networks`."""
     networks = [ip_network(text) for text in settings.networks]
     devices = [settings.inner, settings.outer]
     for version in {network.version for network in networks}.intersection(kernel.ip_versions()):

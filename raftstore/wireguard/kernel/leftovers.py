@@ -1,7 +1,8 @@
-"""What bears a gateway's marks and no longer fits its configuration, because cluster.conf was changed.
+"""Removes kernel state that has a gateway's marks but no longer matches its cluster.conf.
 
-Each step is planned from what the kernel has, and marks go last, so a later call finishes an interrupted one. What
-another gateway on this machine needs stays. `gating.py` removes former filters of the gate, when all this has gone.
+Each step is planned from the kernel's current state, and marks are removed last, so a later call finishes an
+interrupted one. Anything that another gateway on this machine needs is kept. `gating.py` removes the gate's stale
+filters once all of this is gone.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from raftstore.wireguard.kernel.device import host_network
 from raftstore.wireguard.kernel.inspection import ALIAS, is_port_in_use, listen_port
 from raftstore.wireguard.kernel.neighbours import multicast_mac
 
-# `wireguard-go` closes its port a moment after its device has gone. If it stays open, the start fails.
+# `wireguard-go` closes its port shortly after its device is deleted. If the port stays open, startup fails.
 PORT_FREE_WAIT_S = 3.0
 _PORT_POLL_S = 0.02
 
@@ -32,9 +33,9 @@ log = logging.getLogger("raftstore.gateway")
 
 
 def remove_old_devices(settings: WireguardTable, node_id: str) -> None:
-    """Remove this node's devices of other names, with their peers.
+    """Remove this node's devices that have other names, with their peers.
 
-    Do that before the gate opens. It would open for those peers too, and nobody would ever release them.
+    Call this before the gate opens. It would open for those peers too, and nothing would ever release them.
     """
     links = kernel.links()
     previous = [link.name for link in links.values() if link.alias == ALIAS + node_id and link.name != settings.device]
@@ -46,7 +47,7 @@ def remove_old_devices(settings: WireguardTable, node_id: str) -> None:
 
 
 def remove_leftovers(settings: WireguardTable, node_id: str) -> None:
-    """Remove all else, after `remove_old_devices`."""
+    """Remove everything else, after `remove_old_devices`."""
     _take(_leftover_steps(settings, node_id), node_id)
 
 
@@ -65,19 +66,19 @@ def _leftover_steps(settings: WireguardTable, node_id: str) -> Iterator[PlannedS
     yield from address_steps(settings, node_id)
 
 
-# --- steps that `uninstall` takes too ---------------------------------------------------------------------------------
+# --- steps shared with `uninstall` ------------------------------------------------------------------------------------
 def device_step(device: str) -> PlannedStep:
-    """Return the step that removes a WireGuard device, which takes its peers, addresses and routes along."""
+    """Return the step that deletes a WireGuard device, and with it its peers, addresses and routes."""
     return PlannedStep(f"remove the device {device} with its peers", partial(run, "ip", "link", "del", "dev", device))
 
 
 def interfaces_with_proxy_entries() -> list[str]:
-    """Return the cards on which the kernel answers ARP or NDP for single addresses of others."""
+    """Return the interfaces that have proxy ARP or proxy NDP entries."""
     return sorted({entry["dev"] for entry in kernel.ip_json("neigh", "show", "proxy") if "dev" in entry})
 
 
 def proxy_steps(interface: str, tunnel: str) -> Iterator[PlannedStep]:
-    """Yield the step that removes the marked proxy entries of a card, except those of another gateway's clients."""
+    """Yield the step that removes an interface's marked proxy entries, except those for another gateway's clients."""
     marked = {address for address, is_marked in proxy_entries(interface).items() if is_marked}
     if ours := marked - routed_elsewhere(marked, tunnel):
         lines = "\n".join(f"neigh del proxy {address} dev {interface}" for address in ours)
@@ -86,12 +87,12 @@ def proxy_steps(interface: str, tunnel: str) -> Iterator[PlannedStep]:
 
 
 def nat_step(device: str) -> PlannedStep:
-    """Return the step that removes the nftables table which is named after this device."""
+    """Return the step that removes the nftables table named after this device."""
     return PlannedStep(f"remove the nftables table of {device}", partial(masquerade.remove_table, device))
 
 
 def address_steps(settings: WireguardTable, node_id: str) -> Iterator[PlannedStep]:
-    """Yield the steps that remove other virtual IPs than that of `settings`, and the rules of other ports."""
+    """Yield the steps that remove virtual IPs other than the one in `settings`, and the rules for other ports."""
     links = kernel.links().values()
     others = (link.name for link in links if link.alias.startswith(ALIAS) and link.alias != ALIAS + node_id)
     ports_of_others = {listen_port(device) for device in others}

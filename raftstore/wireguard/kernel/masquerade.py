@@ -1,14 +1,16 @@
-"""Source NAT for what comes out of the tunnel, in one nftables table that belongs to the gateway.
+"""Source NAT for traffic leaving the tunnel, in a single nftables table that belongs to the gateway.
 
 The table is named after the device, so that two gateways can share a machine. No other table is touched.
 
-In the mode "floating", packets that leave by `outer` get the virtual IP as their source. The other end of a connection
-then sees the same address after a failover, and its answers follow the virtual IP. The rule is the same at all
-gateways, so nothing has to be changed at a takeover. A cloud may drop such packets at a former holder that still has
-clients. Its own address would not help there, because it would break each of these connections for good.
+In `floating` mode, packets that leave through `outer` get the virtual IP as their source. The other end of a connection
+then sees the same address after a failover, and its replies follow the virtual IP. The rule is the same on all
+gateways, so nothing has to change during a takeover. A cloud may drop such packets from a previous holder that still
+has clients. Using that gateway's own address would not help, because it would break all of those connections
+permanently.
 
-Packets for another gateway are the exception. That one has the virtual IP too, so it would drop them, or answer itself.
-A probe does not mind that. It gets the virtual IP as a client's packet would, to learn whether the network accepts it.
+Packets to another gateway are the exception. It has the virtual IP too, so it would drop them, or send the reply to
+itself. That does not matter for a probe, which is translated to the virtual IP like a client's packet, to test whether
+the network accepts it.
 """
 
 from __future__ import annotations
@@ -28,13 +30,14 @@ from raftstore.wireguard.kernel.state import MARK, Address, Link
 _FAMILIES = {4: "ip", 6: "ip6"}
 _UNPRIVILEGED_PORTS = range(1024, 65_536)
 
-# The definition of each table that was set last, and how `nft` has printed it then. Another release of `nft` may use
-# other words. Without this each comparison would replace the table, and its notification would cause the next one.
+# The last definition applied to each table, and how `nft` listed it afterward. Other versions of `nft` may format it
+# differently. Without this cache, every comparison would replace the table, and the resulting notification would
+# trigger the next comparison.
 _printed: dict[str, tuple[str, str]] = {}
 
 
 def check_masquerade(settings: WireguardTable) -> list[Finding]:
-    """Look whether the program is installed that `masquerade` needs."""
+    """Check that the program that `masquerade` needs is installed."""
     if not settings.masquerade or which("nft"):
         return []
     problem = "wireguard.masquerade needs the nft command, which is not installed"
@@ -44,10 +47,11 @@ def check_masquerade(settings: WireguardTable) -> list[Finding]:
 def restore_masquerade(
     settings: WireguardTable, gateways: Collection[Address], probes: Collection[Address] = ()
 ) -> list[str]:
-    """Make the table what it should be, or remove it if `masquerade` is false. Return what had to be changed.
+    """Reconcile the table, or remove it if `masquerade` is false. Return what was changed.
 
-    The table is replaced in one transaction, so no packet finds it half made, and tracked connections stay.
-    `gateways` are the addresses of the cluster's gateways. What comes from `probes` gets the virtual IP even there.
+    The table is replaced in one transaction, so no packet sees it half built, and tracked connections survive.
+    `gateways` are the addresses of the cluster's gateways. Packets from `probes` get the virtual IP even when sent to
+    those.
     """
     if missing := check_masquerade(settings):
         raise CommandError(str(missing[0]))
@@ -71,7 +75,7 @@ def restore_masquerade(
 
 
 def addresses_to_spare(settings: WireguardTable, links: Mapping[str, Link]) -> list[Address]:
-    """Return the addresses of this machine for which other gateways must not use the virtual IP, `outer`'s first."""
+    """Return the addresses that other gateways must exempt from SNAT to the virtual IP, those on `outer` first."""
     if not settings.masquerade or settings.mode != FLOATING:
         return []
     virtual_ip = ip_address(settings.address)
@@ -86,7 +90,7 @@ def addresses_to_spare(settings: WireguardTable, links: Mapping[str, Link]) -> l
 
 
 def devices_with_table() -> list[str]:
-    """Return the devices after which gateways' tables are named. A machine on which `nft` does not work has none."""
+    """Return the devices that gateway tables are named after. If `nft` does not work, there are none."""
     try:
         return re.findall(r"^table inet raftstore-(\S+)$", run("nft", "list", "tables"), re.MULTILINE)
     except CommandError:
@@ -103,7 +107,7 @@ def _table_of(device: str) -> str:
 
 
 def _listing(table: str) -> str:
-    """Return the table as `nft` prints it, or an empty text. A machine on which `nft` does not work has no table."""
+    """Return the table as listed by `nft`, or an empty string. If `nft` does not work, there is no table."""
     if which("nft") is None:
         return ""
     try:
@@ -115,7 +119,7 @@ def _listing(table: str) -> str:
 def _definition(
     table: str, settings: WireguardTable, gateways: Collection[Address], probes: Collection[Address]
 ) -> str:
-    """Return the table in the words in which `nft` prints it."""
+    """Return the table definition in the same form that `nft` lists it."""
     translations = _translations(settings, gateways, probes)
     chains = [_chain("postrouting", "type nat hook postrouting priority srcnat", translations)]
     if settings.mode == FLOATING:
@@ -132,10 +136,10 @@ def _translations(settings: WireguardTable, gateways: Collection[Address], probe
     rules = [
         f'iifname != "{settings.device}" return',
         f'oifname "{settings.device}" return',
-        # In this hook, the packets that the kernel's WireGuard has encrypted seem to come from its device, too.
+        # In this hook, packets encrypted by kernel WireGuard also appear to come from its device.
         "fib saddr type local return",
     ]
-    # A connection that got WireGuard's own port would take the packets that its other end sends to the gateway.
+    # A connection mapped to WireGuard's own port would capture the packets that its remote end sends to the gateway.
     from_our_port = f"udp sport {settings.port}"
     other_ports = _ports_without(settings.port)
     to_own_address = [f"{from_our_port} masquerade to :{other_ports}", "masquerade"]
@@ -151,7 +155,7 @@ def _translations(settings: WireguardTable, gateways: Collection[Address], probe
         host = f"[{address}]" if address.version == 6 else address
         rules.append(f"{outwards} meta nfproto ipv{address.version} {from_our_port} {snat} {host}:{other_ports}")
         rules.append(f"{outwards} meta nfproto ipv{address.version} {snat} {address}")
-    else:  # A client of another gateway is reached through `inner`, and sees the same source as one of ours.
+    else:  # Another gateway's client is reached through `inner`, and sees the same source as one of ours would.
         for clients in map(ip_network, settings.clients):
             rules.append(f'oifname "{settings.inner}" {_FAMILIES[clients.version]} daddr {clients} return')
         rules += _to_sites(settings)
@@ -159,7 +163,7 @@ def _translations(settings: WireguardTable, gateways: Collection[Address], probe
 
 
 def _to_sites(settings: WireguardTable) -> Iterator[str]:
-    """Yield the rules that spare the networks behind the clients of other gateways, which their next hop tells."""
+    """Yield the rules that exempt networks behind other gateways' clients, which are recognized by their next hop."""
     sites = site_addresses(settings.device)
     for version, family in _FAMILIES.items():
         if hops := [str(address) for address in sorted((a for a in sites if a.version == version), key=int)]:
@@ -168,26 +172,26 @@ def _to_sites(settings: WireguardTable) -> Iterator[str]:
 
 
 def _no_resets(settings: WireguardTable) -> str:
-    """Return the rule that keeps a new holder from resetting the TCP connections that it does not know yet.
+    """Return the rule that keeps a new holder from resetting TCP connections that it is not tracking yet.
 
-    It learns them from the client's next packet, or from conntrackd. Connections to the machine itself begin without
-    the flag ACK, so they pass.
+    It picks them up from the client's next packet, or from conntrackd. Connections to the machine itself start without
+    the ACK flag, so they pass.
     """
     address = ip_address(settings.address)
     return f"{_FAMILIES[address.version]} daddr {address} tcp flags ack ct state invalid,new drop"
 
 
 def _between_clients(settings: WireguardTable) -> str:
-    """Return the rule that tracks connections between two clients in a conntrack zone of their own.
+    """Return the rule that tracks client-to-client connections in a separate conntrack zone.
 
-    A new holder gets its clients one after the other. A packet for one that is not here yet leaves by `inner`, and
-    is translated. Without the zone, all later packets of its connection would be translated, too.
+    A new holder gets its clients one by one. A packet for a client that has not arrived yet leaves through `inner`, and
+    is translated. Without the zone, all later packets of that connection would be translated too.
     """
     return f'iifname "{settings.device}" fib daddr oifname "{settings.device}" ct zone set {MARK}'
 
 
 def _ports_without(port: int) -> str:
-    """Return the longest range of unprivileged ports that does not have this one."""
+    """Return the longest range of unprivileged ports that excludes this one."""
     first, end = _UNPRIVILEGED_PORTS.start, _UNPRIVILEGED_PORTS.stop
     ports = max(range(first, port), range(max(first, port + 1), end), key=len)
     return f"{ports[0]}-{ports[-1]}"

@@ -1,14 +1,14 @@
-"""Shows those of WireGuard's packets on `outer` that tell of a new session or a new endpoint.
+"""Captures the WireGuard packets on `outer` that indicate a new session or a new endpoint.
 
-An eBPF filter remembers where each session's last packet has gone to or come from. It shows
+An eBPF filter remembers the endpoint of each session's last packet. It captures
 
-- each handshake initiation and each response that WireGuard sends,
-- a data packet that WireGuard sends, if it is the first of its session or goes to another endpoint than the last,
-- a response or a data packet that arrives, on the same terms, if WireGuard has chosen its session index,
+- every handshake initiation and response that WireGuard sends,
+- an outgoing data packet, if it is the first of its session or its endpoint has changed,
+- an incoming response or data packet, under the same conditions, if WireGuard chose its session index,
 - a few of the cookie replies that WireGuard sends.
 
-So the work of this process grows with the handshakes, and not with the traffic. What leaves has passed the gate, and is
-authentic. What arrives can be forged by anybody who has seen a packet of the session.
+The work of this process therefore scales with handshakes, not with traffic. Outgoing packets have passed the gate, and
+are authentic. Incoming ones can be forged by anyone who has seen a packet of the session.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from typing import NamedTuple
 from raftstore.system import bpf
 from raftstore.wireguard.kernel.senders import packet_socket
 
-SESSIONS_REMEMBERED = 65_536  # by the filter, for both directions. Beyond that, the longest unused one is forgotten.
-MESSAGES_MAX = 4_096  # at one look. If even more come than the socket holds, the device is asked for all peers.
+SESSIONS_REMEMBERED = 65_536  # by the filter, for both directions. Beyond that, the least recently used is evicted.
+MESSAGES_MAX = 4_096  # per poll. If the socket buffer overflows, all peers are dumped instead.
 
 INITIATION = 1
 RESPONSE = 2
 COOKIE_REPLY = 3
 DATA = 4
 
-_SHOWN_BYTES = 256  # the longest IP header, that of UDP, and an initiation
+_SHOWN_BYTES = 256  # the longest IP header, the UDP header, and an initiation
 _KEY_BYTES = 8
 _DIGEST_BYTES = 8
 _ALL_PROTOCOLS = 3
@@ -39,8 +39,8 @@ _PACKET_STATISTICS = 6
 _UDP_HEADER_BYTES = 8
 _IPV6_FRAGMENT = 44
 
-# The key is on the stack: at -8 the session index, and at -4 whether the client has chosen it. r8 becomes a digest of
-# the client's endpoint. r9 is 1 if the packet leaves, so that this endpoint is its destination.
+# The key is on the stack: the session index at -8, and whether the client chose it at -4. r8 becomes a digest of the
+# client's endpoint. r9 is 1 for an outgoing packet, whose destination is that endpoint.
 _NEWS = """
         mov r9 0
         write4x r10 r9 +-4
@@ -65,11 +65,11 @@ leaves: read4 r0 r6 +36
         jeq r0 0x0300 cookie
         jeq r0 0x0100 shakes
         jne r0 0x0200 pass
-shakes: ldwx r0 r7 12               # the sender, whose packets are awaited from now on
+shakes: ldwx r0 r7 12               # the sender, whose packets are expected from now on
         write4x r10 r0 +-8
         mov r8 0
         ja show
-cookie: mov r0 2                    # All cookie replies have one key, which no session has.
+cookie: mov r0 2                    # All cookie replies share one key, which no session uses.
         write4x r10 r0 +-4
         write4x r10 r0 +-8
         call 5
@@ -126,16 +126,16 @@ _DIGEST_WORD = """
 
 
 class TappedMessage(NamedTuple):
-    """One of WireGuard's packets."""
+    """A captured WireGuard packet."""
 
-    is_sent: bool  # Otherwise it has arrived.
-    endpoint: str  # of the client, as "host:port"
-    body: bytes  # the beginning of what UDP carries. Its first byte is its kind.
-    source: bytes  # the packed address from which it comes
+    is_sent: bool  # false for an incoming packet
+    endpoint: str  # the client's, as "host:port"
+    body: bytes  # the start of the UDP payload. The first byte is the message type.
+    source: bytes  # the packed source address
 
 
 class MessageTap:
-    """Listens on a network device for the packets of `port`. Raises GateError if this process cannot use eBPF."""
+    """Listens on an interface for the packets of `port`. Raises GateError if this process cannot use eBPF."""
 
     def __init__(self, device: str, port: int) -> None:
         places = bpf.create_cache(_KEY_BYTES, _DIGEST_BYTES, SESSIONS_REMEMBERED)
@@ -143,32 +143,32 @@ class MessageTap:
             with contextlib.ExitStack() as opened:
                 self._socket = opened.enter_context(packet_socket(MESSAGES_MAX))
                 bpf.filter_socket(self._socket, _program(port, places))
-                self._socket.bind((device, _ALL_PROTOCOLS))  # Only such a socket gets what leaves.
+                self._socket.bind((device, _ALL_PROTOCOLS))  # Only ETH_P_ALL sockets see outgoing packets.
                 opened.pop_all()
         finally:
-            os.close(places)  # The program holds it.
+            os.close(places)  # The program keeps a reference.
 
     def messages(self) -> list[TappedMessage]:
-        """Return what has been shown since the last look, in its order. This does not block."""
+        """Return the packets captured since the last poll, in order. This does not block."""
         found = []
-        with contextlib.suppress(OSError):  # There is no more, or the device is down.
+        with contextlib.suppress(OSError):  # The socket is empty, or the device is down.
             for _ in range(MESSAGES_MAX):
                 packet, (_, _, direction, *_) = self._socket.recvfrom(_SHOWN_BYTES)
                 found.append(_message(packet, is_sent=direction == socket.PACKET_OUTGOING))
         return found
 
     def has_missed(self) -> bool:
-        """Return whether the socket has had no room for a packet since this was last asked."""
+        """Return whether the socket has dropped a packet since the last call."""
         _, dropped = struct.unpack("II", self._socket.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8))
         return bool(dropped)
 
     def close(self) -> None:
-        """Listen no more."""
+        """Stop listening."""
         self._socket.close()
 
 
 def _program(port: int, places: int) -> bytes:
-    addresses = {"from4": (12,), "to4": (16,), "from6": (8, 12, 16, 20), "to6": (24, 28, 32, 36)}  # where they stand
+    addresses = {"from4": (12,), "to4": (16,), "from6": (8, 12, 16, 20), "to6": (24, 28, 32, 36)}  # byte offsets
     digests = {name: "".join(map(_DIGEST_WORD.format, words)) for name, words in addresses.items()}
     values = {"ip": 0, "protocol": socket.IPPROTO_UDP, "port": port, "places": places, "shown_bytes": _SHOWN_BYTES}
     values |= {"outgoing": socket.PACKET_OUTGOING, "other_host": socket.PACKET_OTHERHOST}
@@ -176,7 +176,7 @@ def _program(port: int, places: int) -> bytes:
 
 
 def _message(packet: bytes, *, is_sent: bool) -> TappedMessage:
-    """The filter has read the same places. But a packet may claim the other IP version, so nothing here can raise."""
+    """The filter has read the same offsets. But a packet may claim the other IP version, so this must never raise."""
     if packet[0] >> 4 == 6 and len(packet) >= 40:
         host = f"[{socket.inet_ntop(socket.AF_INET6, packet[24:40] if is_sent else packet[8:24])}]"
         source = packet[8:24]

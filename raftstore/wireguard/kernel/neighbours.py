@@ -1,4 +1,4 @@
-"""ARP and NDP, by which hosts learn the MAC address that belongs to an IP address: packets, and the kernel's part."""
+"""ARP and NDP, which resolve IP addresses to MAC addresses: the packet formats, and the related sysctls."""
 
 from __future__ import annotations
 
@@ -28,24 +28,25 @@ _SOURCE_MAC_OPTION = 1
 _TARGET_MAC_OPTION = 2
 _NDP_LAYOUT = "!BBHI16sBB6s"  # with one option, which holds a MAC address
 _NDP_HEADER_BYTES = 24
-_UNSPECIFIED = bytes(4)  # the sender of an ARP probe, which no host enters into its cache
-# A question that gateways leave unanswered has this in a field that all hosts must ignore: ARP's target MAC address, or
-# the reserved field of NDP.
+_UNSPECIFIED = bytes(4)  # the sender address of an ARP probe, which hosts do not cache
+# A request that gateways should not answer has this in a field that all hosts must ignore: the target MAC address in
+# ARP, or the reserved field in NDP.
 _NOT_FOR_GATEWAYS = kernel.MARK
-_STRICT_ARP_IGNORE = (1, 2, 8)  # With other values, a card answers for the addresses of other devices.
+_STRICT_ARP_IGNORE = (1, 2, 8)  # With other values, an interface answers for the addresses of other interfaces.
 
 
 def restore_strict_arp() -> list[str]:
-    """Let each card answer ARP, and ask, only in the name of its own addresses. Returns what had to be changed.
+    """Make each interface use only its own addresses in ARP replies and requests. Returns what was changed.
 
-    NDP does that anyway. The settings of `all` also cover a card that appears when this process is dead. The kernel
-    takes the greater of that value and the card's own, so a greater one that is less strict must go.
+    NDP already behaves this way. The `all` settings also cover an interface that appears while this process is dead.
+    The kernel uses the maximum of that value and the interface's own, so a higher but less strict value must be
+    replaced.
     """
     return [changed for name, value in strict_arp_settings().items() for changed in kernel.ensure_setting(name, value)]
 
 
 def strict_arp_settings() -> dict[str, int]:
-    """Return the sysctls that `restore_strict_arp` would set now. One that is strict in another way is left out."""
+    """Return the sysctls that `restore_strict_arp` would set now. Those with another strict value are omitted."""
     of_all = "ipv4/conf/all/arp_ignore"
     lax = [] if kernel.setting(of_all) in _STRICT_ARP_IGNORE else [of_all]
     of_interfaces = kernel.settings_like("ipv4/conf/*/arp_ignore")
@@ -54,23 +55,23 @@ def strict_arp_settings() -> dict[str, int]:
 
 
 def mac_of(device: str) -> bytes:
-    """Return the MAC address that a device has now. Raises OSError if there is no such device."""
+    """Return the current MAC address of a device. Raises OSError if there is no such device."""
     return ask_device(device, HARDWARE_ADDRESS)[2:8]
 
 
 def multicast_mac(address: Address) -> bytes:
-    """Return the MAC address that belongs to the virtual IP in the mode `shared`."""
-    # Microsoft's load balancing uses 03:bf as well. Switches flood it, while they may filter the multicast of IP.
+    """Return the MAC address of the virtual IP in `shared` mode."""
+    # Microsoft NLB uses 03:bf too. Switches flood it, whereas they may filter IP multicast addresses.
     return b"\x03\xbf" + address.packed[-4:]
 
 
 def arp(operation: int, mac: bytes, address: bytes, target_mac: bytes, target: bytes) -> bytes:
-    """Return an ARP packet that says that `mac` and `address` belong together."""
+    """Return an ARP packet that maps `address` to `mac`."""
     return struct.pack(ARP_LAYOUT, 1, 0x0800, 6, 4, operation, mac, address, target_mac, target)
 
 
 def ndp_socket(device: str, asked: Address | None = None) -> socket.socket:
-    """Return a socket for NDP messages. It receives nothing, unless it is for the address `asked`."""
+    """Return a socket for NDP messages. It is send-only, unless `asked` gives an address to listen for."""
     made = socket.socket(socket.AF_INET6, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ICMPV6)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
     for option in (socket.IPV6_UNICAST_HOPS, socket.IPV6_MULTICAST_HOPS):
@@ -95,7 +96,7 @@ def advertisement(address: Address, mac: bytes, flags: int) -> bytes:
 
 
 class MacWatch:
-    """Notices that a device has got another MAC address, as bonds and bridges do when their ports change."""
+    """Detects that a device's MAC address has changed, as happens to bonds and bridges when their ports change."""
 
     def __init__(self, device: str) -> None:
         self._device = device
@@ -104,25 +105,25 @@ class MacWatch:
         self.has_just_changed()
 
     def has_just_changed(self) -> bool:
-        """Look, and return true for `MAC_CHANGE_POLLS` looks after a change, because an announcement may get lost."""
+        """Poll, and return true for `MAC_CHANGE_POLLS` polls after a change, because an announcement may get lost."""
         if not kernel.has_link(self._device):
-            return False  # Many cards take a new address only while they are down, and nobody would hear of it then.
-        with contextlib.suppress(OSError):  # The device has just gone.
+            return False  # Many NICs change their address only while down, when an announcement would be lost.
+        with contextlib.suppress(OSError):  # The device was just removed.
             previous, self._mac = self._mac, mac_of(self._device)
             self._polls_left = MAC_CHANGE_POLLS if previous not in (None, self._mac) else max(0, self._polls_left - 1)
         return self._polls_left > 0
 
 
 class NeighbourMessage(NamedTuple):
-    """What a packet of ARP or NDP says about one address."""
+    """What an ARP or NDP packet says about one address."""
 
-    asker: Any = None  # who waits for a gateway's answer, as `AddressSocket.answer` needs it
-    claimed_by: bytes | None = None  # the MAC address that says that it has the address
-    is_answer_to_us: bool = False  # whether that claim follows `AddressSocket.ask`
+    asker: Any = None  # the host waiting for a gateway's reply, in the form that `AddressSocket.answer` takes
+    claimed_by: bytes | None = None  # the MAC address that claims the address
+    is_answer_to_us: bool = False  # whether that claim is a reply to `AddressSocket.ask`
 
 
 class AddressSocket:
-    """Speaks ARP or NDP about one address on one device. No method waits. They raise OSError if the device is down."""
+    """Speaks ARP or NDP for one address on one device. Methods never block, and raise OSError if the device is down."""
 
     def __init__(self, device: str, address: Address) -> None:
         self._device = device
@@ -138,7 +139,7 @@ class AddressSocket:
         self.socket.close()
 
     def receive(self) -> NeighbourMessage:
-        """Read one packet. One that is about another address says nothing."""
+        """Read one packet. A packet about another address gives an empty message."""
         packet, sender = self.socket.recvfrom(2048)
         return self._read_arp(packet) if self._address.version == 4 else self._read_ndp(packet, sender)
 
@@ -165,7 +166,7 @@ class AddressSocket:
         return NeighbourMessage(asker=sender if sender[0] != "::" and flags != _NOT_FOR_GATEWAYS else None)
 
     def answer(self, asker: Any, mac: bytes) -> None:
-        """Tell the `asker` of a message that the address is at this MAC address."""
+        """Reply to the `asker` of a message that the address is at this MAC address."""
         if self._address.version == 4:
             asker_mac, asker_address = asker
             self._send_arp(arp(ANSWERS, mac, self._address.packed, asker_mac, asker_address), asker_mac)
@@ -173,14 +174,14 @@ class AddressSocket:
             self.socket.sendto(advertisement(self._address, mac, SOLICITED | OVERRIDE), asker)
 
     def announce(self, mac: bytes) -> None:
-        """Tell that to all hosts, by a gratuitous ARP or its twin of NDP."""
+        """Announce the address to all hosts, with a gratuitous ARP or an unsolicited neighbour advertisement."""
         if self._address.version == 4:
             self._send_arp(arp(ASKS, mac, self._address.packed, BROADCAST, self._address.packed), BROADCAST)
         else:
             self.socket.sendto(advertisement(self._address, mac, OVERRIDE), ("ff02::1", 0))
 
     def ask(self, *, spare_gateways: bool = False, source: bytes = _UNSPECIFIED) -> None:
-        """Ask all hosts who has the address. This claims nothing but the `source` of an ARP request."""
+        """Ask all hosts who has the address. This claims no address except the `source` of an ARP request."""
         mac = mac_of(self._device)
         mark = _NOT_FOR_GATEWAYS if spare_gateways else 0
         if self._address.version == 4:
@@ -196,7 +197,7 @@ class AddressSocket:
 
 
 def _target_mac(options: bytes) -> bytes | None:
-    """Each option of NDP begins with its kind, and its length in units of eight bytes."""
+    """Each NDP option starts with its type and its length in units of eight bytes."""
     while len(options) >= 8 and options[1]:
         if options[0] == _TARGET_MAC_OPTION:
             return options[2:8]

@@ -1,4 +1,4 @@
-"""Asks the kernel for lists by netlink, in the network namespace of the thread, and takes their messages apart."""
+"""Requests netlink dumps from the kernel, in the calling thread's network namespace, and parses the messages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftstore.system.programs import COMMAND_TIMEOUT_S
 HEADER = struct.Struct("=IH10x")  # nlmsghdr: length and type
 ATTRIBUTE = struct.Struct("=HH")  # rtattr: length and type
 
-# These have the names and the numbers of <linux/netlink.h>.
+# Names and values from <linux/netlink.h>.
 _NLMSG_ERROR = 2
 _NLMSG_DONE = 3
 _NLM_F_REQUEST_DUMP = 0x301
@@ -25,11 +25,11 @@ _RECEIVE_BYTES = 65_536
 
 
 def dump(message_type: int, request: bytes) -> Iterator[bytes]:
-    """Iterate over the messages of a list, without their headers. Raises OSError if the kernel refuses or is silent."""
+    """Iterate over the messages of a dump, without their headers. Raises OSError on a kernel error or a timeout."""
     header = struct.pack("=IHH8x", HEADER.size + len(request), message_type, _NLM_F_REQUEST_DUMP)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as netlink:
         netlink.settimeout(COMMAND_TIMEOUT_S)
-        with contextlib.suppress(OSError):  # Before Linux 4.20 the kernel ignores what the request selects.
+        with contextlib.suppress(OSError):  # Before Linux 4.20, the kernel ignores the request's filters.
             netlink.setsockopt(_SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
         netlink.send(header + request)
         while True:
@@ -46,7 +46,7 @@ def dump(message_type: int, request: bytes) -> Iterator[bytes]:
 
 
 def read_attributes(data: bytes) -> dict[int, bytes]:
-    """Return the values of attributes by their types."""
+    """Return the attribute values by type."""
     found = {}
     while data:
         length, kind = ATTRIBUTE.unpack_from(data)
@@ -56,5 +56,5 @@ def read_attributes(data: bytes) -> dict[int, bytes]:
 
 
 def aligned(length: int) -> int:
-    """Return how much room something of this length takes."""
+    """Round a length up to netlink's alignment."""
     return (length + 3) & ~3

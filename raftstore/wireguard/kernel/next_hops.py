@@ -1,7 +1,7 @@
-"""Finds out whether WireGuard's packets can leave this machine: the kernel has a route, and its router answers.
+"""Checks whether WireGuard's packets can leave this machine: the kernel has a route, and the router responds.
 
-The kernel trusts its neighbour entry of a dead router for up to 45 s. So the router is asked by ARP or NDP, just as the
-kernel would ask it. Nothing is sent to a client, and nothing is changed. All functions block.
+The kernel keeps trusting a dead router's neighbour entry for up to 45 s. So we probe the router with ARP or NDP, just
+as the kernel would. Nothing is sent to a client, and nothing is changed. All functions block.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.neighbours import AddressSocket
 from raftstore.wireguard.kernel.state import Address
 
-QUESTIONS = 3  # A router is dead if it answers none of so many. The kernel asks as often.
-ANSWER_S = 0.7  # for each of them
-ROUTERS_MAX = 2  # So many are asked in one check. Further ones are taken to answer.
+QUESTIONS = 3  # A router is dead if it answers none of this many probes. The kernel sends as many.
+ANSWER_S = 0.7  # the timeout for each probe
+ROUTERS_MAX = 2  # This many routers are probed per check. Any others are assumed to respond.
 
 _ETHERNET = 1
 _DISCARD_PORT = 9
-_LOOPBACK = ip_address("127.0.0.1")  # It has a route, which tells a failure of `ip` from a missing route.
+_LOOPBACK = ip_address("127.0.0.1")  # It always has a route, which distinguishes a failing `ip` from a missing route.
 
 
 def unreachable(settings: WireguardTable, hosts: Collection[Address]) -> dict[Address, str]:
-    """Return those of the hosts to which WireGuard cannot send, each with the reason and its remedy."""
+    """Return the hosts that WireGuard cannot send to, each with the reason and the remedy."""
     selector = f"ipproto {socket.IPPROTO_UDP} sport {settings.port}"
     questions = "\n".join(f"route get {host} {selector}" for host in (_LOOPBACK, *hosts))
-    # A host without a route is an error for `ip`. Here it is an answer, so every message is ignored.
+    # `ip` treats a host without a route as an error. Here that is a valid result, so all errors are ignored.
     said = run("ip", "-json", "-force", "-batch", "-", text=questions, ignore=error_texts.ANY_ERROR)
     routes = [route for line in said.splitlines() if line.endswith("]") for route in json.loads(line)]
     routed = {ip_address(route["dst"]) for route in routes}
@@ -58,12 +58,12 @@ def unreachable(settings: WireguardTable, hosts: Collection[Address]) -> dict[Ad
 
 
 def _is_dead(device: str, router: Address, virtual_ip: str) -> bool:
-    """A router that the kernel does not ask either counts as alive, and so does one that this process may not ask."""
+    """A router counts as alive if the kernel would not probe it either, or if this process is not allowed to."""
     try:
         if int.from_bytes(ask_device(device, HARDWARE_ADDRESS)[:2], sys.byteorder) != _ETHERNET:
             return False
         source = _source_towards(device, router)
-        # A question in the name of the virtual IP would take that address from its holder.
+        # A request from the virtual IP would steal that address from its holder.
         if source == virtual_ip or _answers(device, router, socket.inet_aton(source)):
             return False
     except OSError:
@@ -74,7 +74,7 @@ def _is_dead(device: str, router: Address, virtual_ip: str) -> bool:
 
 
 def _source_towards(device: str, router: Address) -> str:
-    """Return the source for an ARP request. A router that boots may take a request without one for a conflict."""
+    """Return the source for an ARP request. A booting router may mistake a request without one for a conflict."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as chooser:
         if router.version == 4:  # For NDP the kernel chooses.
             chooser.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())

@@ -1,11 +1,11 @@
-"""Tells of which subjects the kernel has notified a change by netlink, in the network namespace of the thread.
+"""Reports which subjects have changed, from netlink notifications in the calling thread's network namespace.
 
-Each subject has a socket of its own, whose filter lets only that subject's messages in. No message is parsed, because
-whoever hears of a change reads the whole subject anew. So a socket needs room for only one message. An overflow says
-the same as that message, and a storm of them costs this process no more than a single one.
+Each subject has its own socket, with a filter that accepts only that subject's messages. Messages are never parsed,
+because the consumer rereads the whole subject after any change. So a socket needs room for only one message. An
+overflow means the same as a message, and a storm of notifications costs this process no more than a single one.
 
-The kernel sends nothing about proxy entries, multicast addresses, WireGuard's keys and peers, the tables of
-`iptables-legacy`, and most sysctls, such as `arp_ignore`, `arp_announce`, `proxy_delay` and `accept_ra`.
+The kernel sends no notifications for proxy entries, multicast addresses, WireGuard's keys and peers, `iptables-legacy`
+tables, or most sysctls, such as `arp_ignore`, `arp_announce`, `proxy_delay` and `accept_ra`.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from collections.abc import Collection, Iterable, Sequence
 from raftstore.system.classic_bpf import Attribute, Bytes, Rule, compile_rules, filter_socket
 from raftstore.wireguard.kernel.state import MARK, number_of
 
-READS_MAX = 32  # So many messages of one subject are read at once. Further ones count as the next news.
+READS_MAX = 32  # This many messages per subject are read at a time. The rest count as the next change.
 
-# These have the names and the numbers of <linux/rtnetlink.h>, <linux/neighbour.h> and <linux/netfilter/nfnetlink.h>.
+# Names and values from <linux/rtnetlink.h>, <linux/neighbour.h> and <linux/netfilter/nfnetlink.h>.
 _NETLINK_NETFILTER = 12
 _NFNLGRP_NFTABLES = 7
 _RTNLGRP_LINK = 1
 _RTNLGRP_NEIGH = 3
 _RTNLGRP_TC = 4
-_RTNLGRP_IFADDR = (5, 9)  # of IPv4 and of IPv6
+_RTNLGRP_IFADDR = (5, 9)  # IPv4 and IPv6
 _RTNLGRP_ROUTE = (7, 11)
 _RTNLGRP_RULE = (8, 19)
 _RTNLGRP_NETCONF = (24, 25)
@@ -43,9 +43,9 @@ _RTM_NEWTFILTER = 44
 _RTM_DELTFILTER = 45
 _RTA_OIF = 4
 _NUD_FAILED = 0x20
-_PROTOCOLS_OF_NO_DAEMON = (2, 3, 4, 9, 16, MARK)  # kernel, boot, static, ra, dhcp, and that of gateways
+_PROTOCOLS_OF_NO_DAEMON = (2, 3, 4, 9, 16, MARK)  # kernel, boot, static, ra, dhcp, and the gateways' own
 
-# Where a message has its fields. Those about links, addresses, neighbours and `tc` name their device at one place.
+# Field offsets. Link, address, neighbour and `tc` messages all have the interface index at the same offset.
 _AT_TYPE = 4
 _AT_PREFIX_LENGTH = 17
 _AT_DEVICE = 20
@@ -58,32 +58,32 @@ _TAKE = 0xFFFF_FFFF
 
 
 class Subject(enum.Enum):
-    """What may have changed. The value names it in a message."""
+    """What may have changed. The value is its name in messages."""
 
-    # Also rules, `forwarding`, `proxy_arp` and `proxy_ndp`. The routes are those of no other subject.
+    # Also rules, `forwarding`, `proxy_arp` and `proxy_ndp`. It covers the routes that belong to no other subject.
     SETUP = "devices, addresses and routes"
     LEARNED_ROUTES = "the routes of routing daemons"  # except default routes
-    # A route through the tunnel or a `tc` filter on it has gone. Or the tunnel or `inner` has changed, and may have
-    # lost routes and proxy entries without a word.
+    # A route through the tunnel or a `tc` filter on it was removed. Or the tunnel or `inner` changed, and may have
+    # silently lost routes and proxy entries.
     TUNNEL = "the routes to clients"
     FILTERS = "tc filters"
     FIREWALL = "nftables"
-    FAILED_NEIGHBOURS = "neighbour entries"  # of `inner`
+    FAILED_NEIGHBOURS = "neighbour entries"  # on `inner`
 
 
 class Notifications:
-    """Listens from the first call of `news` on. No method waits. Only one thread may use this at a time."""
+    """Starts listening at the first call to `news`. No method blocks. Only one thread may use this at a time."""
 
     def __init__(self, subjects: Collection[Subject], tunnel: str, inner: str = "") -> None:
         self._subjects = frozenset(subjects)
         self._devices = (tunnel, inner)
-        self._numbers: list[int] | None = None  # of the devices for which the filters were made
+        self._numbers: list[int] | None = None  # the interface indexes that the filters were built for
         self._sockets: dict[Subject, socket.socket] = {}
-        self.unheard: dict[Subject, str] = {}  # the subjects to which this process cannot listen, with the reasons
+        self.unheard: dict[Subject, str] = {}  # the subjects that this process cannot subscribe to, with the reasons
         weakref.finalize(self, _close_all, self._sockets)
 
     def news(self) -> set[Subject]:
-        """Return the subjects that may have changed since the last call. Those in `unheard` always may have."""
+        """Return the subjects that may have changed since the last call. Those in `unheard` are always included."""
         numbers = [number_of(device) for device in self._devices]
         if numbers != self._numbers:
             self._listen(numbers)
@@ -91,7 +91,7 @@ class Notifications:
         return {subject for subject, listener in self._sockets.items() if _drain(listener)}.union(self.unheard)
 
     def close(self) -> None:
-        """Listen no more, until the next call of `news`."""
+        """Stop listening until the next call to `news`."""
         _close_all(self._sockets)
         self._numbers = None
 
@@ -112,14 +112,14 @@ def _close_all(sockets: dict[Subject, socket.socket]) -> None:
 
 
 def _drain(listener: socket.socket) -> bool:
-    """Empty the socket, and return whether it had a message or has lost one."""
+    """Drain the socket, and return whether it had a message or dropped one."""
     for count in range(READS_MAX):
         try:
             listener.recv(1)
         except BlockingIOError:
             return count > 0
         except OSError as problem:
-            if problem.errno != errno.ENOBUFS:  # Then nothing is known, so anything may have changed.
+            if problem.errno != errno.ENOBUFS:  # The state is unknown, so anything may have changed.
                 break
     return True
 
@@ -129,7 +129,7 @@ def _listener(subject: Subject, tunnel: int, inner: int) -> socket.socket:
     groups, rules, otherwise = _selection(subject, tunnel, inner)
     made = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, family)
     try:
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 0)  # The kernel raises that to its minimum.
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 0)  # The kernel raises this to its minimum.
         filter_socket(made, compile_rules(rules, otherwise))
         made.bind((0, sum(1 << (group - 1) for group in groups)))
     except OSError:
@@ -148,7 +148,7 @@ def _selection(subject: Subject, tunnel: int, inner: int) -> tuple[Sequence[int]
     match subject:
         case Subject.SETUP:
             no_learned = _rules(routes, is_not_learned, _TAKE) + [Rule([_is_of_type(kind)], _DROP) for kind in routes]
-            # An IPv4 route goes without a word when its device, its source or its next hop goes.
+            # An IPv4 route is removed silently along with its device, its source address or its next hop.
             groups = (_RTNLGRP_LINK, *_RTNLGRP_IFADDR, _RTNLGRP_NEXTHOP, *_RTNLGRP_RULE, *_RTNLGRP_NETCONF)
             return (*groups, *_RTNLGRP_ROUTE), no_clients + no_learned, _TAKE
         case Subject.LEARNED_ROUTES:

@@ -1,17 +1,19 @@
-"""Knows the peers of the device and their endpoints, without asking it for all of them each time.
+"""Tracks the device's peers and their endpoints, without dumping all of them on every poll.
 
-WireGuard reports no event, and a dump of thousands of peers costs tens of milliseconds. But WireGuard sends only to
-endpoints that it has authenticated, so its own packets (`message_tap.py`) tell what has changed:
+WireGuard emits no events, and a dump of thousands of peers takes tens of milliseconds. But WireGuard sends only to
+endpoints that it has authenticated, so its outgoing packets (`message_tap.py`) show what has changed:
 
-- A handshake message that it sends tells whose session begins, because the field `mac1` is made with the client's key.
-- A data packet that it sends tells that this session works, and where the client is.
-- A packet that arrives from a new endpoint is only a hint. The peer gets a keepalive, whose destination is the truth.
+- An outgoing handshake message shows whose session is starting, because its `mac1` field is computed from the client's
+  key.
+- An outgoing data packet shows that the session works, and where the client is.
+- An incoming packet from a new endpoint is only a hint. The peer is sent a keepalive, whose destination is
+  authoritative.
 
-**The sweep,** a dump, corrects what that misses: clients on another card, sessions that are older than this process,
-and changes by other programs. Nothing here decides which peers there are. That is always what the last dump has shown,
-and after each change by this process there is a new one.
+**The sweep,** a full dump, catches what this misses: clients on another interface, sessions older than this process,
+and changes by other programs. Nothing here decides which peers exist. That always comes from the last dump, and every
+change by this process triggers a new one.
 
-Without eBPF each look is a dump.
+Without eBPF, every poll is a dump.
 """
 
 from __future__ import annotations
@@ -30,22 +32,23 @@ from raftstore.wireguard.kernel.device import AT_ONCE, HANDSHAKE_EVERY_S, Device
 from raftstore.wireguard.kernel.direct_clients import DirectClients
 from raftstore.wireguard.kernel.message_tap import COOKIE_REPLY, DATA, INITIATION, RESPONSE, MessageTap, TappedMessage
 
-SWEEP_CLIENTS_PER_S = 500  # With more peers than this, the device is not asked each second, so that it costs the same.
-# The longest time between two sweeps. A client's counter must not grow by four initiations, which look like data.
+# With more peers than this, the device is dumped less than once a second, to keep the cost flat.
+SWEEP_CLIENTS_PER_S = 500
+# The longest time between sweeps. A client's counter must not grow by four initiations, which would look like data.
 SWEEP_MAX_S = 13.0
-# With many clients the gateway follows new endpoints less often, so that it costs the same. From so many on, it does so
-# once a second.
+# With many clients, the gateway checks for new endpoints less often, to keep the cost flat. From this many on, it
+# checks once a second.
 WATCH_CLIENTS_PER_S = 2_500
-MACS_PER_S = 50_000  # So many keys are tried on handshakes with new endpoints. Beyond that, the device is asked.
-INDEXES_MAX = 65_536  # If more session indexes come within three minutes, the older ones are forgotten early.
+MACS_PER_S = 50_000  # Keys tried per second on handshakes with new endpoints. Beyond that, the device is dumped.
+INDEXES_MAX = 65_536  # If more session indexes appear within three minutes, the older ones are evicted early.
 
 _MAC1_AT = {INITIATION: 116, RESPONSE: 60}
 _MAC_BYTES = 16
-_SHARED = ""  # in the place of a key, for an index that several clients have chosen
+_SHARED = ""  # replaces the key for an index that several clients have chosen
 
 
 class _Indexes:
-    """The clients by the indexes of their sessions. An entry outlasts its session."""
+    """Maps session indexes to clients. An entry outlives its session."""
 
     def __init__(self) -> None:
         self._new: dict[bytes, str] = {}
@@ -63,24 +66,24 @@ class _Indexes:
 
 
 class PeerWatch:
-    """Watches the peers that `read_peers` returns. All methods block, and belong into the thread of the data path."""
+    """Watches the peers that `read_peers` returns. All methods block, and must run in the data path thread."""
 
     def __init__(self, settings: WireguardTable, read_peers: Callable[[], dict[str, Peer]]) -> None:
         self._settings = settings
         self._read_peers = read_peers
-        self.on_session: Callable[[str], None] = lambda key: None  # It is told of peers that have a session.
-        self.on_cookie: Callable[[], None] = lambda: None  # It is told that WireGuard is overloaded.
+        self.on_session: Callable[[str], None] = lambda key: None  # called for peers that have a session
+        self.on_cookie: Callable[[], None] = lambda: None  # called when WireGuard is under load
         self.direct = DirectClients(settings.address)
         self._device: Device
         self._tap: MessageTap | None = None
-        self._peers: Mapping[str, Peer] = {}  # Others read it, so it is replaced and never changed.
-        self._moved: dict[str, Peer] = {}  # what the tap has told since then
-        self.sweeps = 0  # how often the counters were read. Any thread may ask.
+        self._peers: Mapping[str, Peer] = {}  # Other threads read it, so it is replaced and never mutated.
+        self._moved: dict[str, Peer] = {}  # what the tap has shown since then
+        self.sweeps = 0  # how many times the counters have been read. Any thread may read this.
         self._swept_s = 0.0
-        self._swept_revision: int | None = None  # of the device, or None if the next look must be a sweep
+        self._swept_revision: int | None = None  # the device's revision, or None if the next poll must sweep
         self._has_news = False
-        self._keys_at: dict[str | None, str] = {}  # whose key is tried first for an endpoint
-        self._own_indexes = _Indexes()  # that WireGuard has chosen
+        self._keys_at: dict[str | None, str] = {}  # the key to try first for each endpoint
+        self._own_indexes = _Indexes()  # chosen by our WireGuard
         self._their_indexes = _Indexes()
         self._hinted: set[str] = set()
         self._mac_keys: dict[str, bytes] = {}
@@ -88,27 +91,27 @@ class PeerWatch:
         self._macs_filled_s = 0.0
 
     def open(self, device: Device) -> None:
-        """Begin to watch this device."""
+        """Start watching this device."""
         self.close()
         self._device = device
         self._swept_revision = None
-        with contextlib.suppress(GateError, OSError):  # It works without, and whoever needs eBPF tells that.
+        with contextlib.suppress(GateError, OSError):  # The tap is optional. Parts that need eBPF report the error.
             self._tap = MessageTap(self._settings.outer, self._settings.port)
 
     def close(self) -> None:
-        """Watch no more."""
+        """Stop watching."""
         if self._tap is not None:
             self._tap.close()
             self._tap = None
 
-    # --- what others ask ----------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
     def peers(self, must_sweep: bool = False) -> Mapping[str, Peer]:
-        """Return the peers by key. It is the same object as the last time if nothing is known to have changed.
+        """Return the peers by key. If no change is known, the result is the same object as last time.
 
-        Their counters are those of the last sweep.
+        The counters are from the last sweep.
         """
         self.read()
-        every_s = len(self._device.keys) / SWEEP_CLIENTS_PER_S  # A dump also has the peers that are hidden.
+        every_s = len(self._device.keys) / SWEEP_CLIENTS_PER_S  # A dump includes the hidden peers.
         is_due = must_sweep or every_s <= 1 or time.monotonic() >= self._swept_s + min(every_s, SWEEP_MAX_S)
         if is_due or self._tap is None or self._is_stale():
             self.sweep()
@@ -121,9 +124,9 @@ class PeerWatch:
         return self._swept_revision != self._device.revision
 
     def sweep(self) -> Mapping[str, Peer]:
-        """Ask the device for all peers, and return them."""
+        """Dump all peers, and return them."""
         self.read()
-        self._swept_revision = None  # If this fails, so does the next look.
+        self._swept_revision = None  # If this fails, the next poll sweeps again.
         previous, self._peers = self._peers, self._read_peers()
         self.sweeps += 1
         self._swept_s = time.monotonic()
@@ -149,7 +152,7 @@ class PeerWatch:
             self._keys_at = {peer.endpoint: key for key, peer in self._peers.items()}
 
     def take_news(self) -> bool:
-        """Return whether a client has connected or roamed since this or `peers` was called. Ask it often."""
+        """Return whether a client has connected or roamed since the last call to this or `peers`. Call it often."""
         if self._tap is not None:
             self._follow_hints()
         elif len(self._peers) / WATCH_CLIENTS_PER_S < min(1.0, time.monotonic() - self._swept_s):
@@ -168,12 +171,12 @@ class PeerWatch:
             self.read()
 
     def expect(self, peers: Iterable[Peer]) -> None:
-        """Take note that these peers are about to get handshake initiations at their endpoints."""
+        """Record that these peers are about to be sent handshake initiations at their endpoints."""
         self._keys_at.update((peer.endpoint, peer.key) for peer in peers)
 
-    # --- what the packets tell ----------------------------------------------------------------------------------------
+    # --- captured packets ---------------------------------------------------------------------------------------------
     def read(self) -> None:
-        """Follow the packets that the tap has shown. This runs no program."""
+        """Process the packets that the tap has captured. This runs no commands."""
         if self._tap is None or not (messages := self._tap.messages()):
             return
         for message in messages:
@@ -190,7 +193,7 @@ class PeerWatch:
             self._note_gap()
 
     def _note_gap(self) -> None:
-        """Something has happened that only the device can tell."""
+        """Force a sweep, because something happened that only a dump can show."""
         self._swept_revision = None
         self._has_news = True
 
@@ -242,13 +245,13 @@ class PeerWatch:
         return peer.key if peer is not None and peer.is_connected and peer.endpoint == endpoint else None
 
     def _is_outdated(self, key: str, endpoint: str) -> bool:
-        """Return whether a session with this endpoint would be news. That of a peer which is not watched is none."""
+        """Return whether a session at this endpoint would be a change. For an unwatched peer, it never is."""
         if (peer := self._peer(key)) is None:
             return key != self._device.probe_key and self._is_stale()
         return peer.endpoint != endpoint or not _lasts_until_sweep(peer)
 
     def _recipient(self, kind: int, message: TappedMessage) -> str | None:
-        """Return the key of the peer for which a handshake message is meant, unless the search would take too long."""
+        """Return the key of the peer that a handshake message is for, unless the search would take too long."""
         at = _MAC1_AT[kind]
         covered, mac1 = message.body[:at], message.body[at : at + _MAC_BYTES]
         if time.monotonic() >= self._macs_filled_s + 1:
@@ -271,5 +274,5 @@ class PeerWatch:
 
 
 def _lasts_until_sweep(peer: Peer) -> bool:
-    """Return whether the peer counts as connected until the next sweep, even if nobody notes a newer handshake."""
+    """Return whether the peer counts as connected until the next sweep, even if no newer handshake is recorded."""
     return time.time() + 2 * SWEEP_MAX_S < peer.last_handshake + HANDSHAKE_EVERY_S

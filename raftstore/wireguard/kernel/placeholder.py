@@ -1,10 +1,11 @@
-"""The placeholder, a peer that holds the prefixes of absent clients which lie within another client's network.
+"""The placeholder: a peer that holds the prefixes of absent clients that are nested in another client's network.
 
-WireGuard gives each address to the peer with the longest prefix. A device that has 192.168.0.0/16 and lacks the client
-with 192.168.7.0/24 would send that one's packets to the wrong site, and accept its source from there. Nobody can talk
-to the placeholder, so WireGuard drops both. A client that arrives takes its prefixes from the placeholder.
+WireGuard routes each address to the peer with the longest matching prefix. A device that has 192.168.0.0/16 but not the
+client with 192.168.7.0/24 would send that client's packets to the wrong site, and accept its source addresses from
+there. Nothing can connect as the placeholder, so WireGuard drops both. An arriving client takes its prefixes from the
+placeholder.
 
-`wg` empties a peer's allowed IPs before it sets them. So two keys take turns, and the prefixes move without a gap.
+`wg` clears a peer's allowed IPs before setting them. So two keys alternate, and the prefixes move without a gap.
 """
 
 from __future__ import annotations
@@ -15,16 +16,16 @@ from hashlib import sha256
 
 from raftstore.system.programs import run
 
-# These public keys are digests, so nobody knows their private keys. WireGuard ignores the last bit.
+# These public keys are hashes, so their private keys are unknown. WireGuard ignores the last bit.
 PLACEHOLDER_KEYS = tuple(
     b64encode(sha256(b"raftstore placeholder %d" % n).digest()[:31] + b"\0").decode() for n in (1, 2)
 )
 
 
 def hold_places(tunnel: str, nested: Set[str], leaving: Collection[str] = ()) -> bool:
-    """Give the placeholder those `nested` prefixes that no client has, and return whether anything had to be changed.
+    """Give the placeholder the `nested` prefixes that no client has, and return whether anything changed.
 
-    The clients with the keys in `leaving` count as gone.
+    Clients whose keys are in `leaving` count as already gone.
     """
     rows = (line.partition("\t") for line in run("wg", "show", tunnel, "allowed-ips").splitlines())
     held = {key: set(prefixes.split()) - {"(none)"} for key, _, prefixes in rows if key not in leaving}

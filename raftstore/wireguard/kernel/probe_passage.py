@@ -1,18 +1,18 @@
-"""The way by which probes get through the shut gate of a warm standby.
+"""The passage that lets probes through the closed gate of a warm standby.
 
 | where | what passes until the passage's own deadline |
 |---|---|
-| WireGuard's port on `outer` | packets from and to `PROBE_PORTS` at an address of a gateway that probes this one |
-| the tunnel | packets from and to an address of the probe's peer |
+| WireGuard's port on `outer` | packets to and from `PROBE_PORTS` at an address of a gateway that probes this one |
+| the tunnel | packets to and from an address of the probe peer |
 
-**Why no client's packet passes.** WireGuard accepts a source address only from the peer that has it, and sends to an
-address only through that peer. An address is in the passage only while the probe's peer has it, and leaves before a
-client gets it (`probe_peer.py`). So the tunnel stays shut for all clients, whatever reaches the port.
+**Why no client packet passes.** WireGuard accepts a source address only from the peer that has it, and sends to an
+address only through that peer. An address is in the passage only while the probe peer has it, and is removed before a
+client gets it (`probe_peer.py`). So the tunnel stays closed to all clients, whatever reaches the port.
 
-**Why no client makes a handshake.** Its packets would need both a gateway's own address and a port of the probes. Those
-ports lie above the ones that Linux gives to a socket that asks for any.
+**Why no client completes a handshake.** Its packets would need both a gateway's own address and a probe port. Those
+ports are above Linux's ephemeral port range.
 
-The deadline is never later than the end of the lease. So a dead standby answers no probe either.
+The deadline is never later than the end of the lease, so a dead standby does not answer probes either.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ from raftstore.gate import Passage
 from raftstore.system import bpf
 from raftstore.wireguard.kernel.state import Address
 
-# Probers take these source ports in turn. One comes again when connection tracking has long forgotten it.
+# Probers cycle through these source ports. By the time one is reused, its conntrack entry has long expired.
 PROBE_PORTS = range(0xF000, 0xF400)
-PASSAGE_ADDRESSES_MAX = 64  # in each set. That is more than four probers have, with three addresses each.
+PASSAGE_ADDRESSES_MAX = 64  # per set. That is more than enough for four probers with three addresses each.
 
 _DEADLINE_BYTES = 8
 _PORT_MASK = 0x10000 - len(PROBE_PORTS)
-_KEY = struct.Struct("=4q")  # Some kernels refuse narrow stores, so each four bytes of an address take eight.
-_NO_WORD = -1  # fills the key of an IPv4 address
+_KEY = struct.Struct("=4q")  # Some kernels reject narrow stores, so each four bytes of an address take eight.
+_NO_WORD = -1  # pads the key of an IPv4 address
 _SOURCE_AT = {4: 12, 6: 8}
 _DESTINATION_AT = {4: 16, 6: 24}
 
-# The programs stand before the gate's own check, to which the label `gated` leads.
+# These programs run before the gate's own check, which starts at the label `gated`.
 _IS_IN_TIME = """
         address r1 r2 {passage_deadline}
         address2
         read8 r8 r1
-        jeq r8 0 gated              # So a gateway that serves clients does not read the clock twice.
+        jeq r8 0 gated              # This saves a serving gateway from reading the clock twice.
         call 125
         jltx r0 r8 in_time
         ja gated
@@ -61,7 +61,7 @@ gated:
 
 
 def _has_probe_port(at: int) -> str:
-    """`MATCH_PORT` has left in r7 where the ports begin."""
+    """`MATCH_PORT` has left the offset of the ports in r7."""
     return f"ldhx r0 r7 {at}\n and r0 {_PORT_MASK}\n jne r0 {PROBE_PORTS.start} gated\n"
 
 
@@ -76,7 +76,7 @@ def _has_known_address(at: dict[int, int]) -> str:
 
 
 class AddressSet:
-    """Addresses that the kernel's programs can look up."""
+    """A set of addresses that eBPF programs can look up."""
 
     def __init__(self) -> None:
         self.descriptor = bpf.create_set(_KEY.size, PASSAGE_ADDRESSES_MAX)
@@ -84,7 +84,7 @@ class AddressSet:
         self._addresses: set[Address] = set()
 
     def replace(self, addresses: Iterable[Address]) -> None:
-        """Let the set hold these and no others."""
+        """Replace the contents of the set with these addresses."""
         wanted = set(addresses)
         for address in self._addresses - wanted:
             bpf.remove_from_set(self.descriptor, _key_of(address))
@@ -100,7 +100,7 @@ def _key_of(address: Address) -> bytes:
 
 
 class ProbePassage:
-    """A passage that is closed and knows no address. Attach the gate with `of_port` and `of_tunnel`."""
+    """A passage that starts out closed and empty. Attach the gate with `of_port` and `of_tunnel`."""
 
     def __init__(self) -> None:
         self.probers = AddressSet()

@@ -1,13 +1,13 @@
-"""The peer by which the other gateways probe this one, and the filter that lets it do nothing else.
+"""The peer that other gateways use to probe this one, and the filter that keeps it from doing anything else.
 
-All probers share this one peer, so it needs only one address of each IP version. That is an address of the clients'
-range which `wireguard add` does not choose, so its packets meet the same firewall rules and routes as those of clients.
-A client that has it all the same comes first.
+All probers share this peer, so it needs only one address per IP version. It uses an address in the client range that
+`wireguard add` never picks, so its packets hit the same firewall rules and routes as client packets. If a client has
+that address anyway, the client wins.
 
-The filter stands behind the gate on the tunnel, and looks only at packets from the probe's addresses. The peer has
-these addresses only while the filter is there. Without them it can still make a handshake.
+The filter runs after the gate on the tunnel, and only examines packets from the probe addresses. The peer has these
+addresses only while the filter is in place. Without them, it can still complete a handshake.
 
-The gate of a warm standby passes these addresses (`probe_passage.py`). It does so only while the peer has them.
+The gate of a warm standby lets these addresses through (`probe_passage.py`), but only while the peer has them.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from raftstore.wireguard.kernel.device import Device, Peer, host_network
 from raftstore.wireguard.kernel.probe_passage import ProbePassage
 from raftstore.wireguard.kernel.state import MARK, Address, Link
 
-RETRY_FILTER_S = 30.0  # between two attempts to set a filter that the kernel has refused
-MAGIC = b"raftstore probe "  # begins the datagram that a prober sends itself. To WireGuard it is no message.
-TOKEN_BYTES = 8  # follow it
+RETRY_FILTER_S = 30.0  # between attempts to install a filter that the kernel rejected
+MAGIC = b"raftstore probe "  # starts the datagram that a prober sends to itself. WireGuard ignores it.
+TOKEN_BYTES = 8  # the length of the token after `MAGIC`
 
-_GO_ON = -1  # with the device's next filter
+_GO_ON = -1  # continue with the device's next filter
 _DROP = 2
 _FILTER = ("ingress", "prio", "2", "handle", str(MARK), "protocol", "all", "bpf")
 _UDP_HEADER_BYTES = 8
@@ -42,23 +42,23 @@ log = logging.getLogger("raftstore.gateway")
 
 
 class IpLayout(NamedTuple):
-    """Where the fields of an IP packet are, if it has no options and no extension headers."""
+    """The field offsets of an IP packet without options or extension headers."""
 
     is_version: Bytes
-    is_plain: tuple[Bytes, ...]  # A fragment is not.
+    is_plain: tuple[Bytes, ...]  # false for a fragment
     protocol: int
     source: int
     destination: int
     body: int
-    icmp: int  # the number of that protocol
-    echo_request: int  # its type
+    icmp: int  # the protocol number of ICMP
+    echo_request: int  # the ICMP type
 
     def carries(self, protocol: int) -> list[Bytes]:
         """Return the tests for a plain packet of this protocol."""
         return [self.is_version, Bytes(self.protocol, bytes([protocol])), *self.is_plain]
 
     def is_probe_datagram(self, port: int) -> list[Bytes]:
-        """Return the tests for the datagram that a prober sends itself."""
+        """Return the tests for the datagram that a prober sends to itself."""
         length = _UDP_HEADER_BYTES + len(MAGIC) + TOKEN_BYTES
         port_and_length = Bytes(self.body + 2, port.to_bytes(2) + length.to_bytes(2))
         return [*self.carries(socket.IPPROTO_UDP), port_and_length, Bytes(self.body + _UDP_HEADER_BYTES, MAGIC)]
@@ -73,12 +73,12 @@ LAYOUTS = {
 class Places(NamedTuple):
     """The addresses of a gateway's machine that probes use."""
 
-    outer: Address | None = None  # in the IP version of the virtual IP, if it has such an address
-    inner: tuple[Address, ...] = ()  # the first of each IP version. Those of `outer` stand in for missing ones.
+    outer: Address | None = None  # in the same IP version as the virtual IP, if possible
+    inner: tuple[Address, ...] = ()  # the first of each IP version, falling back to those on `outer`
 
     @classmethod
     def of(cls, settings: WireguardTable, links: Mapping[str, Link]) -> Places:
-        """Choose them among the addresses of these devices."""
+        """Choose them from the addresses of these devices."""
         virtual_ip = ip_address(settings.address) if settings.address else None
         outer, inner = (
             [own.ip for own in links[name].addresses if own.ip != virtual_ip] if name in links else []
@@ -89,18 +89,19 @@ class Places(NamedTuple):
 
 
 class ProbeAdmission(NamedTuple):
-    """What the probe's peer may do."""
+    """What the probe peer is allowed to do."""
 
-    addresses: tuple[Address, ...] = ()  # its own, at most one of each IP version
+    addresses: tuple[Address, ...] = ()  # its own, at most one per IP version
     pinged: frozenset[Address] = frozenset()
-    probers: frozenset[Address] = frozenset()  # the gateways' addresses. It may send its datagram to these.
-    claimed: tuple[Address, ...] = ()  # those of its own for which the gateway answers ARP or NDP on `inner`
+    probers: frozenset[Address] = frozenset()  # the gateways' addresses, which it may send its datagram to
+    claimed: tuple[Address, ...] = ()  # its addresses for which the gateway answers ARP or NDP on `inner`
 
 
 def candidates(settings: WireguardTable) -> list[Address]:
-    """Return an address of each range that the probe can have, unless it is in use.
+    """Return one address per range that the probe peer can have, unless it is in use.
 
-    No client gets the first address of an IPv4 range. In IPv6 that one is the routers', so the last one is taken.
+    No client gets the first address of an IPv4 range. In IPv6 that is the subnet-router anycast address, so the last
+    one is used.
     """
     ranges = map(ip_network, settings.clients)
     return [clients.network_address if clients.version == 4 else clients.broadcast_address for clients in ranges]
@@ -115,31 +116,31 @@ def one_of_each(addresses: Iterable[Address]) -> tuple[Address, ...]:
 
 
 class ProbePeer:
-    """The peer, its routes and its filter. All methods block, and belong into the thread of the data path."""
+    """The probe peer, its routes and its filter. All methods block, and must run in the data path thread."""
 
     def __init__(self, settings: WireguardTable, node_id: str) -> None:
         self._tunnel = settings.device
         self._port = settings.port
         self._node_id = node_id
         self.keys: ProbeKeys
-        self.key: str  # the public one of this peer
+        self.key: str  # this peer's public key
         self._addresses: ClientAddresses
         self._has_gate = True
         self.passage: ProbePassage | None = None  # in the gate, if the gateway can be a warm standby
         self._senders: set[str] = set()
         self._retry_at_s = 0.0
-        self._logged: str | None = None  # why the filter could not be set, as the log has it
+        self._logged: str | None = None  # why the filter could not be installed, as last logged
         # Any thread may read these two. None means that there is no peer.
         self.wanted: ProbeAdmission | None = None
         self.admitted: ProbeAdmission | None = None
 
     def use_key(self, server_key: str) -> None:
-        """Derive the keys from that of the gateways."""
+        """Derive the probe keys from the server key."""
         self.keys = ProbeKeys(server_key)
         self.key = public_key(self.keys.private_key(self._node_id))
 
     def begin(self, device: Device, addresses: ClientAddresses, *, has_gate: bool) -> None:
-        """Begin without a peer and a filter. The caller has removed the routes of a former one."""
+        """Start with no peer and no filter. The caller has already removed the routes of any previous peer."""
         self._let_through((), ())
         device.probe_key = self.key
         device.remove([self.key])
@@ -149,7 +150,7 @@ class ProbePeer:
         self._remove_filter()
 
     def admit(self, wanted: ProbeAdmission | None) -> None:
-        """Set the peer anew. If this fails, `restore` tries again."""
+        """Recreate the peer. If this fails, `restore` retries."""
         self.wanted = wanted
         self._senders = set() if wanted is None else set(map(str, (*wanted.addresses, *wanted.probers)))
         self._let_through((), ())
@@ -164,14 +165,14 @@ class ProbePeer:
             self.passage.probe_addresses.replace(addresses)
 
     def yield_to(self, clients: Iterable[Peer]) -> None:
-        """Leave if one of these clients, which are about to come, has an address of the probe."""
+        """Remove the peer if one of these arriving clients has a probe address."""
         ours = {host_network(str(address)) for address in self.addresses}
         if ours and any(not ours.isdisjoint(client.allowed_ips) for client in clients):
             self.admit(None)
 
     @property
     def addresses(self) -> tuple[Address, ...]:
-        """The addresses that the peer has now."""
+        """The peer's current addresses."""
         admitted = self.admitted
         return () if admitted is None else admitted.addresses
 
@@ -180,7 +181,7 @@ class ProbePeer:
         return sender.rpartition(":")[0].strip("[]") in self._senders
 
     def restore(self, peer: Peer | None, routed: Collection[str], claimed: Collection[str]) -> list[str]:
-        """Mend what differs from the kernel's state, which the caller has read. Returns what had to be changed."""
+        """Fix any difference from the kernel state that the caller has read. Returns what was changed."""
         admitted = self.admitted
         if admitted is not None and not self._is_in_kernel(admitted, peer, routed, claimed):
             self.admit(self.wanted)
@@ -190,7 +191,7 @@ class ProbePeer:
         return []
 
     def is_retry_due(self) -> bool:
-        """Return whether `restore` would try again what `admit` could not do. Any thread may ask."""
+        """Return whether `restore` would retry what `admit` could not do. Any thread may call this."""
         admitted = self.admitted
         return admitted != self.wanted and (admitted is None or time.monotonic() >= self._retry_at_s)
 
@@ -205,7 +206,7 @@ class ProbePeer:
         return not own or self._bytecode(admitted) in run("tc", "filter", "show", "dev", self._tunnel, "ingress")
 
     def _add(self, admission: ProbeAdmission) -> None:
-        self.admitted = admission  # From here on there is something to remove.
+        self.admitted = admission  # From here on, there is something to clean up.
         allowed = ",".join(host_network(str(address)) for address in admission.addresses)
         run("wg", "set", self._tunnel, "peer", self.key, "allowed-ips", allowed)
         self._change_routes("prepend", admission, ignore=error_texts.ENTRY_EXISTS)
@@ -234,7 +235,7 @@ class ProbePeer:
         self._retry_at_s = time.monotonic() + RETRY_FILTER_S
         program = ("direct-action", "bytecode", self._bytecode(admission))
         try:
-            if not self._has_gate:  # Otherwise the qdisc is the gate's, and whoever removes it must be noticed.
+            if not self._has_gate:  # Otherwise the gate owns the qdisc, and must notice if it is removed.
                 run("tc", "qdisc", "add", "dev", self._tunnel, "clsact", ignore=error_texts.ANY_ERROR)
             run("tc", "filter", "replace", "dev", self._tunnel, *_FILTER, *program)
         except CommandError as problem:

@@ -1,7 +1,8 @@
-"""Takes all that a gateway has set up out of the kernel again, except its gate. The gateway must have ended.
+"""Removes everything that a gateway has set up in the kernel, except its gate. The gateway must have exited.
 
-Only what bears the gateway's marks goes. Each step is planned from what the kernel has, so a later call finishes an
-interrupted one. Sysctls can bear no mark, so `install` notes their values beforehand with `current_sysctls`.
+Only state with the gateway's marks is removed. Each step is planned from the kernel's current state, so a later call
+finishes an interrupted one. Sysctls cannot be marked, so `install` records their values beforehand with
+`current_sysctls`.
 """
 
 from __future__ import annotations
@@ -18,14 +19,15 @@ from raftstore.wireguard.kernel.fallback_routes import has_fallback_routes, remo
 from raftstore.wireguard.kernel.inspection import ALIAS
 from raftstore.wireguard.kernel.warm_routes import has_warm_rules, remove_warm_rules
 
-# What a gateway writes, by the last part of the name.
+# The values that a gateway writes, by the last component of the sysctl name.
 _SET_TO = {"arp_ignore": 1, "arp_announce": 2, "proxy_delay": 0, "proxy_ndp": 1, "accept_ra": 2, "send_redirects": 0}
 
 
 def removal_steps(settings: WireguardTable, node_id: str, previous_sysctls: Mapping[str, int]) -> Iterator[PlannedStep]:
-    """Yield the steps. The device goes first, and takes its peers, addresses and routes along.
+    """Yield the steps. The device is deleted first, and with it its peers, addresses and routes.
 
-    So no client can pass when the rules and the NAT go. What another gateway on this machine needs too stays.
+    No client can therefore get through while the rules and NAT are being removed. Anything that another gateway on this
+    machine also needs is kept.
     """
     links = kernel.links()
     ours = [link.name for link in links.values() if link.alias == ALIAS + node_id]
@@ -49,19 +51,19 @@ def removal_steps(settings: WireguardTable, node_id: str, previous_sysctls: Mapp
 
 
 def current_sysctls(settings: WireguardTable) -> dict[str, int]:
-    """Return the values of the sysctls that a gateway may change, by their paths below /proc/sys/net."""
+    """Return the values of the sysctls that a gateway may change, by path under /proc/sys/net."""
     inner = settings.inner
     names = [*kernel.settings_like("ipv4/conf/*/arp_ignore"), "ipv4/conf/all/arp_announce"]
-    names += [f"ipv4/conf/{device}/arp_announce" for device in (settings.outer, inner)]  # Released gateways set these.
+    names += [f"ipv4/conf/{device}/arp_announce" for device in (settings.outer, inner)]  # Older releases set these.
     names += [f"ipv{version}/neigh/{inner}/proxy_delay" for version in (4, 6)]
     names += [f"ipv6/conf/{device}/proxy_ndp" for device in (inner, "all")]
-    names += ["ipv4/conf/all/send_redirects"]  # The kernel's WireGuard clears it whenever a device comes up.
+    names += ["ipv4/conf/all/send_redirects"]  # Kernel WireGuard clears it whenever a device comes up.
     names += kernel.settings_like("ipv6/conf/*/accept_ra")
     return {name: value for name in names if (value := kernel.setting(name)) is not None}
 
 
 def _restoring_steps(previous: Mapping[str, int]) -> Iterator[PlannedStep]:
-    """Yield the steps that give sysctls their former values. One that somebody else has changed since stays."""
+    """Yield the steps that restore the previous sysctl values. Any that others have changed since are left alone."""
     for name, value in previous.items():
         now = kernel.setting(name)
         if now is not None and now == _SET_TO.get(name.rpartition("/")[2]) != value:

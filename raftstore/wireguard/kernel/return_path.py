@@ -1,9 +1,9 @@
-"""Notices that inside hosts have no route to a range of clients.
+"""Detects that inside hosts have no route to a client range.
 
-A range that is no part of the inner network needs a route on its router, which the gateway cannot see. So it listens on
-the tunnel until the first answer from an inside host proves the route. Clients that send nothing prove nothing.
+A range outside the inner network needs a route on that network's router, which the gateway cannot see. So it listens on
+the tunnel until the first reply from an inside host proves that the route exists. Idle clients prove nothing.
 
-With `masquerade` the hosts answer the gateway, so no range needs a route.
+With `masquerade`, the hosts reply to the gateway, so no range needs a route.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.state import Address, Network
 
-UNANSWERED_POLLS = 3  # At so many looks, a second apart, clients must have sent something before the gateway warns.
-PACKETS_PER_POLL_MAX = 1_000  # So many packets are read at one look.
+UNANSWERED_POLLS = 3  # Clients must have sent packets in this many polls, a second apart, before the gateway warns.
+PACKETS_PER_POLL_MAX = 1_000  # The most packets read in one poll.
 
 _ALL_PROTOCOLS = 3
 _SOL_PACKET = 263
@@ -35,20 +35,20 @@ class ReturnPathWatch:
 
     def __init__(self, settings: WireguardTable) -> None:
         need_route = [] if settings.masquerade else inspection.ranges_outside(settings)
-        self._unanswered = dict.fromkeys(need_route, 0)  # looks for each unproven range
+        self._unanswered = dict.fromkeys(need_route, 0)  # unanswered polls for each unproven range
         self._inner = settings.inner
         self._inner_networks = inspection.inner_networks(settings)
         own = [ip_network(address.ip) for link in kernel.links().values() for address in link.addresses]
-        self._no_hosts = [*own, *map(ip_network, settings.clients)]  # Their answers need no route.
+        self._no_hosts = [*own, *map(ip_network, settings.clients)]  # Replies from these need no route.
         self._socket: socket.socket | None = None
         if self._unanswered:
             self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
             self._socket.bind((settings.device, _ALL_PROTOCOLS))
 
     def poll(self, behind_clients: Collection[Network], probes: Collection[Address] = ()) -> None:
-        """Read what has passed the tunnel since the last look. Hosts in `behind_clients` are no inside hosts.
+        """Read the tunnel's packets since the last poll. Hosts in `behind_clients` are not inside hosts.
 
-        An answer to one of `probes` proves the route. Their silence proves nothing, because most need no answer.
+        A reply to one of `probes` proves the route. A missing one proves nothing, because most probes need no reply.
         """
         if self._socket is None:
             return
@@ -60,7 +60,7 @@ class ReturnPathWatch:
             if self._is_inside_host(host) and not any(host in network for network in behind_clients):
                 (answered if is_to_client else asking).update(n for n in self._unanswered if client in n)
         _, missed = struct.unpack("II", self._socket.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8))
-        counted = set() if missed else asking  # The answers may be among the packets that were missed.
+        counted = set() if missed else asking  # The replies may be among the dropped packets.
         self._unanswered = {n: polls + (n in counted) for n, polls in self._unanswered.items() if n not in answered}
         if not self._unanswered:
             self.close()
@@ -71,7 +71,7 @@ class ReturnPathWatch:
         return not host.is_global or any(host in network for network in self._inner_networks)
 
     def findings(self) -> list[Finding]:
-        """Return the ranges whose clients send to inside hosts in vain. Any thread may ask."""
+        """Report the ranges whose clients get no replies from inside hosts. Any thread may call this."""
         problem = "clients in {} get no replies from inside hosts, and that range is not part of the network on {}"
         return [
             Finding(Severity.WARNS, problem.format(clients, self._inner), inspection.route_remedy(clients))
@@ -80,15 +80,15 @@ class ReturnPathWatch:
         ]
 
     def close(self) -> None:
-        """Listen no more."""
+        """Stop listening."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None
 
 
 def _packets(listener: socket.socket) -> Iterator[tuple[bool, Address, Address]]:
-    """Yield for each packet that waits whether it goes to a client, the client's address, and the other one."""
-    with contextlib.suppress(OSError):  # There is no more, or the device is down.
+    """Yield for each queued packet whether it is for a client, the client's address, and the other address."""
+    with contextlib.suppress(OSError):  # The socket is empty, or the device is down.
         for _ in range(PACKETS_PER_POLL_MAX):
             header, (_, protocol, direction, *_) = listener.recvfrom(_HEADER_BYTES)
             if (layout := _ADDRESSES.get(protocol)) and len(header) >= layout.size:

@@ -1,8 +1,8 @@
-"""Reads the kernel's routes, in the network namespace of the thread, at a cost that suits a router with a full table.
+"""Reads the kernel's routes in the calling thread's network namespace, cheaply enough for a full BGP table.
 
 The routes come straight from netlink, because `ip` and its JSON take seconds for 200,000 of them. Routes that differ
-only in their destination's address form a group, which is parsed once. A large table is kept until the kernel
-notifies a change.
+only in their destination address form a group, which is parsed once. A large table is cached until the kernel reports a
+change.
 """
 
 from __future__ import annotations
@@ -25,15 +25,16 @@ from raftstore.wireguard.kernel.netlink import ATTRIBUTE, aligned, dump, read_at
 from raftstore.wireguard.kernel.notifications import Notifications, Subject
 from raftstore.wireguard.kernel.state import Network
 
-KEPT_ROUTES_MIN = 500  # So many routes, with those to clients, are read again only after a change.
-MANY_ROUTES = 5_000  # A machine with so many routes of its own is not asked for them again within `REUSE_S`.
-REUSE_S = 30.0  # A gateway with many routes notices a changed one so much later.
-# A routing daemon changes a full table all the time. For that alone, so many routes a second are read on average.
+KEPT_ROUTES_MIN = 500  # A table of this many routes, including client routes, is cached until it changes.
+MANY_ROUTES = 5_000  # On a machine with this many routes of its own, they are not reread within `REUSE_S`.
+REUSE_S = 30.0  # A gateway with many routes notices a change up to this much later.
+# A routing daemon changes a full table constantly. Such changes alone cause this many routes per second to be read, on
+# average.
 LEARNED_ROUTES_PER_S = 1_000
 OUTLINE_ROUTES = 2_000
-FALLBACK_METRICS = range(820_000_000, 830_000_000)  # by which gateways know their routes of `fallback_routes.py`
+FALLBACK_METRICS = range(820_000_000, 830_000_000)  # identify the routes of `fallback_routes.py`
 
-# These have the names and the numbers of <linux/rtnetlink.h>.
+# Names and values from <linux/rtnetlink.h>.
 _RTM_GETROUTE = 26
 _RTM_F_CLONED = 0x200
 _RTNH_F_DEAD = 1
@@ -64,18 +65,18 @@ class NextHop(NamedTuple):
 
 
 class KernelRoute(NamedTuple):
-    """An entry of a routing table."""
+    """A routing table entry."""
 
     table: int
     destination: Network
     metric: int
     source: str | None
-    next_hops: tuple[NextHop, ...]  # There are none if the route does not forward, as a local one or a blackhole.
+    next_hops: tuple[NextHop, ...]  # empty if the route does not forward, such as a local or blackhole route
     is_kept: bool  # whether it has the protocol in `KEPT`
 
 
 class _RouteGroup(NamedTuple):
-    """Routes that differ only in the address of their destination."""
+    """Routes that differ only in their destination address."""
 
     first: KernelRoute
     addresses: list[bytes]  # sorted
@@ -84,7 +85,7 @@ class _RouteGroup(NamedTuple):
         return self.first._replace(destination=_network(address, self.first.destination.prefixlen))
 
     def overlapping(self, network: Network) -> range:
-        """Return the places in `addresses` of the routes that lie in this network, or in which it lies."""
+        """Return the indexes into `addresses` of the routes that are inside this network or contain it."""
         own = self.first.destination
         if network.version != own.version:
             return range(0)
@@ -93,7 +94,7 @@ class _RouteGroup(NamedTuple):
 
 
 class Routes:
-    """The routes of one IP version at one moment. To iterate over them costs microseconds for each."""
+    """A snapshot of the routes of one IP version. Iterating costs microseconds per route."""
 
     def __init__(self, groups: list[_RouteGroup]) -> None:
         self.groups = groups
@@ -108,13 +109,14 @@ class Routes:
         return (group.route(address) for group in self.groups for address in group.addresses)
 
     def where(self, is_wanted: Callable[[KernelRoute], bool]) -> Routes:
-        """Return the routes that pass a test, which must not depend on the address of the destination."""
+        """Return the routes that pass a test, which must not depend on the destination address."""
         return Routes([group for group in self.groups if is_wanted(group.first)])
 
     def outline(self) -> list[KernelRoute]:
         """Return all routes, or about `OUTLINE_ROUTES` if there are more.
 
-        The groups take turns. So each router, device and table is there, and so are the default route and the LANs.
+        The groups are sampled round-robin, so every router, device and table is included, as are the default route and
+        the LANs.
         """
         found: list[KernelRoute] = []
         groups = self.groups
@@ -126,7 +128,7 @@ class Routes:
         return found
 
     def overlapping(self, networks: Collection[Network], *, of_each_group: int | None = None) -> Iterator[KernelRoute]:
-        """Yield for each network the routes that lie in it or in which it lies. `of_each_group` limits their number."""
+        """Yield the routes that are inside or contain each network. `of_each_group` limits their number."""
         for group in self.groups:
             for network in networks:
                 for place in islice(group.overlapping(network), of_each_group):
@@ -134,17 +136,17 @@ class Routes:
 
 
 class _KeptRoutes:
-    """The routes of a large table, and the notifications that have outdated them. Any thread may use this."""
+    """The cached routes of a large table, and the notifications that invalidate them. Any thread may use this."""
 
     def __init__(self, version: int, tunnel: str, routes: Routes) -> None:
         self._version = version
         self._tunnel = tunnel
         self._lock = threading.Lock()
-        # Their first answer names both subjects, which covers a change since `routes` were read.
+        # The first call to `news` returns both subjects, which covers any change since `routes` was read.
         self._notifications = Notifications((Subject.SETUP, Subject.LEARNED_ROUTES), tunnel)
         self._news: set[Subject] = set()
         self.routes = routes
-        self._read_s = time.monotonic()  # when the last reading has begun
+        self._read_s = time.monotonic()  # when the last read started
 
     def reused_until_s(self, subject: Subject) -> float:
         count = len(self.routes)
@@ -166,10 +168,10 @@ _kept: dict[tuple[bytes, int, str], _KeptRoutes] = {}  # by namespace, IP versio
 
 
 def machine_routes(version: int, tunnel: str) -> Routes:
-    """Return the routes of all tables, except those through the device `tunnel`, which has one for each client.
+    """Return the routes in all tables, except those through `tunnel`, which has one per client.
 
-    The gateways' fallback routes are left out too. If there are `MANY_ROUTES`, a change may be missing until the time
-    that `reused_until_s` tells.
+    The gateways' fallback routes are omitted too. With `MANY_ROUTES` or more, a change may not show until the time that
+    `reused_until_s` returns.
     """
     key = (_namespace(), version, tunnel)
     if kept := _kept.get(key):
@@ -182,12 +184,12 @@ def machine_routes(version: int, tunnel: str) -> Routes:
 
 
 def reused_until_s(tunnel: str, subject: Subject) -> float:
-    """Return from when on `machine_routes` shows a change of this subject that was made by now. This never waits."""
+    """Return when `machine_routes` will reflect a change that was just made to this subject. This never blocks."""
     return max((kept.reused_until_s(subject) for kept in _kept_here(tunnel)), default=0.0)
 
 
 def count_kept(tunnel: str) -> int:
-    """Return how many routes `machine_routes` has found last in large tables. This never waits."""
+    """Return how many routes `machine_routes` has cached from large tables. This never blocks."""
     return sum(len(kept.routes) for kept in _kept_here(tunnel))
 
 
@@ -202,12 +204,12 @@ def _without_ours(routes: Routes, tunnel: str) -> Routes:
 
 
 def table_routes(version: int, table: int) -> Routes:
-    """Return the routes that one table has now. The size of other tables costs nothing."""
+    """Return the current routes of one table. The size of other tables does not affect the cost."""
     return _parse(version, _dump(version, table)).where(lambda route: route.table == table)
 
 
 def _namespace() -> bytes:
-    """Return what tells this network namespace from others. Before Linux 5.14 only its inode does."""
+    """Return an identifier for this network namespace. Before Linux 5.14, only its inode is available."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as made, contextlib.suppress(OSError):
         return made.getsockopt(socket.SOL_SOCKET, _SO_NETNS_COOKIE, 8)
     return os.readlink(b"/proc/thread-self/ns/net")
@@ -215,7 +217,7 @@ def _namespace() -> bytes:
 
 # --- netlink ----------------------------------------------------------------------------------------------------------
 def _dump(version: int, table: int | None = None) -> dict[bytes, list[bytes]]:
-    """Ask the kernel, and return the destinations' addresses by what is left of their messages without them."""
+    """Dump the routes, and return their destination addresses grouped by the rest of each message."""
     request = _ROUTE.pack(_FAMILIES[version], 0, 0, 0, 0)
     if table is not None:
         request += ATTRIBUTE.pack(ATTRIBUTE.size + _NUMBER.size, _RTA_TABLE) + _NUMBER.pack(table)
@@ -228,7 +230,7 @@ def _dump(version: int, table: int | None = None) -> dict[bytes, list[bytes]]:
 
 
 def _group(messages: Iterable[bytes], address_bytes: int) -> dict[bytes, list[bytes]]:
-    """Take each message's destination out of it. This loop must be quick."""
+    """Cut the destination out of each message. This is a hot loop."""
     found: dict[bytes, list[bytes]] = defaultdict(list)
     destination = ATTRIBUTE.pack(ATTRIBUTE.size + address_bytes, _RTA_DST)
     for message in messages:
@@ -279,7 +281,7 @@ def _next_hops(attributes: Mapping[int, bytes], flags: int, devices: Mapping[int
 
 
 def _router(attributes: Mapping[int, bytes]) -> str | None:
-    """A router of the other IP version follows two bytes for its family. Other families mean nothing here."""
+    """A next hop of the other IP version follows a two-byte address family. Other families are ignored."""
     packed = attributes.get(_RTA_GATEWAY) or attributes.get(_RTA_VIA, b"")[2:]
     return str(ip_address(packed)) if len(packed) in _ADDRESS_BYTES.values() else None
 

@@ -1,8 +1,9 @@
-"""Gives what WireGuard sends the virtual IP as its source, because a client behind NAT hears no other address.
+"""Makes the virtual IP the source of WireGuard's packets, because a client's NAT drops any other source.
 
-A rule sends the UDP packets from WireGuard's port to a routing table of the gateway's own. That has copies of the
-machine's routes, each with the virtual IP as its source. A route is the gateway's if it is in one of `SOURCE_TABLES`
-and has this source. A rule is the gateway's if it leads exactly these packets to one of those tables.
+A policy rule sends UDP packets from WireGuard's port to the gateway's own routing table. That table holds copies of the
+machine's routes, each with the virtual IP as its source. A route belongs to the gateway if it is in one of
+`SOURCE_TABLES` and has this source. A rule belongs to the gateway if it sends exactly these packets to one of those
+tables.
 """
 
 from __future__ import annotations
@@ -22,17 +23,17 @@ from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.routes import KernelRoute, NextHop, machine_routes, table_routes
 from raftstore.wireguard.kernel.state import KEPT, LOCAL_TABLE, MAIN_TABLE, Network, RoutingRule
 
-SOURCE_TABLES = range(5182, 5198)  # The gateway takes the first one that nobody else uses.
+SOURCE_TABLES = range(5182, 5198)  # The gateway takes the first one that is not otherwise in use.
 RULE_PRIORITY = 5182
-FIRST_PRIORITY = 1  # The rule moves here if another one takes WireGuard's packets away.
-COPIED_ROUTES_MAX = 1_000  # Of more routes, those for the LANs and for the largest networks are copied.
-PROBES_MAX = 16  # for how many of the routes the kernel is asked which source it chooses
+FIRST_PRIORITY = 1  # The rule moves here if another rule diverts WireGuard's packets.
+COPIED_ROUTES_MAX = 1_000  # If there are more routes, those for the LANs and the largest networks are copied.
+PROBES_MAX = 16  # how many routes to verify by asking the kernel which source it picks
 
-_FAR_AWAY = {4: "192.0.2.1", 6: "2001:db8::1"}  # These stand for the Internet. Nothing is sent to them.
+_FAR_AWAY = {4: "192.0.2.1", 6: "2001:db8::1"}  # These represent the Internet. Nothing is sent to them.
 
 
 class SourceRoutes:
-    """The routing table and the rule for what leaves from `port`. Only `restore` changes something."""
+    """The routing table and the rule for packets sent from `port`. Only `restore` changes anything."""
 
     def __init__(self, outer: str, tunnel: str, address: str, port: int) -> None:
         self._outer = outer
@@ -42,11 +43,11 @@ class SourceRoutes:
         self._version = ip_address(address).version
 
     def restore(self) -> list[str]:
-        """Make the table and the rule what they should be, and return what had to be changed."""
+        """Reconcile the table and the rule, and return what was changed."""
         rules = kernel.rules(self._version)
         table = self._free_table(rules)
         if table is None:
-            return []  # `findings` tells.
+            return []  # `findings` reports this.
         previous = self._our_routes()
         current = self._set_routes(self._copies(table), previous)
         changed = [] if current == previous else ["the routes for handshake initiations"]
@@ -57,7 +58,7 @@ class SourceRoutes:
         return changed
 
     def findings(self) -> list[Finding]:
-        """Return why some clients would hear no handshake initiation. Before the first `restore`, less is known."""
+        """Return why handshake initiations would not reach some clients. This is incomplete before `restore`."""
         rules = kernel.rules(self._version)
         table = self._free_table(rules)
         if table is None:
@@ -77,7 +78,7 @@ class SourceRoutes:
         return []
 
     def is_of_old_release(self) -> bool:
-        """Return whether the rule was left by the release that marked nothing as its own."""
+        """Return whether the rule was left by the release that did not mark its state."""
         return any(self._is_our_rule(rule) and not rule.is_kept for rule in kernel.rules(self._version))
 
     def _consequence(self) -> str:
@@ -102,8 +103,8 @@ class SourceRoutes:
     def _copies(self, table: int) -> list[KernelRoute]:
         """Return the routes that our table should have, one for each destination.
 
-        Clients are behind `outer`, so its routes win, in whichever table they are. Those of other devices count only
-        where `outer` has none, as on a machine whose default route leads through the inner network.
+        Clients are behind `outer`, so its routes win, whichever table they are in. Routes through other devices count
+        only where `outer` has none, as on a machine whose default route goes through the inner network.
         """
         routes = machine_routes(self._version, self._tunnel).where(self._is_foreign_route).outline()
         own = {self._source, *(str(r.destination.network_address) for r in routes if r.table == LOCAL_TABLE)}
@@ -121,15 +122,15 @@ class SourceRoutes:
         return sorted(best.values(), key=_importance)[:COPIED_ROUTES_MAX]
 
     def _copy(self, route: KernelRoute, hop: NextHop, table: int, own: Collection[str]) -> KernelRoute:
-        """The kernel refuses an `onlink` router that is one of the machine's `own` addresses. It stands for none."""
+        """Copy a route, dropping a next hop that is one of the machine's `own` addresses, which `onlink` rejects."""
         way = hop._replace(router=None) if hop.router in own else hop
         return route._replace(table=table, source=self._source, next_hops=(way,), is_kept=True)
 
     def _set_routes(self, wanted: list[KernelRoute], current: set[KernelRoute]) -> set[KernelRoute]:
-        """Add before removing, so that no packet finds the table empty. Returns the routes that we have then.
+        """Add before removing, so that no packet finds the table empty. Returns our resulting routes.
 
-        A copy that the kernel refuses is left out, because one odd route must not stop the gateway. `findings` tells if
-        that matters.
+        A copy that the kernel rejects is skipped, because one odd route must not stop the gateway. `findings` reports
+        it if it matters.
         """
         places = {_place(route) for route in wanted}
         lines = [f"route replace {_place(r)} {_way(r)} {KEPT}" for r in wanted if r not in current]
@@ -151,17 +152,17 @@ class SourceRoutes:
         kernel.ip_batch(self._version, lines)
         return ["the rule for handshake initiations"] if lines else []
 
-    # --- what the kernel makes of it ----------------------------------------------------------------------------------
+    # --- verifying with the kernel ------------------------------------------------------------------------------------
     def _misrouted(self, copies: Iterable[KernelRoute]) -> str | None:
-        """Ask the kernel, and return an address to which WireGuard's packets would not go from the virtual IP."""
+        """Return a destination for which the kernel would not use the virtual IP as WireGuard's source, or None."""
         networks = (copy.destination for copy in copies if not copy.destination.is_link_local)
         widest = nsmallest(PROBES_MAX, networks, key=lambda network: (network.prefixlen, int(network.network_address)))
         places = [self._sample(network) for network in widest]
         questions = "\n".join(f"route get {place} {_selector(self._port)}" for place in places)
-        # A place without a route is an error for `ip`. Here it is an answer, so every message is ignored.
+        # `ip` treats a missing route as an error. Here that is a valid result, so all errors are ignored.
         said = run("ip", "-Numeric", "-json", "-force", "-batch", "-", text=questions, ignore=error_texts.ANY_ERROR)
         answers = [answer for line in said.splitlines() if line.endswith("]") for answer in json.loads(line)]
-        # An answer with a type is for an address of this machine, or for a broadcast.
+        # A result with a type is for a local or broadcast address.
         right = {answer["dst"] for answer in answers if answer.get("prefsrc") == self._source or "type" in answer}
         return next((place for place in places if place not in right), None)
 
@@ -170,14 +171,14 @@ class SourceRoutes:
 
 
 class NoSourceRoutes:
-    """Takes the place of `SourceRoutes` where there is no virtual IP, so that WireGuard uses the machine's address."""
+    """Replaces `SourceRoutes` when there is no virtual IP, so that WireGuard uses the machine's own address."""
 
     def restore(self) -> list[str]:
         """Change nothing."""
         return []
 
     def findings(self) -> list[Finding]:
-        """Return nothing, because the machine's own routes are the operator's matter."""
+        """Return nothing, because the machine's own routes are the operator's responsibility."""
         return []
 
     def is_of_old_release(self) -> bool:
@@ -193,9 +194,10 @@ def source_routes_of(settings: WireguardTable) -> SourceRoutes | NoSourceRoutes:
 
 
 def stale_lines(settings: WireguardTable, version: int, ports_of_others: Collection[int]) -> list[str]:
-    """Return the commands of `ip` that remove the rules and routes of another port or virtual IP than in `settings`.
+    """Return the `ip` commands that remove the rules and routes for a port or virtual IP that is not in `settings`.
 
-    What belongs to the gateways with `ports_of_others` stays. The rules go last, because they lead to the routes.
+    Those of the gateways with `ports_of_others` are kept. The rules are removed last, because they are how the routes
+    are found.
     """
     source = ip_address(settings.address) if settings.address else None
     needed_port = settings.port if source is not None and source.version == version else None
@@ -239,7 +241,7 @@ def _rule_words(port: int, priority: int, table: int) -> str:
 
 
 def _coverage(networks: Iterable[Network]) -> Callable[[Network], bool]:
-    """Return a test of whether one of these networks covers another one. Its cost does not grow with their number."""
+    """Return a test for whether any of these networks covers a given one. Its cost is independent of their number."""
     known = {(int(network.netmask), int(network.network_address)) for network in networks}
     masks = {mask for mask, _ in known}
 
@@ -251,13 +253,13 @@ def _coverage(networks: Iterable[Network]) -> Callable[[Network], bool]:
 
 
 def _importance(route: KernelRoute) -> tuple[bool, int]:
-    """The default route and the LANs come first, and then the largest networks."""
+    """Sort the default route and the LANs first, then the largest networks."""
     length = route.destination.prefixlen
     return length > 0 and route.next_hops[0].router is not None, length
 
 
 def _place(route: KernelRoute) -> str:
-    """Return the words by which `ip` finds a route."""
+    """Return the `ip` arguments that identify a route."""
     return f"{route.destination} table {route.table} metric {route.metric}"
 
 

@@ -1,6 +1,6 @@
-"""Reads the kernel's devices, rules and settings as typed values, in the network namespace of the thread.
+"""Reads the kernel's devices, rules and sysctls as typed values, in the calling thread's network namespace.
 
-`ip -Numeric` prints numbers in place of the names that files in /etc may give to tables and protocols.
+`ip -Numeric` prints numbers instead of the table and protocol names that files in /etc may define.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from raftstore.wireguard.kernel.netlink import dump, read_attributes
 Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
-MARK = 82  # the number by which a gateway knows its own proxy entries, forwarding switches and rules
+MARK = 82  # identifies a gateway's own proxy entries, forwarding sysctls and rules
 MAIN_TABLE = 254
 LOCAL_TABLE = 255
 EVERYWHERE: dict[int, Network] = {4: ip_network("0.0.0.0/0"), 6: ip_network("::/0")}
-# systemd-networkd removes all routes and rules that it does not know, except those with this protocol.
+# systemd-networkd removes all routes and rules that it does not manage, except those with this protocol.
 KEPT = "protocol kernel"
 
 SETTINGS = Path("/proc/sys/net")
@@ -48,22 +48,23 @@ _IFLA_LINKINFO = 18
 _IFLA_IFALIAS = 20
 _INFO_KIND = 1
 _INFO_SLAVE_KIND = 4
-_LINK = struct.Struct("=4xi8x")  # ifinfomsg: the number of the device
-_RULE_DETAILS = {"priority", "protocol", "iif_detached", "sport_mask"}  # They do not tell one rule from another.
+_LINK = struct.Struct("=4xi8x")  # ifinfomsg: the interface index
+# These do not distinguish one rule from another.
+_RULE_DETAILS = {"priority", "protocol", "iif_detached", "sport_mask"}
 
 
 class Link(NamedTuple):
     """A network device."""
 
     name: str
-    number: int  # A device that was made anew has another one.
-    kind: str  # such as "wireguard", "tun" or "veth". It is empty for a network card.
+    number: int  # the interface index, which changes when a device is recreated
+    kind: str  # such as "wireguard", "tun" or "veth". It is empty for a physical NIC.
     alias: str
     mtu: int
     is_up: bool
     has_arp: bool
-    is_port: bool  # of a bridge or a bond. Then its packets count as those of that device.
-    addresses: tuple[IPv4Interface | IPv6Interface, ...]  # without the link-local ones, which the kernel gives
+    is_port: bool  # of a bridge or a bond, in which case its packets count as the master's
+    addresses: tuple[IPv4Interface | IPv6Interface, ...]  # excluding the IPv6 link-local ones, which the kernel assigns
 
 
 class _Details(NamedTuple):
@@ -73,7 +74,7 @@ class _Details(NamedTuple):
 
 
 class RoutingRule(NamedTuple):
-    """A rule of policy routing."""
+    """A policy routing rule."""
 
     priority: int
     fields: dict[str, Any]  # its selectors and its action, as `ip` names them
@@ -81,13 +82,13 @@ class RoutingRule(NamedTuple):
 
 
 def links() -> dict[str, Link]:
-    """Return all network devices by their names."""
+    """Return all network devices by name."""
     found = {}
     entries = ip_json("address", "show")
     by_number = _details()
     for entry in entries:
         if (details := by_number.get(entry["ifindex"])) is None:
-            continue  # It has just gone.
+            continue  # It was just removed.
         addresses = (ip_interface(f"{info['local']}/{info['prefixlen']}") for info in entry["addr_info"])
         found[entry["ifname"]] = Link(
             name=entry["ifname"],
@@ -104,9 +105,9 @@ def links() -> dict[str, Link]:
 
 
 def _details() -> dict[int, _Details]:
-    """Return them by the number of each device.
+    """Return the details of each device by interface index.
 
-    `ip -details` tells them too. But that of Ubuntu 24.04 crashes at a VXLAN device under newer kernels.
+    `ip -details` shows them too, but the version in Ubuntu 24.04 crashes on a VXLAN device under newer kernels.
     """
     found = {}
     try:
@@ -122,7 +123,7 @@ def _details() -> dict[int, _Details]:
 
 
 def number_of(device: str) -> int:
-    """Return the number of a device, or 0 if there is none of this name."""
+    """Return the interface index of a device, or 0 if it does not exist."""
     try:
         return socket.if_nametoindex(device)
     except OSError:
@@ -130,7 +131,7 @@ def number_of(device: str) -> int:
 
 
 def has_link(device: str) -> bool:
-    """Return whether the device is up and its cable is connected. This takes microseconds."""
+    """Return whether the device is up and has a carrier. This takes microseconds."""
     try:
         flags = int.from_bytes(ask_device(device, FLAGS)[:2], "little")
     except OSError:  # There is no such device.
@@ -139,7 +140,7 @@ def has_link(device: str) -> bool:
 
 
 def rules(version: int) -> list[RoutingRule]:
-    """Return the rules of policy routing for this IP version."""
+    """Return the policy routing rules for this IP version."""
     return [
         RoutingRule(
             priority=entry["priority"],
@@ -153,22 +154,22 @@ def rules(version: int) -> list[RoutingRule]:
 def ip_json(*words: str, ignore: Sequence[str] = ()) -> list[dict[str, Any]]:
     """Return the entries that `ip` lists."""
     said = run("ip", "-Numeric", "-json", *words, ignore=ignore)
-    return orjson.loads(said) if said.rstrip().endswith("]") else []  # After an error the list is not closed.
+    return orjson.loads(said) if said.rstrip().endswith("]") else []  # After an error, the JSON is incomplete.
 
 
 def ip_batch(version: int, lines: Iterable[str], ignore: Sequence[str] = ()) -> None:
-    """Let `ip` make these changes in their order, and stop at the first that fails."""
+    """Apply these `ip` commands in order, stopping at the first failure."""
     if text := "\n".join(lines):
         run("ip", f"-{version}", *(["-force"] if ignore else []), "-batch", "-", text=text, ignore=ignore)
 
 
 def ip_versions() -> tuple[int, ...]:
-    """Return the IP versions that the kernel has."""
+    """Return the IP versions that the kernel supports."""
     return (4, 6) if (SETTINGS / "ipv6").exists() else (4,)
 
 
 def setting(name: str) -> int | None:
-    """Return a sysctl by its path below /proc/sys/net, or None if there is none."""
+    """Return a sysctl by its path under /proc/sys/net, or None if it does not exist."""
     try:
         return int((SETTINGS / name).read_text())
     except FileNotFoundError:
@@ -181,10 +182,10 @@ def settings_like(pattern: str) -> list[str]:
 
 
 def ensure_setting(name: str, value: int) -> list[str]:
-    """Set a sysctl unless it has this value. Returns a list with its name if it was changed."""
+    """Set a sysctl unless it already has this value. Returns a list with its path if it was changed."""
     path = SETTINGS / name
     try:
-        if setting(name) == value:  # It may be read-only, and right already.
+        if setting(name) == value:  # It may be read-only and already correct.
             return []
         path.write_text(str(value))
     except FileNotFoundError:

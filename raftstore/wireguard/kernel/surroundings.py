@@ -1,4 +1,4 @@
-"""What a gateway's machine reaches without the tunnel, and which clients would take that away from it."""
+"""What a gateway's machine reaches outside the tunnel, and which clients would cut it off from that."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ from raftstore.wireguard.kernel.device import Peer
 from raftstore.wireguard.kernel.routes import KernelRoute, Routes, machine_routes
 from raftstore.wireguard.kernel.state import MAIN_TABLE, Address, Network
 
-ROUTERS_MAX = 256  # No client may cover a router. Of more routers, those for the largest networks count.
-DESTINATIONS_MAX = 16  # Of more routes by way of one router, those for the largest networks count.
+ROUTERS_MAX = 256  # No client may cover a router. If there are more, those for the largest networks count.
+DESTINATIONS_MAX = 16  # If one router has more routes, those for the largest networks count.
 
 
 @dataclass(frozen=True)
 class Topology:
-    """The machine's networks and routes at one moment, without those of the tunnel. The default knows none."""
+    """A snapshot of the machine's networks and routes, excluding the tunnel's. The default instance is empty."""
 
     has_ipv6: bool = True  # whether the tunnel can carry it
     lans: Mapping[Network, str] = field(default_factory=dict)  # with their devices
-    # Of all tables, with the destinations of their routes
+    # From all tables, with the destinations of their routes
     routers: Mapping[Address, list[Network]] = field(default_factory=dict)
     routes: Mapping[int, Routes] = field(default_factory=dict)  # by IP version
     without_neighbours: Collection[tuple[str, int]] = ()  # devices and IP versions
 
     @classmethod
     def read(cls, tunnel: str) -> Topology:
-        """Ask the kernel. This blocks, and raises CommandError if that fails."""
+        """Read it from the kernel. This blocks, and raises CommandError on failure."""
         links = kernel.links()
         device = links.pop(tunnel, None)
         without_neighbours: set[tuple[str, int]] = set()
@@ -50,15 +50,15 @@ class Topology:
         )
 
     def has_neighbours(self, device: str, version: int) -> bool:
-        """Return false for a device without ARP or NDP, such as one of PPP. It sends all to its other end."""
+        """Return false for a device without ARP or NDP, such as a PPP link, which sends everything to its far end."""
         return (device, version) not in self.without_neighbours
 
     def routes_in(self, network: Network) -> Iterator[KernelRoute]:
-        """Yield routes of the main table that lie in this network, at least one for each next hop."""
+        """Yield main-table routes inside this network, at least one for each next hop."""
         return (route for route in self._overlapping(network) if kernel.covers(network, route.destination))
 
     def route_to(self, network: Network) -> KernelRoute | None:
-        """Return the route of the main table that the kernel prefers among those that cover all of this network."""
+        """Return the main-table route that the kernel prefers among those that cover this whole network."""
         covering = (route for route in self._overlapping(network) if kernel.covers(route.destination, network))
         return min(covering, key=lambda route: (-route.destination.prefixlen, route.metric), default=None)
 
@@ -77,17 +77,17 @@ def _routers(routes: list[KernelRoute]) -> dict[Address, list[Network]]:
 
 
 class Surroundings:
-    """Judges clients for a machine. `named` are the cluster's own hosts, and `sites` those of the shared table."""
+    """Checks clients against a machine. `named` are the cluster's own hosts, and `sites` those in the shared table."""
 
     def __init__(self, settings: WireguardTable, machine: Topology, named: Mapping[Address, str], sites: Sites) -> None:
         self.machine = machine
-        self.hosts = HostsInUse(named, machine.routers).owners(sites)  # whose each address in use is
+        self.hosts = HostsInUse(named, machine.routers).owners(sites)  # the owner of each address in use
         self._ranges = [ip_network(text) for text in settings.clients]
         self._virtual_ip = settings.address
         self._by_text = {str(host): whose for host, whose in self.hosts.items()}
 
     def refusal(self, peer: Peer) -> str | None:
-        """Return why this gateway cannot begin to serve a client, or None."""
+        """Return why this gateway cannot start serving a client, or None."""
         for network in map(ip_network, sorted(peer.networks)):
             if why := self.objection(network):
                 return f"the network {network} behind the client {why}; add the client again without it"
@@ -97,12 +97,12 @@ class Surroundings:
         return None
 
     def covers_a_host(self, peer: Peer) -> bool:
-        """Return whether a client has the address of a node or a router. Only this ends a service that has begun."""
+        """Return whether a client covers a node or a router. Only this removes a client that is already served."""
         networks = map(ip_network, peer.networks)
         return not peer.addresses.isdisjoint(self._by_text) or any(h in n for n in networks for h in self.hosts)
 
     def objection(self, network: Network) -> str | None:
-        """Return why this network cannot lie behind a client of this gateway, or None."""
+        """Return why this network cannot be behind a client of this gateway, or None."""
         return next(self._objections(network), None)
 
     def _objections(self, network: Network) -> Iterator[str]:
@@ -110,7 +110,7 @@ class Surroundings:
             yield problem
         if network.version == 6 and not self.machine.has_ipv6:
             yield f"needs a kernel with IPv6, and a tunnel with an MTU of at least {IPV6_MTU_MIN}"
-        if not self._is_for_clients(network):  # The clients' ranges are free, although they are a part of a LAN.
+        if not self._is_for_clients(network):  # The client ranges are allowed, even though they are part of a LAN.
             lans = self.machine.lans.items()
             yield from (f"overlaps {lan} on {device}" for lan, device in lans if network.overlaps(lan))
         yield from (f"contains {host}, which is {whose}" for host, whose in self.hosts.items() if host in network)
@@ -119,7 +119,7 @@ class Surroundings:
                 yield f"contains {route.destination}, which this machine reaches through {route.next_hops[0].device}"
 
     def _leads_to_gateways(self, route: KernelRoute) -> bool:
-        """Such a route is for the time in which another gateway serves the client. So is one that leads nowhere."""
+        """Return whether the route is meant for times when another gateway serves the client, as a blackhole is too."""
         return self._is_for_clients(route.destination) or all(
             hop.router is not None and (hop.router == self._virtual_ip or self._is_for_clients(ip_network(hop.router)))
             for hop in route.next_hops

@@ -1,10 +1,10 @@
-"""The gateways' own addresses in the tunnel, at which clients find a DNS server, for example.
+"""The gateways' own addresses inside the tunnel, where clients can reach a DNS server, for example.
 
-All gateways have them at the same time, so whichever serves a client answers. They stand on the WireGuard device with
-the metric `MARK`, by which a later process knows them from those that an operator has added.
+All gateways have them at the same time, so whichever one serves a client answers. They are assigned to the WireGuard
+device with metric `MARK`, which lets a later process distinguish them from addresses that an operator added.
 
-No gateway claims them on a LAN. The kernel answers NDP only on the device that has the address, and is told to do the
-same for ARP.
+No gateway claims them on a LAN. The kernel answers NDP only on the device that has the address, and is configured to do
+the same for ARP.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from raftstore.wireguard.kernel.state import MARK
 
 
 def restore_tunnel_addresses(settings: WireguardTable) -> list[str]:
-    """Give the device the addresses in `tunnel_addresses` and take former ones away. Returns what had to be changed.
+    """Assign `tunnel_addresses` to the device, and remove stale ones. Returns what was changed.
 
-    The device must have its alias by now, because one with an address and no alias counts as another program's.
+    The device must already have its alias, because one with an address and no alias counts as another program's.
     """
     tunnel = settings.device
     wanted = settings.tunnel_addresses

@@ -1,9 +1,9 @@
-"""The routes to the clients of a warm standby, which stand in a routing table of their own.
+"""The routes to a warm standby's clients, which are kept in a separate routing table.
 
-No rule leads to that table. So these routes carry nothing, and the machine reaches the clients by way of their gateway.
-At a takeover one rule makes them all count. Afterwards they move into the main table, and the rule goes again.
+No rule points to that table, so these routes carry no traffic, and the machine reaches the clients via their gateway.
+During a takeover, a single rule activates them all. They then move to the main table, and the rule is removed.
 
-The table's number follows from that of the tunnel, which takes the routes along when it goes.
+The table number is derived from the tunnel's interface index. Deleting the tunnel deletes the routes.
 """
 
 from __future__ import annotations
@@ -21,33 +21,33 @@ WARM_PRIORITY = MARK - 2  # before the rules that limit forwarding
 
 
 class WarmRoutes:
-    """The table of the device `tunnel`. All methods block."""
+    """The warm routing table for `tunnel`. All methods block."""
 
     def __init__(self, tunnel: str) -> None:
         self._tunnel = tunnel
         self._table = _table_of(socket.if_nametoindex(tunnel))
-        self._versions: list[int] | None = None  # that have policy routing
+        self._versions: list[int] | None = None  # the IP versions that have policy routing
         self.addresses: set[str] = set()  # that may have a route here
         self.is_active = False  # whether there may be a rule
 
     def adopt(self) -> set[str]:
-        """Take over what an earlier process has left, and return the addresses whose routes carry nothing."""
+        """Adopt what a previous process left behind, and return the addresses whose routes are inactive."""
         self.addresses = self.routed()
         self.is_active = any(table == self._table for _, table in _rules())
         remove_warm_rules(())
         return set() if self.is_active else set(self.addresses)
 
     def routed(self) -> set[str]:
-        """Ask the kernel which addresses have a route here."""
+        """Return the addresses that have a route in this table."""
         routes = kernel.ip_json("route", "show", "table", "all", "dev", self._tunnel)
         return {route["dst"] for route in routes if route.get("table") == str(self._table)}
 
     def carries(self, table: str | None) -> bool:
-        """Return whether this is its number, as `ip` prints it, and its routes count."""
+        """Return whether `table`, as printed by `ip`, is this table and is active."""
         return self.is_active and table == str(self._table)
 
     def adding(self, addresses: Iterable[str]) -> list[str]:
-        """Return the commands that add these routes. Without policy routing there would be only the main table."""
+        """Return the commands that add these routes. Without policy routing they would land in the main table."""
         if self._versions is None:
             self._versions = [version for version in kernel.ip_versions() if kernel.rules(version)]
         possible = [address for address in addresses if _version_of(address) in self._versions]
@@ -55,27 +55,27 @@ class WarmRoutes:
         return [f"route replace {self._route(address)}" for address in possible]
 
     def removing(self, addresses: Iterable[str]) -> list[str]:
-        """Return the commands that remove these routes. The caller takes them out of `addresses` afterwards."""
+        """Return the commands that remove these routes. The caller then removes them from `addresses`."""
         return [f"route del {self._route(address)}" for address in addresses if address in self.addresses]
 
     def _route(self, address: str) -> str:
         return f"{address} dev {self._tunnel} table {self._table} {KEPT}"
 
     def activate(self) -> None:
-        """Let all routes count."""
+        """Activate all routes."""
         self.is_active = True
         for version in set(map(_version_of, self.addresses)):
             kernel.ip_batch(version, [f"rule add {_rule(self._table)}"], error_texts.ENTRY_EXISTS)
 
     def deactivate(self) -> None:
-        """Let no route count any more."""
+        """Deactivate all routes."""
         if self.is_active:
             remove_warm_rules([self._tunnel])
             self.is_active = False
 
 
 def has_warm_rules(tunnels: Collection[str]) -> bool:
-    """Return whether the gateway with these devices has left a rule, or one whose device has gone."""
+    """Return whether a rule was left by the gateway with these devices, or by one whose device is gone."""
     return bool(_rules_except_of_others(tunnels))
 
 

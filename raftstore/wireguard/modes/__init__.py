@@ -1,1 +1,1 @@
-"""What WireGuard does for each mode. Begin at `sides.py`. The rules of the modes are in `raftstore/gateway/modes/`."""
+"""The WireGuard side of each mode. Start with `sides.py`. The mode rules are in `raftstore/gateway/modes/`."""

@@ -1,4 +1,4 @@
-"""Runs the program that `raftstore run --announce` names. `raftstore/gateway/modes/floating.py` decides when."""
+"""Runs the `raftstore run --announce` program. `raftstore/gateway/modes/floating.py` decides when."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ REPETITION = "RAFTSTORE_ANNOUNCE_REPETITION"
 async def run_announce_program(
     path: str, address: str, node_id: str, epoch: int, *, is_repetition: bool = False
 ) -> None:
-    """Return when the program has moved the address here, or raise CommandError. To cancel this kills the program.
+    """Return once the program has moved the address here, or raise CommandError. Canceling kills the program.
 
-    What it prints goes where the node's log goes, and never into the status, because it may hold a cloud's secrets.
+    Its output goes to the node's log and never into the status, because it may contain cloud secrets.
     """
     environment = {**os.environ, REPETITION: "1" if is_repetition else "0"}
     try:

@@ -1,8 +1,8 @@
-"""The data path of the mode `balanced`, which also tells what it hears of the clients that it does not serve.
+"""The data path for `balanced` mode, which also reports what it sees of the clients that it does not serve.
 
-WireGuard reports no event, so a completed handshake is found only by asking the device for all its peers. That is worth
-it after a packet from a stranger, which is any sender but a served client. Since anybody can send those, the asking has
-a budget of time.
+WireGuard emits no events, so the only way to find a completed handshake is to dump all peers. That is worthwhile after
+a packet from an unknown sender, meaning anyone but a served client. Since anyone can send such packets, the dumps have
+a time budget.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ from raftstore.wireguard.kernel.findings import Finding
 from raftstore.wireguard.kernel.senders import AGAIN_MS, SenderWatch, without_senders
 from raftstore.wireguard.modes.balanced_device import StandbyDevice, standby_peer
 
-ASKING_SHARE = 0.2  # of the time, at most, the device is asked for handshakes and told whom to call
-ASKING_BURST_S = 0.5  # So much of that time can be saved up, so that a client is fetched without a pause.
-ASK_EVERY_S = 2.0  # even if nothing was heard
-ASK_UNHEARD_EVERY_S = 0.25  # if nothing can be heard, because there is no eBPF
-EXPECT_S = 1.5 * AGAIN_MS / 1_000  # After a stranger's packet, the one that completes a handshake may not be shown.
+ASKING_SHARE = 0.2  # the largest share of time spent polling the device for handshakes and initiating them
+ASKING_BURST_S = 0.5  # This much of that time can be saved up, so that a client is fetched without delay.
+ASK_EVERY_S = 2.0  # even if no sender was seen
+ASK_UNHEARD_EVERY_S = 0.25  # if senders cannot be seen, because there is no eBPF
+# After an unknown sender's packet, the one that completes its handshake may not be captured.
+EXPECT_S = 1.5 * AGAIN_MS / 1_000
 
 
 class BalancedPath(KernelPath):
@@ -41,18 +42,18 @@ class BalancedPath(KernelPath):
         self._ask_at_s = 0.0  # at the latest
         self._expect_until_s = 0.0
         self._table: Mapping[str, bytes] = {}
-        self._read: dict[bytes, Peer | None] = {}  # the standby peer for each entry, or None if that is damaged
-        self._blanks: dict[str, Peer] = {}  # the standby peers by their keys
+        self._read: dict[bytes, Peer | None] = {}  # the standby peer for each entry, or None if it is corrupt
+        self._blanks: dict[str, Peer] = {}  # the standby peers by key
         self._session_ids: dict[str, str] = {}  # by key
-        self._proofs: dict[str, str] = {}  # that `listen` has not told yet, by key
+        self._proofs: dict[str, str] = {}  # not yet returned by `listen`, by key
 
     def _make_device(self, key: str) -> StandbyDevice:
         return StandbyDevice(self._settings.device, key=key, port=self._settings.port)
 
     def open(self, gate: Gate | None) -> None:
-        """Set everything up, and listen on the outer device. Without eBPF the mode works slowly, and warns."""
+        """Set everything up, and listen on `outer`. Without eBPF, the mode reacts slowly and warns."""
         super().open(gate)
-        self._table = {}  # The file may hold another key now, for which other entries are sound.
+        self._table = {}  # The key file may have changed, which changes which entries are valid.
         self._read = {}
         try:
             self._watch = SenderWatch(self._settings.outer, self._settings.port)
@@ -63,18 +64,18 @@ class BalancedPath(KernelPath):
             raise NotReadyYet(f"cannot listen on {self._settings.outer}: {problem.strerror}") from None
 
     def close(self) -> None:
-        """Also listen no more."""
+        """Also stop listening."""
         super().close()
         if self._watch is not None:
             self._watch.close()
             self._watch = None
 
     def findings(self) -> list[Finding]:
-        """Also tell if senders cannot be heard."""
+        """Also report if senders cannot be detected."""
         return super().findings() + self._watch_findings
 
     def listen(self, clients: Mapping[str, bytes]) -> Heard:
-        """Keep the standby peers in step with these entries, and return the new handshakes and the strangers."""
+        """Sync the standby peers with these entries, and return the new handshakes and the unknown senders."""
         senders = set() if self._watch is None else self._watch.senders()
         senders = {sender for sender in senders if not self.probe_peer.is_prober(sender)}
         if senders.difference(self.device.connected_from):
@@ -88,7 +89,7 @@ class BalancedPath(KernelPath):
         return Heard(proofs, senders.difference(self.device.connected_from))
 
     def begin_rounds(self, handshakes: Iterable[tuple[str, str]]) -> None:
-        """Send handshake initiations to these sessions' clients at these endpoints. `listen` repeats them."""
+        """Send handshake initiations to these sessions' clients at these endpoints. `listen` retries them."""
         for session_id, remote in handshakes:
             blank = self._read.get(self._table.get(session_id, b""))
             if blank is not None and blank.key not in self._proofs and (endpoint := usable_endpoint(remote)):
@@ -107,7 +108,7 @@ class BalancedPath(KernelPath):
     def _blank(self, entry: bytes) -> Peer | None:
         try:
             return standby_peer(self.entries.read(entry).peer)
-        except CommandError:  # The client's owner says what is wrong when it tries to serve it.
+        except CommandError:  # The client's owner reports the error when it tries to serve it.
             return None
 
     def _attend_if_due(self) -> None:
@@ -117,7 +118,7 @@ class BalancedPath(KernelPath):
             return
         try:
             self.check_devices()
-        except NotReadyYet:  # The gateway finds that at its next look, and opens the data path anew.
+        except NotReadyYet:  # The gateway notices at its next poll, and reopens the data path.
             return
         with self._budget.spending():
             proofs, to_initiate = self.device.attend(self._blanks, self.handshakes.waiting)
@@ -127,7 +128,7 @@ class BalancedPath(KernelPath):
 
 
 class _Budget:
-    """A token bucket of seconds. Work that has begun is finished, and what it has overdrawn is paid back afterwards."""
+    """A token bucket of seconds. Started work always finishes, and any overdraft is paid back afterward."""
 
     def __init__(self) -> None:
         self._left_s = ASKING_BURST_S

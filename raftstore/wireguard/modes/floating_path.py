@@ -1,12 +1,13 @@
-"""The data path of the mode `floating`, which can hold the clients of another gateway as *warm peers*.
+"""The data path for `floating` mode, which can hold another gateway's clients as *warm peers*.
 
-A warm peer has all that a served client has: keys, allowed IPs, endpoint, proxy entries and routes. It differs in this:
+A warm peer has everything that a served client has: keys, allowed IPs, endpoint, proxy entries and routes. The
+differences are:
 
-- It has no keepalive and gets no call, so WireGuard has no cause to send to it.
-- Its routes carry nothing (`warm_routes.py`). Networks behind it are routed only at the switch.
-- `peers` hides it, so that nobody takes it for a client that is served here.
+- It has no keepalive and gets no handshake initiation, so WireGuard has no reason to send to it.
+- Its routes are inactive (`warm_routes.py`). Networks behind it are routed only at the switchover.
+- `peers` hides it, so that it is not mistaken for a client that is served here.
 
-Nothing here keeps its packets from passing. The gate does, and `raftstore/gateway/standby.py` has the argument.
+Nothing here blocks its packets. The gate does, and `raftstore/gateway/standby.py` has the safety argument.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from raftstore.wireguard.kernel.probe_passage import ProbePassage
 
 
 class WarmDevice(Device):
-    """Looks like a `Device` without the peers in `warm`. It tells `note_damage` of those that are missing or differ."""
+    """Looks like a `Device` without the peers in `warm`. It calls `note_damage` for any that are missing or differ."""
 
     def __init__(
         self, name: str, warm: Mapping[str, Peer], note_damage: Callable[[str], None], *, key: str, port: int
@@ -35,7 +36,7 @@ class WarmDevice(Device):
         self._note_damage = note_damage
 
     def peers(self) -> dict[str, Peer]:
-        """Ask the device for the peers that are not warm."""
+        """Return the peers that are not warm."""
         peers = super().peers()
         for key, wanted in self._warm.items():
             found = peers.pop(key, None)
@@ -45,13 +46,13 @@ class WarmDevice(Device):
 
 
 class FloatingPath(KernelPath):
-    """A data path with warm peers. All methods block, as those of `KernelPath` do, unless they say otherwise."""
+    """A data path with warm peers. As in `KernelPath`, all methods block unless documented otherwise."""
 
     def __init__(self, settings: WireguardTable, node_id: str, make_virtual_ip: Callable[[], OuterAddress]) -> None:
         super().__init__(settings, node_id, make_virtual_ip)
-        self._warm: dict[str, Peer] = {}  # by key, from before each is set until it is removed or served
+        self._warm: dict[str, Peer] = {}  # by key, from before each is added until it is removed or served
         self._damaged: set[str] = set()
-        self._unreported: deque[str] = deque()  # those of them that `damaged` has yet to return
+        self._unreported: deque[str] = deque()  # the ones that `damaged` has not returned yet
 
     def _make_device(self, key: str) -> WarmDevice:
         return WarmDevice(self._settings.device, self._warm, self._note_damage, key=key, port=self._settings.port)
@@ -63,30 +64,30 @@ class FloatingPath(KernelPath):
         super().open(gate)
 
     def is_intact(self, gate: Gate | None) -> bool:
-        """Also remove the warm peers if the gate is not whole, because it may be long until that is mended."""
+        """Also remove the warm peers if the gate is not intact, because it may take a long time to be fixed."""
         if super().is_intact(gate):
             return True
         if self._warm:
             self._unreported.extend(self._warm)
-            with contextlib.suppress(CommandError):  # The standby removes them too, and tells if that fails.
+            with contextlib.suppress(CommandError):  # The standby removes them too, and reports any failure.
                 self.cool_peers(list(self._warm))
         return False
 
     # --- standing by --------------------------------------------------------------------------------------------------
     def warm_peers(self, peers: list[Peer]) -> None:
-        """Set these peers as warm ones. Those that are warm already only get their endpoints."""
+        """Configure these peers as warm peers. Those that are already warm only get their endpoints updated."""
         self.check_devices()
         addresses = addresses_of(peer for peer in peers if peer.key not in self._warm)
         self._make_room(peers)
         silent = [replace(peer, keepalive=0) for peer in peers]
         self._warm.update((peer.key, peer) for peer in silent)
-        self.addresses.prepare(addresses)  # first, because a later process knows warm peers by their routes
+        self.addresses.prepare(addresses)  # first, because a later process recognizes warm peers by their routes
         revision = self.device.revision
         self.device.update(silent)
-        self.device.revision = revision  # What `peers` returns is the same, so a client that roams causes no dump.
+        self.device.revision = revision  # The result of `peers` is unchanged, so roaming causes no dump.
 
     def cool_peers(self, keys: Collection[str]) -> None:
-        """Remove the warm peers with these keys. Unknown ones do no harm."""
+        """Remove the warm peers with these keys. Unknown keys are ignored."""
         if peers := [self._warm[key] for key in keys if key in self._warm]:
             self.remove_peers(peers)
         for peer in peers:
@@ -108,12 +109,12 @@ class FloatingPath(KernelPath):
             self._unreported.append(key)
 
     def damaged(self) -> list[str]:
-        """Return the keys of the warm peers that must be set anew, each once. Another thread may ask."""
+        """Return the keys of the warm peers that must be recreated, each once. Another thread may call this."""
         return [self._unreported.popleft() for _ in range(len(self._unreported))]
 
-    # --- the switch ---------------------------------------------------------------------------------------------------
+    # --- the switchover -----------------------------------------------------------------------------------------------
     def switch(self, staying: Collection[Peer]) -> None:
-        """Show all warm peers from now on, and let the routes of those that stay carry packets."""
+        """Stop hiding the warm peers, and activate the routes of those that stay."""
         self._warm.clear()
         self._damaged.clear()
         self.device.revision += 1
@@ -128,16 +129,16 @@ class FloatingPath(KernelPath):
             self._claim_networks(networks_of(staying))
 
     def initiate_warmed(self, peers: Collection[Peer]) -> None:
-        """Call these peers, which have stayed. Those without an endpoint only get their keepalive."""
+        """Initiate handshakes with these peers, which stayed. Those without an endpoint only get their keepalive."""
         self.check_devices()
         there = [peer for peer in peers if peer.key in self.device.keys]
         self.handshakes.ask(there, announces=True)
         self.device.update(peer for peer in there if peer.keepalive and not peer.endpoint)
 
     def settle(self, peers: list[Peer]) -> bool:
-        """Move the routes of these peers into the main table, and send their gratuitous ARP, which may have got lost.
+        """Move the routes of these peers to the main table, and resend their gratuitous ARP in case it was lost.
 
-        Returns False, and does nothing, while calls are waiting.
+        Returns False, and does nothing, while handshakes are queued.
         """
         if self.handshakes.waiting:
             return False

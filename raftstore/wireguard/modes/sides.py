@@ -1,6 +1,7 @@
-"""WireGuard's side of each mode: who answers for the virtual IP, and what the mode's rules need of the machine.
+"""The WireGuard side of each mode: who answers for the virtual IP, and what the mode's rules need from the machine.
 
-The rules themselves know no VPN. They stand in `raftstore/gateway/modes/mode.py` and the files that it names.
+The rules themselves are independent of the VPN. They are in `raftstore/gateway/modes/mode.py` and the files that it
+names.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ ANNOUNCE_EVERY_MIN_MS = 1_000
 
 
 class SharedSide:
-    """WireGuard's side of the mode `shared`, from which the others derive."""
+    """The WireGuard side of `shared` mode, and the base class of the others."""
 
-    reports_dialled_endpoints: ClassVar[bool] = False  # whether a dialled endpoint counts as the client's for a moment
+    reports_dialled_endpoints: ClassVar[bool] = False  # whether a dialled endpoint briefly counts as the client's
 
     def __init__(self, settings: WireguardTable) -> None:
         self._settings = settings
@@ -43,16 +44,16 @@ class SharedSide:
         return Mode(context)
 
     def make_data_path(self, node_id: str, thread: Executor) -> KernelPath:
-        """Return the data path, all of whose methods run in this thread. This is called once."""
+        """Return the data path, whose methods all run in `thread`. This is called once."""
         return KernelPath(self._settings, node_id, self.make_virtual_ip)
 
     def make_virtual_ip(self) -> OuterAddress:
-        """Return the virtual IP. This is called in the data path's thread, whenever that is set up."""
+        """Return the virtual IP. This is called in the data path thread, each time the data path is set up."""
         return SharedIp(self._settings.outer, self._settings.address)
 
 
 class FloatingSide(SharedSide):
-    """WireGuard's side of the mode `floating`. `program` moves the address where ARP and NDP cannot."""
+    """The WireGuard side of `floating` mode. `program` moves the address where ARP and NDP cannot."""
 
     def __init__(self, settings: WireguardTable, node_id: str, program: str | None) -> None:
         super().__init__(settings)
@@ -69,7 +70,7 @@ class FloatingSide(SharedSide):
         return self._rules
 
     def _schedule(self) -> AnnounceSchedule:
-        """The settings are for a program. ARP and NDP take no time, and nobody limits them."""
+        """The settings apply only to a program. ARP and NDP are instant, and are not rate-limited."""
         if self._program is None:
             return USUAL_SCHEDULE
         every_ms = self._settings.announce_every_ms and max(self._settings.announce_every_ms, ANNOUNCE_EVERY_MIN_MS)
@@ -80,7 +81,7 @@ class FloatingSide(SharedSide):
         return FloatingPath(self._settings, node_id, self.make_virtual_ip)
 
     def make_virtual_ip(self) -> VirtualIp:
-        """Return a virtual IP that is answered for while this gateway holds it."""
+        """Return a virtual IP that answers ARP or NDP while this gateway holds it."""
         self._virtual_ip = FloatingIp(
             self._settings.outer,
             self._settings.address,
@@ -100,10 +101,10 @@ class FloatingSide(SharedSide):
 
 
 class BalancedSide(SharedSide):
-    """WireGuard's side of the mode `balanced`. It is the `ListeningPath` that the rules need."""
+    """The WireGuard side of `balanced` mode. It is the `ListeningPath` that the rules need."""
 
-    # A dialled client answers to the virtual IP, and so perhaps to another gateway. That one takes the answer as a hint
-    # only if the cluster knows the endpoint.
+    # A dialled client replies to the virtual IP, and so possibly to another gateway. That gateway treats the reply as a
+    # hint only if the cluster knows the endpoint.
     reports_dialled_endpoints = True
 
     def __init__(self, settings: WireguardTable) -> None:
@@ -125,19 +126,19 @@ class BalancedSide(SharedSide):
         return self._path
 
     def make_virtual_ip(self) -> OuterAddress:
-        """Return a virtual IP for which nobody answers, because routes lead to it."""
+        """Return a virtual IP without ARP or NDP replies, because it is reached by routing."""
         settings = self._settings
         return VirtualIp(settings.outer, settings.address) if settings.address else _OwnAddress()
 
     async def listen(self) -> Heard:
         """Return the new handshakes, and the senders other than the clients that have a session here."""
-        if not self._context.knows_data_path():  # Nor the table, so the standby peers of an earlier process stay.
+        if not self._context.knows_data_path():  # Nor the table, so keep a previous process's standby peers.
             return Heard({}, ())
         clients = self._context.clients()
         return await asyncio.get_running_loop().run_in_executor(self._thread, self._path.listen, clients)
 
     async def call(self, session_id: str, remote: str) -> None:
-        """Begin one round of handshake initiations, unless the client has a working session here."""
+        """Start one round of handshake initiations, unless the client has a working session here."""
         await self._initiating.add((session_id, remote))
 
     async def _initiate_all(self, handshakes: list[tuple[str, str]]) -> None:
@@ -145,7 +146,7 @@ class BalancedSide(SharedSide):
 
 
 class _OwnAddress:
-    """Behind a balancer that translates addresses, packets come to an address that the machine has anyway."""
+    """Behind a load balancer that does DNAT, packets arrive at an address that the machine already has."""
 
     def __init__(self) -> None:
         self.readers: dict[socket.socket, Callable[[], None]] = {}
@@ -161,7 +162,7 @@ class _OwnAddress:
 
 
 def side_of(settings: WireguardTable, node_id: str, announce: str | None) -> SharedSide:
-    """Return WireGuard's side of the mode that the settings name."""
+    """Return the WireGuard side of the configured mode."""
     if settings.mode == FLOATING:
         return FloatingSide(settings, node_id, announce)
     if announce is not None:

@@ -1,7 +1,7 @@
-"""One attempt of a gateway at one address of another: a handshake, and then a packet for each further check.
+"""One probe attempt against one address of another gateway: a handshake, then one packet per remaining check.
 
-Each attempt is a new flow, outside and inside of the tunnel. Otherwise connection tracking would go on to pass the
-probe when a firewall has been closed for new clients. The ports outside are those that a warm standby lets through.
+Each attempt is a new flow, both outside and inside the tunnel. Otherwise connection tracking would keep passing the
+probe after a firewall has been closed to new clients. The outer ports are those that a warm standby lets through.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from raftstore.wireguard.probe.protocol import CookieReceived, Established, Init
 from raftstore.wireguard.probe.streaks import AttemptOutcome
 from raftstore.wireguard.probe.tap import Tap
 
-REPEAT_AFTER_S = 0.3  # Then the packets without an answer are sent again.
+REPEAT_AFTER_S = 0.3  # Unanswered packets are resent after this long.
 REPEATS = 3
-HANDSHAKE_REPEAT = 2  # Only at this one is the initiation repeated, because that breaks off the handshake before it.
+HANDSHAKE_REPEAT = 2  # The initiation is resent only on this retry, because that aborts the previous handshake.
 COOKIES_MAX = 2
-PORTS_TRIED_MAX = 16  # If other programs have so many of a prober's ports in a row, the attempt proves nothing.
+PORTS_TRIED_MAX = 16  # If this many consecutive probe ports are in use, the attempt proves nothing.
 
 _SOURCE_PORTS = range(32_768, 49_152)  # for the datagram
 _turns = count(secrets.randbelow(len(PROBE_PORTS)))
@@ -38,15 +38,15 @@ class Plan(NamedTuple):
     """What an attempt tries."""
 
     handshake: ProbeCheck
-    source: Address  # on the device `outer`
+    source: Address  # an address on `outer`
     target: Address
     probe_packets: Mapping[
         ProbeCheck, tuple[Address, Address]
-    ]  # the source and the destination of a packet in the tunnel
+    ]  # the source and destination of each packet inside the tunnel
 
 
 class Attempt:
-    """Make the attempt with `run`. `now_ns` tells the cluster time."""
+    """One attempt, which `run` carries out. `now_ns` returns the cluster time."""
 
     def __init__(self, plan: Plan, port: int, initiator: Initiator, now_ns: Callable[[], int]) -> None:
         self._plan = plan
@@ -61,7 +61,7 @@ class Attempt:
         self._socket: socket.socket
 
     async def run(self, device: str, tap: Tap) -> AttemptOutcome:
-        """Return what has got through. Raises OSError if this machine cannot send, which proves nothing.
+        """Return which checks passed. Raises OSError if this machine cannot send, which proves nothing.
 
         The socket is bound to the device, so that a packet for the virtual IP leaves the machine.
         """
@@ -75,7 +75,7 @@ class Attempt:
                 await self._wait_and_repeat()
             finally:
                 tap.listeners.remove(self._receive)
-            if self._passed:  # After an answer to which nothing follows, WireGuard would begin a handshake itself.
+            if self._passed:  # If nothing followed its reply, WireGuard would initiate a handshake itself.
                 self._send(self._initiator.seal(b""))
         return AttemptOutcome(self._passed, self._controlled)
 
@@ -125,7 +125,7 @@ class Attempt:
     def _send_probe_packets(self) -> None:
         for token, check in self._waiting.items():
             source, destination = self._plan.probe_packets[check]
-            if check.step == "forwarding":  # to WireGuard's port, because every network lets that reach a gateway
+            if check.step == "forwarding":  # to WireGuard's port, which every network lets through to a gateway
                 source_port = secrets.choice(_SOURCE_PORTS)
                 packet = packets.datagram(source, destination, source_port, self._port, MAGIC + token)
             else:
@@ -133,5 +133,5 @@ class Attempt:
             self._send(self._initiator.seal(packet))
 
     def _send(self, datagram: bytes) -> None:
-        with contextlib.suppress(OSError):  # It is lost, as it might be in the network.
+        with contextlib.suppress(OSError):  # Treat it as packet loss.
             self._socket.sendto(datagram, (str(self._plan.target), self._port))

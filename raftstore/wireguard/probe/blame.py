@@ -1,7 +1,7 @@
-"""Decides whose fault a failed probe is. These are pure functions of what all gateways report at one moment.
+"""Decides who is at fault for a failed probe. These are pure functions of a snapshot of all gateways' reports.
 
-A probe involves two machines and the network between them, so its failure alone blames nobody. The target is to blame
-only if a control rules out the other two:
+A probe involves two machines and the network between them, so a failure alone does not show which is at fault. The
+target is blamed only if a control rules out the other two:
 
 | failed step | control | blame |
 |---|---|---|
@@ -11,11 +11,11 @@ only if a control rules out the other two:
 | handshake | the target's probe of the prober passes, so UDP flows both ways and the prober works | likely |
 | any | a second prober agrees, and the two pass each other | likely |
 
-A control from another attempt can be some seconds old. That is why it makes the blame only likely, and `judging.py`
-waits to see whether it lasts.
+A control from a different attempt can be several seconds old. It therefore makes the blame only likely, and
+`judging.py` waits to see whether it persists.
 
-**Why two gateways cannot silence each other in turn.** A prober with a fault accuses nobody. `blames` finds the
-suspects in a first pass, and silences them in a second one. The second pass never feeds back into the first.
+**Why two gateways cannot take turns silencing each other.** A faulty prober cannot accuse another gateway. `blames`
+finds the suspects in a first pass, and silences them in a second. The second pass never feeds back into the first.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Probe(NamedTuple):
 
 
 class Blame(enum.IntEnum):
-    """How sure it is that a failed probe is its target's own fault."""
+    """How confident we are that a failed probe is its target's own fault."""
 
     DISPUTED = 0
     LIKELY = 1
@@ -46,18 +46,18 @@ class Blame(enum.IntEnum):
 
 @dataclass(frozen=True)
 class Survey:
-    """What all gateways report at one moment. A probe without a result is unknown."""
+    """A snapshot of all gateways' reports. A probe without a result is unknown."""
 
     results: Mapping[Probe, Result]
     controlled: Collection[Probe] = ()  # These fail although their control datagram arrives.
-    faulty: Collection[str] = ()  # the gateways that admit a fault of their own
-    admitted: Collection[tuple[str, ProbeCheck]] = ()  # those of these faults that probes have found
-    earlier: Collection[str] = ()  # the gateways of a release without controls
+    faulty: Collection[str] = ()  # the gateways that report a fault of their own
+    admitted: Collection[tuple[str, ProbeCheck]] = ()  # those faults that were found by probes
+    earlier: Collection[str] = ()  # the gateways that run a release without controls
     holders: Collection[str] = ()
 
     @classmethod
     def of(cls, notices: Mapping[str, Notice], names: Mapping[str, str]) -> Survey:
-        """Combine the notices of all live gateways. `names` are those of their processes. Both go by node id."""
+        """Combine the notices of all live gateways. `names` are their process names. Both are keyed by node id."""
         results = {}
         controlled = set()
         for prober, notice in notices.items():
@@ -88,16 +88,16 @@ class Survey:
         return any(result.has_passed for result in self.results_at(target, check))
 
     def fails(self, target: str, check: ProbeCheck) -> bool:
-        """Return whether some prober has a result, and none gets through."""
+        """Return whether at least one prober has a result, and none gets through."""
         return bool(self.results_at(target, check)) and not self.passes(target, check)
 
 
 def failed_probes(survey: Survey, required: Collection[ProbeCheck]) -> list[Probe]:
-    """Return the probes that fail and should pass. Any other step that fails is closed, which may be intended."""
+    """Return the probes that fail but should pass. Any other failing step is closed, which may be intended."""
     regressed = {probe.check for probe, result in survey.results.items() if result is Result.REGRESSES}
     expected = regressed.union(required)
     failed = [probe for probe, result in survey.results.items() if result.has_failed and probe.check in expected]
-    # Where the handshake fails at a gateway's own address, a failure at the virtual IP adds nothing.
+    # If the handshake fails at a gateway's own address, a failure at the virtual IP adds nothing.
     return [
         p
         for p in failed
@@ -113,7 +113,7 @@ def blames(survey: Survey, failed: Collection[Probe]) -> dict[Probe, Blame]:
 
 
 def blame_for(probe: Probe, survey: Survey, failed: Collection[Probe], *, silenced: Collection[str]) -> Blame:
-    """Return the blame for one failed probe, if the gateways in `silenced` accuse nobody."""
+    """Return the blame for one failed probe, ignoring accusations from the gateways in `silenced`."""
     if survey.passes(probe.target, probe.check):
         return Blame.DISPUTED
     if probe.prober in survey.earlier:
@@ -130,7 +130,8 @@ def blame_for(probe: Probe, survey: Survey, failed: Collection[Probe], *, silenc
 def _blame_by_earlier_release(probe: Probe, survey: Survey) -> Blame:
     """Apply that release's rule, which blames the target unless the prober cannot receive its own datagram.
 
-    Such a gateway takes the blame for each failed probe of it. If the newer one did not, it would win every dispute.
+    A gateway of that release takes the blame for every failed probe against it. If the newer gateway did not do the
+    same, it would win every dispute.
     """
     if probe.check in FORWARDING and survey.fails(probe.prober, ProbeCheck.HANDSHAKE):
         return Blame.DISPUTED
@@ -138,13 +139,13 @@ def _blame_by_earlier_release(probe: Probe, survey: Survey) -> Blame:
 
 
 def _certain_unless_wavering(prober: str, survey: Survey) -> Blame:
-    """A prober that has begun to miss a check itself may be about to show a fault of its own."""
+    """A prober that has itself started to miss a check may be about to show a fault of its own."""
     is_wavering = any(probe.target == prober and result is Result.WAVERS for probe, result in survey.results.items())
     return Blame.LIKELY if is_wavering else Blame.CERTAIN
 
 
 def _has_own_control(probe: Probe, survey: Survey) -> bool:
-    """Return whether a control has passed in the very attempts that have failed."""
+    """Return whether a control passed in the same attempts that failed."""
     if probe.check in FORWARDING:
         return probe in survey.controlled
     return probe.check.step in ("tunnel", "return_path")  # These count only after a handshake.
@@ -155,7 +156,7 @@ def _has_other_control(probe: Probe, survey: Survey, failed: Collection[Probe]) 
     if probe.check is ProbeCheck.VIRTUAL_IP:
         return survey.has_passed(probe._replace(check=ProbeCheck.HANDSHAKE))
     if probe.check is ProbeCheck.HANDSHAKE:
-        # The handshake alone would not do. A prober that may send nothing but replies passes it, but not forwarding.
+        # The handshake alone is not enough. A prober that can only send replies passes it, but fails forwarding.
         reverse = Probe(probe.target, probe.prober, ProbeCheck.HANDSHAKE)
         fails_any = any((other.prober, other.target) == (probe.target, probe.prober) for other in failed)
         return survey.has_passed(reverse) and not fails_any
@@ -170,6 +171,6 @@ def _is_seconded(probe: Probe, survey: Survey, failed: Collection[Probe], silenc
 
 
 def _pass_each_other(one: str, other: str, check: ProbeCheck, survey: Survey) -> bool:
-    """Among more than five gateways, only one of the two may probe the other."""
+    """With more than five gateways, it may be that only one of the two probes the other."""
     measured = [probe for probe in (Probe(one, other, check), Probe(other, one, check)) if probe in survey.results]
     return bool(measured) and all(map(survey.has_passed, measured))

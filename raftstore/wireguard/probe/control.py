@@ -1,9 +1,9 @@
-"""The control datagram, which shows whose fault it is when the step `forwarding` fails.
+"""The control datagram, which shows who is at fault when the `forwarding` step fails.
 
-A prober sends itself a datagram through the target's tunnel. If that gets lost, the target may not forward, or the
-network between the two may be broken, or the prober may be deaf. So when the target sees the datagram come out of its
-tunnel, it also sends a plain one to the same address and port, from its own address on `inner`. The two differ only in
-that one is forwarded. If only the plain one arrives, the target is at fault.
+A prober sends itself a datagram through the target's tunnel. If it is lost, the target may not be forwarding, the
+network between the two may be broken, or the prober may be unable to receive. So when the target sees the datagram come
+out of its tunnel, it also sends a plain one to the same address and port, from its own address on `inner`. The only
+difference is that one of them is forwarded. If only the plain one arrives, the target is at fault.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from raftstore.wireguard.probe.notice import Address
 
 
 def control_token(token: bytes) -> bytes:
-    """Return the token of the control datagram for a probe's token, and the reverse.
+    """Return the control datagram's token for a probe's token, and vice versa.
 
-    The two must differ, or a prober of an earlier release would mistake the control for its own datagram.
+    The two must differ, or a prober of an older release would mistake the control for its own datagram.
     """
     return bytes(byte ^ 0xFF for byte in token)
 
@@ -26,7 +26,7 @@ def control_token(token: bytes) -> bytes:
 def send_control(token: bytes, source: Address, destination: Address, port: int) -> None:
     """Send the control for the probe with this token. Like the probe, each one is a new flow to connection tracking."""
     family = socket.AF_INET if source.version == 4 else socket.AF_INET6
-    # A control that cannot be sent is lost, as it might be in the network. The prober then reports a dispute.
+    # A control that cannot be sent is treated as packet loss. The prober then reports a dispute.
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sender:
         sender.bind((str(source), 0))
         sender.sendto(MAGIC + control_token(token), (str(destination), port))

@@ -1,7 +1,7 @@
-"""Turns the blame of the moment into one gateway's faults and disputes, which last until their step passes.
+"""Turns the current blame into one gateway's faults and disputes, which persist until their step passes.
 
-Results vanish whenever a lease lapses or a prober restarts, and that repairs nothing. So the judge remembers.
-Nothing here has a socket or a clock. docs/health.md has the rules and their reasons.
+Results vanish whenever a lease expires or a prober restarts, although nothing was fixed, so the judge remembers them.
+Nothing here uses a socket or a clock. docs/health.md explains the rules and the reasons for them.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from raftstore.status import ProbeResult, ProbeStep
 from raftstore.wireguard.probe.blame import Blame, Probe, Survey, blame_for, blames, failed_probes
 from raftstore.wireguard.probe.notice import OF_HOLDER, ProbeCheck, Result
 
-SETTLE_S = 7.0  # Within this time after a change in the network, each prober has reported a new attempt.
-REMEMBER_S = 300.0  # A failed step is forgotten when nobody has measured it for this long.
+SETTLE_S = 7.0  # Within this time after a network change, every prober has reported a new attempt.
+REMEMBER_S = 300.0  # A failed step is forgotten when it has not been measured for this long.
 
 _WORST_FIRST: tuple[ProbeResult, ...] = ("fails", "disputed", "closed", "passes", "unknown")
 _HANDSHAKES = (ProbeCheck.HANDSHAKE, ProbeCheck.VIRTUAL_IP)
@@ -40,12 +40,12 @@ class Charge(NamedTuple):
 
     probe: Probe
     record: FailureRecord
-    is_fault: bool  # Otherwise the blame has yet to last for `SETTLE_S`.
+    is_fault: bool  # false until the blame is certain or has lasted for `SETTLE_S`
     is_shared: bool = False  # whether a later holder of the virtual IP has failed the check too
 
 
 class Moment(NamedTuple):
-    """The input of one judgement."""
+    """The input to one evaluation."""
 
     now_s: float
     survey: Survey
@@ -53,7 +53,7 @@ class Moment(NamedTuple):
     old_disputes: Collection[Probe]  # those that have settled
 
     def is_certain(self, probe: Probe) -> bool:
-        """Return whether a failed probe is its target's fault without a wait.
+        """Return whether a failed probe can be blamed on its target without waiting.
 
         When the cause of an old dispute is fixed, one side passes first. The other is then blamed for a stale result.
         """
@@ -61,7 +61,7 @@ class Moment(NamedTuple):
 
 
 class Judge:
-    """Judges one process. `asked` are the checks of which the operator has said that they must pass."""
+    """Judges one process. `asked` are the checks that the operator requires to pass."""
 
     def __init__(self, node_id: str, asked: Collection[ProbeCheck]) -> None:
         self._node_id = node_id
@@ -69,10 +69,10 @@ class Judge:
         self._moment = Moment(0.0, Survey({}), {}, ())
         self._charges: dict[ProbeCheck, Charge] = {}
         self._disputes: dict[Probe, FailureRecord] = {}
-        self.has_worked: set[ProbeCheck] = set()  # at any gateway, since this process began
+        self.has_worked: set[ProbeCheck] = set()  # on any gateway, since this process started
 
     def judge(self, survey: Survey, now_s: float) -> None:
-        """Update the faults and disputes from the newest reports."""
+        """Update the faults and disputes from the latest reports."""
         self.has_worked |= {probe.check for probe in survey.results if survey.has_passed(probe)}
         failed = failed_probes(survey, self.has_worked.union(self._asked))
         old_disputes = {probe for probe, record in self._disputes.items() if record.is_settled(now_s)}
@@ -89,12 +89,12 @@ class Judge:
 
     @property
     def faults(self) -> list[Probe]:
-        """The failed probes that are this gateway's own fault, in the order of their steps."""
+        """The failed probes that are this gateway's own fault, in step order."""
         return [charge.probe for charge in self._charges.values() if charge.is_fault]
 
     @property
     def settled_faults(self) -> frozenset[ProbeCheck]:
-        """The faults to admit to the others. An earlier admission would silence evidence that is still to come."""
+        """The faults to report to the others. Reporting one sooner would silence evidence that is still to come."""
         now_s = self._moment.now_s
         return frozenset(
             c for c, charge in self._charges.items() if charge.is_fault and charge.record.is_settled(now_s)
@@ -102,31 +102,31 @@ class Judge:
 
     @property
     def disputes(self) -> list[Probe]:
-        """The failed probes by or of this gateway for which nobody is blamed, in the order of their steps."""
+        """The failed probes by or of this gateway for which neither side is blamed, in step order."""
         return [probe for check in ProbeCheck for probe in sorted(p for p in self._disputes if p.check is check)]
 
     @property
     def is_forwarding_disputed(self) -> bool:
-        """Whether a dispute may mean that this gateway forwards nothing, even if it answers its clients.
+        """Whether a dispute may mean that this gateway is not forwarding, even though it answers its clients.
 
-        A dispute with a gateway that is cut off does not. If a handshake fails both ways and clients still get through,
-        the cause lies between the two, and explains their other failures as well.
+        A dispute with a partitioned gateway does not. If the handshake fails both ways and clients still get through,
+        the cause is between the two gateways, and explains their other failures too.
         """
         disputed = [probe for probe in self._disputes if probe.check not in _HANDSHAKES]
         return not all(self._are_cut_off(probe.prober, probe.target) for probe in disputed)
 
     def _are_cut_off(self, one: str, other: str) -> bool:
-        """A gateway that pauses misses its handshakes too, but only in one direction, and briefly."""
+        """A paused gateway misses its handshakes too, but only in one direction, and briefly."""
         handshakes = Probe(one, other, ProbeCheck.HANDSHAKE), Probe(other, one, ProbeCheck.HANDSHAKE)
         records = [self._disputes.get(probe) for probe in handshakes]
         return all(record is not None and record.is_settled(record.confirmed_s) for record in records)
 
     def has_just_passed(self, check: ProbeCheck) -> bool:
-        """Return whether the last attempt of some prober has passed this check here."""
+        """Return whether any prober's last attempt passed this check on this gateway."""
         return Result.PASSES in self._moment.survey.results_at(self._node_id, check)
 
     def steps(self) -> dict[ProbeStep, ProbeResult]:
-        """Return the worst result of each step. Those that only a holder has are left out unless they are known."""
+        """Return the worst result of each step. Holder-only steps are omitted unless their result is known."""
         found: dict[ProbeStep, list[ProbeResult]] = {}
         for check in ProbeCheck:
             result = self._result(check)
@@ -145,7 +145,7 @@ class Judge:
 
 
 def _is_closed(target: str, check: ProbeCheck, moment: Moment) -> bool:
-    """Return whether a check fails and nobody expects it to pass. A failed handshake hides the virtual IP's result."""
+    """Return whether a check fails but is not expected to pass. A failed handshake hides the virtual IP's result."""
     counted = {probe.check for probe in moment.blames if probe.target == target}
     is_hidden = check is ProbeCheck.VIRTUAL_IP and ProbeCheck.HANDSHAKE in counted
     return moment.survey.fails(target, check) and check not in counted and not is_hidden
@@ -163,7 +163,7 @@ def _next_charge(target: str, check: ProbeCheck, previous: Charge | None, moment
         return None
     if check in OF_HOLDER and target not in moment.survey.holders:
         return _of_previous_holder(previous, moment)
-    # A prober that has become faulty since can raise no new charge, but its control still confirms an old one.
+    # A prober that has since become faulty cannot raise a new charge, but its control still confirms an old one.
     if any(blame_for(probe, moment.survey, moment.blames, silenced=()) for probe in failed):
         return _confirmed(previous, moment.now_s)
     return None if previous.record.has_expired(moment.now_s) else previous
@@ -181,10 +181,10 @@ def _confirmed(charge: Charge, now_s: float) -> Charge:
 
 
 def _of_previous_holder(charge: Charge, moment: Moment) -> Charge | None:
-    """Nobody probes a previous holder for this check, so the current holder's result has to stand in.
+    """A previous holder is no longer probed for this check, so use the current holder's result instead.
 
-    If that fails too, the cause is common, and ends for both at once. If the charge ended sooner, the virtual IP would
-    move back and forth.
+    If that fails too, the cause is shared, and clears for both at the same time. If the charge ended sooner, the
+    virtual IP would flap.
     """
     survey = moment.survey
     check = charge.probe.check
@@ -206,13 +206,13 @@ def _next_dispute(probe: Probe, previous: FailureRecord | None, moment: Moment) 
         return None
     if probe.check in OF_HOLDER and any(survey.passes(holder, probe.check) for holder in survey.holders):
         return None
-    # A gateway that dies misses its handshakes until its lease ends. That is no dispute to remember.
+    # A dead gateway misses its handshakes until its lease expires. That dispute is not worth remembering.
     is_brief = not previous.is_settled(previous.confirmed_s)
     return None if is_brief and probe.check in _HANDSHAKES else previous
 
 
 def _is_explained(probe: Probe, moment: Moment) -> bool:
-    """Return whether a failed probe is known to be the fault of one side. An earlier release always takes the blame."""
+    """Return whether a failed probe is known to be one side's fault. An older release always takes the blame."""
     survey = moment.survey
     is_probers_fault = probe.prober in survey.faulty and survey.passes(probe.target, probe.check)
     return moment.is_certain(probe) or is_probers_fault or probe.target in survey.earlier

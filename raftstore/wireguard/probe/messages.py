@@ -19,7 +19,7 @@ class ProbeMessages(NamedTuple):
     pinged: Sequence[Address]  # the first of each IP version is pinged through the tunnel
     probe_addresses: Sequence[Address]
     is_holder: bool
-    explanation: str = ""  # what an inspection has found that may be the cause
+    explanation: str = ""  # an inspection finding that may be the cause
 
     def fault(self, probe: Probe) -> str:
         """Describe a failure that is the target's own fault."""
@@ -28,7 +28,7 @@ class ProbeMessages(NamedTuple):
         return f"{failure}; {remedy}{self._quick_remedy(probe)}"
 
     def dispute(self, probe: Probe) -> str:
-        """Describe a failure for which nobody is blamed."""
+        """Describe a failure for which neither side is blamed."""
         observed, remedy = self._observed_and_remedy(probe)
         failure = f"the probe from {probe.prober} to {probe.target} fails at the step {_step(probe.check)}: {observed}"
         doubt = "either gateway or the network between them may be at fault"

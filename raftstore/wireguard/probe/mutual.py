@@ -1,7 +1,7 @@
-"""A gateway's part in the probes: it lets the others probe it, probes them, and judges itself by what they report.
+"""A gateway's role in the probes: it accepts probes, probes the others, and judges itself by what they report.
 
-Only processes that have a lease and a notice take part. So a gateway that is down, starting or of an earlier release
-is unknown, and so is one whose probers are.
+Only processes that have a lease and a notice take part. So the result is unknown for a gateway that is down, starting
+or running an older release, and for one whose probers are.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from raftstore.wireguard.probe.notice import NAME_LENGTH, Address, Notice, Probe
 from raftstore.wireguard.probe.prober import Prober, ProbeTarget
 from raftstore.wireguard.probe.tap import Transit
 
-PROBED_MAX = 4  # Of more gateways, each one probes so many that follow it in the order of their ids.
+PROBED_MAX = 4  # With more gateways, each one probes only the next this many, in node id order.
 WAVERING_POLL_S = 0.2  # How often the reports are read while a probe of this gateway is about to fail.
 WAY_IN = ("handshake", "virtual_ip", "tunnel")  # the steps that a client proves by being heard
 
@@ -44,12 +44,12 @@ _FORWARDING = {4: ProbeCheck.FORWARDING_4, 6: ProbeCheck.FORWARDING_6}
 class Participant(NamedTuple):
     """Another gateway that takes part."""
 
-    name: str  # of its process
+    name: str  # its process name
     notice: Notice
 
 
 class ProbeContext(NamedTuple):
-    """What the probes can learn about their gateway and ask of it. None of these functions waits."""
+    """What the probes can learn about their gateway and request from it. None of these functions blocks."""
 
     store: GatewayApi
     is_holder: Callable[[], bool]  # whether it holds the virtual IP, and has announced it
@@ -59,9 +59,9 @@ class ProbeContext(NamedTuple):
 
 
 class MutualProbes:
-    """Call the methods in the event loop. `do` runs a function in the thread of the data path.
+    """Runs the probes. Call the methods from the event loop. `do` runs a function in the data path thread.
 
-    `free_addresses` returns the addresses that the probe's peer may have, or None while that is not known.
+    `free_addresses` returns the addresses that the probe peer may use, or None while they are unknown.
     """
 
     def __init__(
@@ -88,21 +88,21 @@ class MutualProbes:
         self._has_news = asyncio.Event()
         self._clock_offset_ns = 0
         self._has_opened = False  # whether the gate has been open in this process
-        self._prober_addresses: dict[str, tuple[Address, ...]] = {}  # of each prober, also while it is away
+        self._prober_addresses: dict[str, tuple[Address, ...]] = {}  # of each prober, even while it is down
         self._admitting: asyncio.Future[Any] | None = None
         self._notice: Notice | None = None
         self._participants: dict[str, Participant] = {}
-        self._last_notices: dict[str, Notice] = {}  # of each gateway, also while it is away
-        self._doubters: set[str] = set()  # the probers whose last attempt here has missed a check
+        self._last_notices: dict[str, Notice] = {}  # of each gateway, even while it is down
+        self._doubters: set[str] = set()  # the probers whose last attempt here missed a check
         self.faults: tuple[Fault, ...] = ()  # the failed steps that are this gateway's own fault
         self.disputes: tuple[str, ...] = ()  # warnings about failed steps that either gateway may have caused
         self.is_forwarding_disputed = False  # See `Judge`.
         self.notice_text = ""  # for the gateway's report
         self.status = GatewayStatus()  # Any thread may read this.
-        self.explanation = ""  # what an inspection has found that may be the cause of a failure
+        self.explanation = ""  # an inspection finding that may explain a failure
 
     async def run(self) -> None:
-        """Take part until this is cancelled."""
+        """Take part in the probes until canceled."""
         try:
             while True:
                 self._has_news.clear()
@@ -122,11 +122,11 @@ class MutualProbes:
         self._has_news.set()
 
     def _cluster_time_ns(self) -> int:
-        """Return the time for initiations. WireGuard refuses one that seems older than that of another prober."""
+        """Return the timestamp for initiations. WireGuard rejects one that is older than another prober's."""
         return time.monotonic_ns() + self._clock_offset_ns
 
     def _follow(self) -> None:
-        """Bring all in step with the cluster's reports, and with the results so far. This never waits."""
+        """Sync everything with the cluster's reports and the results so far. This never blocks."""
         cluster_map = self._store.node.cluster_map()
         members = [] if cluster_map is None else [member.node_id for member in cluster_map.members if member.owns]
         if cluster_map is None or cluster_map.level < FITNESS_LEVEL or self._node_id not in members:
@@ -142,7 +142,7 @@ class MutualProbes:
         self._judge_self()
 
     def judge_again(self) -> None:
-        """Judge this gateway by the newest reports."""
+        """Reevaluate this gateway against the latest reports."""
         self._read_participants()
         self._judge_self()
 
@@ -178,12 +178,12 @@ class MutualProbes:
         )
 
     async def _apply(self, wanted: ProbeAdmission | None) -> None:
-        with contextlib.suppress(CommandError):  # The next comparison with the kernel tries again, and tells.
+        with contextlib.suppress(CommandError):  # The next comparison with the kernel retries, and reports it.
             await self._do(self._path.admit_probes, wanted)
             self._hurry()
 
     def _send_control(self, transit: Transit) -> None:
-        """Accompany only what the probe's filter lets pass. Otherwise a late admission would look like a fault."""
+        """Send a control only for what the probe filter accepts, or a late admission would look like a fault."""
         admitted = self._path.probe_peer.admitted
         if admitted is None or transit.source not in admitted.addresses or transit.destination not in admitted.probers:
             return
@@ -195,7 +195,7 @@ class MutualProbes:
         return of_version((*self._tunnel_addresses, *inner), version)
 
     def _publish(self) -> None:
-        """While the peer is being set anew, the former addresses stay in the notice, so that it changes only once."""
+        """While the peer is being recreated, the notice keeps the previous addresses, so that it changes only once."""
         self._has_opened |= self._context.is_gate_open()
         places = self._path.places
         peer = self._path.probe_peer
@@ -221,7 +221,7 @@ class MutualProbes:
 
     # --- probing ------------------------------------------------------------------------------------------------------
     def _plans(self, node_ids: Sequence[str]) -> Iterator[tuple[ProbeTarget, Plan]]:
-        """A gateway that has lost a link would blame the others for it."""
+        """Plan nothing without a link, because this gateway would blame the others for its own fault."""
         source = None if self._notice is None else self._notice.outer
         if source is None or not (has_link(self._settings.outer) and has_link(self._settings.inner)):
             return
@@ -274,7 +274,7 @@ class MutualProbes:
         self.status = {"probed": self._judge.steps()}
 
     def _probe_back(self, survey: Survey) -> None:
-        """Probe a gateway at once when it begins to miss this one. A fault of its own then shows before it accuses."""
+        """Probe a gateway as soon as its probes of this one start failing, so its own fault shows before it accuses."""
         wavering = (probe for probe, result in survey.results.items() if result is Result.WAVERS)
         doubters = {probe.prober for probe in wavering if probe.target == self._node_id}
         for node_id in doubters - self._doubters:
@@ -290,7 +290,7 @@ class MutualProbes:
         )
 
     def passed_packets(self) -> list[Packet]:
-        """Return the kinds of packets that this machine's firewall has let pass at the last attempts."""
+        """Return the kinds of packets that this machine's firewall let through in the last attempts."""
         return list(self._passed_packets())
 
     def _passed_packets(self) -> Iterator[Packet]:

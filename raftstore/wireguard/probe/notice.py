@@ -1,7 +1,7 @@
-"""What a gateway tells the others about probes: where to probe it, and what its own probes of them have found.
+"""What a gateway reports to the others about probes: where to probe it, and what its own probes of them found.
 
-The notice is a field of its report, so it is short. It changes only when a result does. Each release ignores the
-fields and the letters that a later one has appended.
+The notice is a field in its report, so it is short. It changes only when a result does. Each release ignores the fields
+and letters that a newer one has appended.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from raftstore.status import ProbeStep
 
 Address = IPv4Address | IPv6Address
 
-NAME_LENGTH = 6  # So many digits of a process's random name stand for it in the notices of others.
+NAME_LENGTH = 6  # This many digits of a process's random name identify it in the notices of others.
 PARSED_MAX = 64
 
 _FAULTY = "faulty"
 
 
 class ProbeCheck(enum.Enum):
-    """One step of a probe, in one IP version where the tunnel has two. Notices list results in this order."""
+    """One step of a probe, per IP version for steps inside the tunnel. Notices list results in this order."""
 
     HANDSHAKE = "handshake", 0
     TUNNEL_4 = "tunnel", 4
@@ -48,10 +48,10 @@ class Result(enum.Enum):
     """What a prober knows about one check of one gateway."""
 
     PASSES = "+"
-    WAVERS = "~"  # It has passed, but the last attempts have not. They are too few to tell.
+    WAVERS = "~"  # It passed before, and the last attempts failed, but too few of them to be sure.
     UNKNOWN = "?"
     FAILS = "-"
-    REGRESSES = "!"  # It fails, and the prober knows that it has passed at some gateway.
+    REGRESSES = "!"  # It fails, and the prober knows that it has passed on some gateway.
 
     @property
     def has_passed(self) -> bool:
@@ -64,24 +64,22 @@ class Result(enum.Enum):
         return self in (Result.FAILS, Result.REGRESSES)
 
 
-Results = Mapping[ProbeCheck, Result]  # One that is missing is unknown.
+Results = Mapping[ProbeCheck, Result]  # A missing check is unknown.
 
 
 @dataclass(frozen=True)
 class Notice:
-    """The notice of one process. Results name the process that they are about, so a restart outdates them."""
+    """The notice of one process. Results name the process that they are about, so a restart invalidates them."""
 
     outer: Address  # where it is probed
-    inner: tuple[Address, ...] = ()  # where it waits for its own datagrams, one for each IP version
+    inner: tuple[Address, ...] = ()  # where it receives its own datagrams, one per IP version
     probe_addresses: tuple[Address, ...] = ()  # that a prober may use in its tunnel
     is_holder: bool = False  # whether it has announced the virtual IP
-    results: Mapping[str, Results] = field(default_factory=dict)  # by the names of processes
-    controlled: Mapping[str, frozenset[ProbeCheck]] = field(
-        default_factory=dict
-    )  # failed, but their control has arrived
+    results: Mapping[str, Results] = field(default_factory=dict)  # by process name
+    controlled: Mapping[str, frozenset[ProbeCheck]] = field(default_factory=dict)  # failed, but the control arrived
     faults: frozenset[ProbeCheck] = frozenset()  # the failed checks that it knows to be its own fault
     has_other_fault: bool = False  # whether a check other than the probes fails there
-    has_controls: bool = True  # An earlier release sends no control datagrams, and lacks the three fields above.
+    has_controls: bool = True  # An older release sends no control datagrams, and lacks the three fields above.
 
     def encode(self) -> str:
         """Return the text for the report."""
@@ -96,7 +94,7 @@ class Notice:
 
 @lru_cache(maxsize=PARSED_MAX)
 def read_notice(text: str) -> Notice | None:
-    """Return None for a gateway that has no notice, or one that this release cannot read. It is not probed."""
+    """Parse a notice. Returns None if it is missing or unreadable, in which case the gateway is not probed."""
     try:
         outer, inner, probe_addresses, role, found, *later = text.split(";")
         results = {word[:NAME_LENGTH]: _results(word[NAME_LENGTH:]) for word in found.split()}
@@ -126,7 +124,7 @@ def _letters(results: Results) -> str:
 
 
 def _results(letters: str) -> Results:
-    found = zip(ProbeCheck, map(Result, letters), strict=False)  # A later release may have more checks.
+    found = zip(ProbeCheck, map(Result, letters), strict=False)  # A newer release may have more checks.
     return {check: result for check, result in found if result is not Result.UNKNOWN}
 
 
@@ -147,4 +145,4 @@ def _addresses(words: str) -> tuple[Address, ...]:
 
 
 def _address(text: str) -> Address:
-    return ip_address(ip_address(text).packed)  # without a scope, which is any text
+    return ip_address(ip_address(text).packed)  # strips the zone id, which can be any text

@@ -1,7 +1,7 @@
-"""Builds and reads the IPv4 and IPv6 packets that a probe sends through the tunnel.
+"""Builds and parses the IPv4 and IPv6 packets that a probe sends through the tunnel.
 
-A reader returns None for whatever it does not understand, and never raises. It understands no fragments and no IPv6
-extension headers, because the answers to a probe are small and plain.
+A parser returns None for anything that it does not understand, and never raises. Fragments and IPv6 extension headers
+are not supported, because the replies to a probe are small and simple.
 """
 
 import struct
@@ -20,7 +20,7 @@ _FRAGMENT_BITS = 0x3FFF  # "more fragments" and the offset
 _IPV4_HEADER = struct.Struct("!B x H 2x H B B H 4s 4s")
 # version, payload length, next header, hop limit, source, target
 _IPV6_HEADER = struct.Struct("!B 3x H B B 16s 16s")
-# type, code, checksum, and a word that is the identifier and the sequence number of an echo
+# type, code, checksum, and one word with the identifier and sequence number of an echo
 _ICMP_HEADER = struct.Struct("!B B H I")
 # source port, target port, length, checksum
 _UDP_HEADER = struct.Struct("!4H")
@@ -28,7 +28,7 @@ _UDP_HEADER = struct.Struct("!4H")
 
 @dataclass(frozen=True)
 class _Icmp:
-    """The numbers of ICMP in one version of IP."""
+    """The ICMP numbers for one IP version."""
 
     protocol: int
     echo_request: int
@@ -70,7 +70,7 @@ _ICMP = {
 
 @dataclass(frozen=True)
 class EchoReply:
-    """The answer to a ping."""
+    """The reply to a ping."""
 
     source: Address
     token: bytes
@@ -78,12 +78,12 @@ class EchoReply:
 
 @dataclass(frozen=True)
 class IcmpError:
-    """`source` reports that it has not delivered a packet for `target`."""
+    """`source` reports that it could not deliver a packet for `target`."""
 
     source: Address
     target: Address
     reason: str  # such as "host unreachable"
-    token: bytes  # The payload of that ping or datagram. It is cut or empty if the report quotes too little.
+    token: bytes  # The payload of that ping or datagram. It is truncated or empty if the error quotes too little.
 
 
 @dataclass(frozen=True)
@@ -96,13 +96,13 @@ class _Packet:
 
 
 def echo_request(source: Address, target: Address, token: bytes) -> bytes:
-    """Return a ping whose answer will carry `token`.
+    """Return a ping whose reply will carry `token`.
 
-    The identifier follows from the token. So a ping with a new token is a new flow to connection tracking, and meets
-    the firewall's and NAT's rules as they are now.
+    The identifier is derived from the token. A ping with a new token is therefore a new flow to connection tracking,
+    and hits the current firewall and NAT rules.
     """
     icmp = _ICMP[source.version]
-    identifier_and_sequence = zlib.crc32(token) or 1  # To a reply of nothing but zeros, Linux gives a wrong checksum.
+    identifier_and_sequence = zlib.crc32(token) or 1  # Linux computes a wrong checksum for an all-zero reply.
     unsummed = _ICMP_HEADER.pack(icmp.echo_request, 0, 0, identifier_and_sequence) + token
     checksum = _icmp_checksum(source, target, unsummed)
     header = _ICMP_HEADER.pack(icmp.echo_request, 0, checksum, identifier_and_sequence)
@@ -119,7 +119,7 @@ def datagram(source: Address, target: Address, source_port: int, target_port: in
 
 
 def read_echo_reply(packet: bytes) -> EchoReply | None:
-    """Return the answer to a ping, if the packet is one."""
+    """Parse an echo reply, or return None if the packet is not one."""
     read = _read_icmp(packet)
     if read is None or read.body[0] != _ICMP[read.source.version].echo_reply:
         return None
@@ -127,7 +127,7 @@ def read_echo_reply(packet: bytes) -> EchoReply | None:
 
 
 def read_icmp_error(packet: bytes) -> IcmpError | None:
-    """Return the report of an undelivered packet, if the packet is one."""
+    """Parse an ICMP error, or return None if the packet is not one."""
     read = _read_icmp(packet)
     if read is None:
         return None
@@ -137,12 +137,12 @@ def read_icmp_error(packet: bytes) -> IcmpError | None:
     if kind not in icmp.errors or quoted is None:
         return None
     reason = icmp.details.get((kind, code), icmp.errors[kind])
-    token = quoted.body[_ICMP_HEADER.size :]  # The header of UDP has the same size.
+    token = quoted.body[_ICMP_HEADER.size :]  # The UDP header has the same size.
     return IcmpError(read.source, quoted.target, reason, token)
 
 
 def without_padding(padded: bytes) -> bytes | None:
-    """Cut a packet to the length that its header gives. Return None if it is no whole IP packet."""
+    """Trim a packet to the length in its header. Return None if it is not a complete IP packet."""
     read = _read_ip(padded)
     if read is None or read.length > len(padded):
         return None
@@ -160,7 +160,7 @@ def _ip_packet(source: Address, target: Address, protocol: int, body: bytes) -> 
 
 
 def _read_ip(packet: bytes) -> _Packet | None:
-    """Read a packet whose end may be missing, as in the quotation of an ICMP error."""
+    """Parse a packet that may be truncated, like the one quoted in an ICMP error."""
     version = packet[0] >> 4 if packet else None
     if version == 4 and len(packet) >= _IPV4_HEADER.size:
         first, length, fragment, _, protocol, _, source, target = _IPV4_HEADER.unpack_from(packet)
@@ -176,7 +176,7 @@ def _read_ip(packet: bytes) -> _Packet | None:
 
 
 def _read_icmp(packet: bytes) -> _Packet | None:
-    """Read a whole ICMP message with the right checksum."""
+    """Parse a complete ICMP message with a valid checksum."""
     read = _read_ip(packet)
     if read is None or read.length > len(packet):
         return None
@@ -192,12 +192,12 @@ def _icmp_checksum(source: Address, target: Address, message: bytes) -> int:
 
 
 def _pseudo_header(source: Address, target: Address, protocol: int, length: int) -> bytes:
-    """Return what a checksum covers of the IP header. IPv6 orders these fields otherwise, with the same sum."""
+    """Return the pseudo-header for a checksum. IPv6 orders these fields differently, but the sum is the same."""
     return source.packed + target.packed + struct.pack("!HH", protocol, length)
 
 
 def _checksum(data: bytes) -> int:
-    """Return the Internet checksum of RFC 1071. It is 0 for data that holds its right checksum."""
+    """Return the Internet checksum of RFC 1071. It is 0 for data that includes its correct checksum."""
     even = data + bytes(len(data) % 2)
     total: int = sum(struct.unpack(f"!{len(even) // 2}H", even))
     while total > 0xFFFF:

@@ -7,7 +7,7 @@ They come from `cryptography`, which lacks two of them:
 - It has no XChaCha20-Poly1305. `xaead_open` builds that from its ChaCha20 and its ChaCha20-Poly1305, as
   draft-irtf-cfrg-xchacha defines it.
 
-These two only serve WireGuard's protection against floods. No session key depends on them.
+These two are only used for WireGuard's DoS mitigation. No session key depends on them.
 """
 
 import hashlib
@@ -24,14 +24,14 @@ _CHACHA_CONSTANT = b"expand 32-byte k"
 
 
 def hash_of(*parts: bytes) -> bytes:
-    """Return the BLAKE2s of the parts, one after the other."""
+    """Return the BLAKE2s of the concatenated parts."""
     digest = hashes.Hash(hashes.BLAKE2s(KEY_BYTES))
     digest.update(b"".join(parts))
     return digest.finalize()
 
 
 def mac(key: bytes, data: bytes) -> bytes:
-    """Return the keyed BLAKE2s of the data, with 16 bytes."""
+    """Return the 16-byte keyed BLAKE2s of the data."""
     return hashlib.blake2s(data, key=key, digest_size=MAC_BYTES).digest()
 
 
@@ -59,8 +59,8 @@ def xaead_open(key: bytes, nonce: bytes, sealed: bytes, authenticated: bytes) ->
 def _hchacha20(key: bytes, nonce: bytes) -> bytes:
     """Return the first and the last row of ChaCha20's state after its rounds.
 
-    A block of ChaCha20's key stream is that state plus the initial one. The initial rows are the constant and the
-    nonce, so they can be subtracted again.
+    A ChaCha20 keystream block is that state plus the initial one. The initial rows are the constant and the nonce, so
+    they can be subtracted again.
     """
     block = Cipher(algorithms.ChaCha20(key, nonce), mode=None).encryptor().update(bytes(64))
     sums = struct.unpack("<8I", block[:16] + block[48:])

@@ -1,4 +1,4 @@
-"""Repeats the attempts at each address of the other gateways, and keeps their results."""
+"""Repeats the probe attempts against each address of the other gateways, and keeps their results."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftstore.wireguard.probe.streaks import Streaks
 from raftstore.wireguard.probe.tap import Tap, Transit
 
 PROBE_EVERY_S = 4.0  # Each attempt costs both sides about 5 ms of CPU time.
-JITTER_S = 0.2  # Probers share a peer. So two attempts in the same milliseconds spoil each other, and must drift apart.
+JITTER_S = 0.2  # Probers share one peer, so simultaneous attempts break each other and must drift apart.
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -28,13 +28,13 @@ class ProbeTarget(NamedTuple):
     """One address of one process."""
 
     node_id: str
-    name: str  # of the process
+    name: str  # the process name
     handshake: ProbeCheck  # which address
     keys: ProbeKeys
 
 
 class Prober:
-    """Call the methods in the event loop. `on_change` is called when a result has changed.
+    """Probes other gateways. Call the methods from the event loop. `on_change` is called when a result changes.
 
     `on_transit` gets the datagrams of other probers, because the same tap sees them.
     """
@@ -57,7 +57,7 @@ class Prober:
         self._tap: Tap | None = None
 
     def follow(self, plans: Mapping[ProbeTarget, Plan]) -> None:
-        """Probe these targets from now on, and forget all others. Raises OSError if nothing can be heard."""
+        """Probe these targets from now on, and forget all others. Raises OSError if the tap cannot be opened."""
         self._plans = plans
         for target in self._tasks.keys() - plans.keys():
             self._forget(target).cancel()
@@ -109,18 +109,18 @@ class Prober:
                 is_due.set()
 
     def controlled(self) -> dict[str, frozenset[ProbeCheck]]:
-        """Return the checks that fail although their control datagram arrives, by the names of the processes."""
+        """Return the checks that fail although their control datagram arrives, by process name."""
         return {target.name: streaks.controlled for target, streaks in self._streaks.items() if streaks.controlled}
 
     def results(self, has_worked: Collection[ProbeCheck]) -> dict[str, Results]:
-        """Return what is known, by the names of the processes."""
+        """Return the known results, by process name."""
         found: dict[str, dict[ProbeCheck, Result]] = {}
         for target, streaks in self._streaks.items():
             found.setdefault(target.name, {}).update(streaks.results(has_worked))
         return {name: results for name, results in found.items() if results}
 
     def close(self) -> None:
-        """Probe no more."""
+        """Stop probing."""
         self.follow({})
         if self._tap is not None:
             self._tap.close()

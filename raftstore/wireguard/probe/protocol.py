@@ -1,15 +1,15 @@
 """The initiator's side of the WireGuard protocol, without sockets, clocks or threads.
 
-The caller sends what `initiation` and `seal` return, and gives each datagram that arrives to `receive`. It also keeps
-WireGuard's timers:
+The caller sends what `initiation` and `seal` return, and passes each incoming datagram to `receive`. The caller is also
+responsible for timing, and must allow for the following:
 
 - The gateway uses a new session only after the first transport message in it. `seal(b"")` is a keepalive.
-- The gateway refuses a session after 180 s. Begin a new one after 120 s.
+- The gateway rejects a session after 180 s. Start a new one after 120 s.
 - After a packet from the gateway, send something within 10 s. Otherwise the gateway considers the session lost and
   sends initiations for 90 s. An `Initiator` never answers those.
-- The gateway ignores an initiation that follows the same client's last one within 20 ms.
+- The gateway ignores an initiation within 20 ms of the same client's previous one.
 
-`primitives.py` says where the cryptography comes from.
+`primitives.py` documents where the cryptography comes from.
 """
 
 import os
@@ -43,7 +43,7 @@ _TAI64_OF_1970 = 2**62 + 10
 _PADDING_MULTIPLE = 16
 _NS_PER_S = 10**9
 
-# A message begins with its type and three reserved bytes.
+# A message starts with its type and three reserved bytes.
 _INITIATION = b"\x01\0\0\0"
 _RESPONSE = b"\x02\0\0\0"
 _COOKIE_REPLY = b"\x03\0\0\0"
@@ -63,13 +63,14 @@ class Established:
 class CookieReceived:
     """The gateway is under load and has dropped the initiation. Send another one from the same address and port.
 
-    This proves no key: whoever has seen the initiation and knows the gateway's public key can make a cookie reply.
+    This does not authenticate the gateway: anyone who has seen the initiation and knows the gateway's public key can
+    forge a cookie reply.
     """
 
 
 @dataclass(frozen=True)
 class PacketReceived:
-    """An IP packet has come through the tunnel."""
+    """An IP packet arrived through the tunnel."""
 
     packet: bytes
 
@@ -98,7 +99,7 @@ class _ReplayWindow:
 
 @dataclass(frozen=True, repr=False)
 class _Handshake:
-    """What an initiation leaves behind to check its answer."""
+    """The state that an initiation keeps to verify the response."""
 
     index: bytes
     ephemeral: X25519PrivateKey
@@ -124,10 +125,10 @@ class _Cookie:
 
 
 class Initiator:
-    """One client of one gateway. Keys are 32 raw bytes, and `ValueError` says that one is unusable.
+    """One client of one gateway. Keys are 32 raw bytes, and an unusable key raises `ValueError`.
 
-    `now_ns` is the wall clock, because the gateway refuses an initiation that is not later than the last one with the
-    same key, also if another process has sent that.
+    `now_ns` is the wall clock, because the gateway rejects an initiation that is not newer than the last one with the
+    same key, even if another process sent that one.
     """
 
     def __init__(self, private_key: bytes, gateway_key: bytes, preshared_key: bytes | None = None) -> None:
@@ -159,11 +160,11 @@ class Initiator:
 
     @property
     def has_other_preshared_key(self) -> bool:
-        """Whether the last response was right up to the step that needs the preshared key. This is only a hint."""
+        """Whether the last response was valid up to the step that needs the preshared key. This is only a hint."""
         return self._has_other_preshared_key
 
     def initiation(self, now_ns: int) -> bytes:
-        """Begin a new handshake and return its first message. Answers to all earlier messages are ignored from now."""
+        """Start a new handshake and return its first message. Replies to earlier messages are ignored from now on."""
         index = os.urandom(4)
         ephemeral = X25519PrivateKey.generate()
         ephemeral_public = ephemeral.public_key().public_bytes_raw()
@@ -185,10 +186,10 @@ class Initiator:
         return message + mac1 + self._mac2(message + mac1, now_ns)
 
     def receive(self, datagram: bytes, now_ns: int) -> Event | None:
-        """Say what a datagram means. It never raises.
+        """Process a datagram, and return the resulting event. This never raises.
 
-        The result is None for a keepalive, and for all that is no authentic answer to this initiator. A datagram for
-        another initiator costs no cryptography, and a forged one disturbs no handshake and no session.
+        The result is None for a keepalive, and for anything that is not an authentic reply to this initiator. A
+        datagram for another initiator costs no cryptography, and a forged one cannot disturb a handshake or a session.
         """
         kind = datagram[:4]
         try:
@@ -214,7 +215,7 @@ class Initiator:
         return header + aead_seal(session.sending_key, counter, padded, b"")
 
     def _next_timestamp(self, now_ns: int) -> bytes:
-        """Return a TAI64N that is later than the last one, even if the clock was set back."""
+        """Return a TAI64N timestamp that is later than the last one, even if the clock was set back."""
         self._last_timestamp_ns = max(now_ns, self._last_timestamp_ns + 1)
         seconds, nanoseconds = divmod(self._last_timestamp_ns, _NS_PER_S)
         return struct.pack("!QI", _TAI64_OF_1970 + seconds, nanoseconds)
@@ -237,7 +238,7 @@ class Initiator:
         ephemeral = X25519PublicKey.from_public_bytes(ephemeral_public)
         try:
             secrets = handshake.ephemeral.exchange(ephemeral), self._private_key.exchange(ephemeral)
-        except ValueError:  # The point has a low order.
+        except ValueError:  # a low-order point
             return None
         chaining_key = handshake.chaining_key
         for material in (ephemeral_public, *secrets):
@@ -252,7 +253,7 @@ class Initiator:
 
         sending_key, receiving_key = kdf(2, chaining_key, b"")
         self._session = _Session(handshake.index, sender, sending_key, receiving_key)
-        self._handshake = None  # A copy of the response must not set the counter back.
+        self._handshake = None  # A replayed response must not reset the counter.
         return Established()
 
     def _receive_cookie_reply(self, datagram: bytes, now_ns: int) -> CookieReceived | None:

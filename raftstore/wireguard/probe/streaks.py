@@ -1,4 +1,4 @@
-"""Turns single attempts into results, so that a few lost packets change nothing."""
+"""Turns individual attempts into results, so that a few lost packets change nothing."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ FORWARDING_MISSES = 3  # Fewer suffice here, because each attempt sends four dat
 
 
 class AttemptOutcome(NamedTuple):
-    """What one attempt has found."""
+    """The result of one attempt."""
 
     passed: Collection[ProbeCheck]
-    controlled: Collection[ProbeCheck] = ()  # the checks whose control datagram has arrived
+    controlled: Collection[ProbeCheck] = ()  # the checks whose control datagram arrived
 
 
 class _Streak:
@@ -25,7 +25,7 @@ class _Streak:
         self._fall = fall
         self._contradictions = 0  # consecutive misses that contradict `is_controlled`
         self.misses = 0
-        self.has_passed = False  # before the misses began
+        self.has_passed = False  # before the misses started
         self.is_controlled = False  # whether the control datagram arrives although the check misses
 
     def note_pass(self) -> None:
@@ -50,14 +50,14 @@ class _Streak:
 
 
 class Streaks:
-    """Counts the failed attempts of each check at one address of one process. `handshake` says which address."""
+    """Counts the failed attempts of each check at one address of one process. `handshake` selects the address."""
 
     def __init__(self, handshake: ProbeCheck) -> None:
         self._handshake = handshake
         self._streaks: dict[ProbeCheck, _Streak] = {}
 
     def note(self, tried: Collection[ProbeCheck], outcome: AttemptOutcome) -> None:
-        """Count an attempt. Without its handshake it says nothing about the checks in `tried`."""
+        """Count an attempt. If its handshake failed, it says nothing about the checks in `tried`."""
         self._count(self._handshake, outcome)
         if self._handshake in outcome.passed:
             for check in tried:
@@ -74,7 +74,7 @@ class Streaks:
 
     @property
     def is_unsure(self) -> bool:
-        """Whether a result is about to change, so that the next attempt should follow at once."""
+        """Whether a result is about to change, so that the next attempt should follow immediately."""
         return any(streak.is_unsure for streak in self._streaks.values())
 
     @property
@@ -83,7 +83,7 @@ class Streaks:
         return frozenset(check for check, streak in self._streaks.items() if streak.is_controlled)
 
     def results(self, has_worked: Collection[ProbeCheck]) -> Results:
-        """Return what is known."""
+        """Return the known results."""
         found = {}
         for check, streak in self._streaks.items():
             if streak.has_failed:

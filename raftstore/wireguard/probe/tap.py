@@ -1,8 +1,8 @@
-"""Hears what comes back to a gateway's probes, before its own machine can judge it.
+"""Captures the replies to a gateway's probes before its own network stack can drop them.
 
-An ordinary socket would not do. The firewall may drop a datagram from the clients' range, and the kernel drops an
-answer from the virtual IP, because that is an address of this machine too. Neither tells anything about the other
-gateway. A filter in the kernel keeps all other packets away from this process.
+An ordinary socket is not enough. The firewall may drop a datagram from the client range, and the kernel drops a reply
+from the virtual IP, because this machine has that address too. Neither says anything about the other gateway. A socket
+filter keeps all other packets away from this process.
 
 The tap also sees the datagrams of other probers come out of this gateway's tunnel, before the firewall can drop them.
 """
@@ -20,8 +20,8 @@ from raftstore.system.classic_bpf import Bytes, Rule, compile_rules, filter_sock
 from raftstore.wireguard.kernel.probe_peer import LAYOUTS, MAGIC, IpLayout
 from raftstore.wireguard.probe.notice import Address
 
-PACKET_BYTES_MAX = 512  # No answer to a probe is longer.
-READS_MAX = 32  # Then the event loop gets a turn.
+PACKET_BYTES_MAX = 512  # No reply to a probe is longer.
+READS_MAX = 32  # After this many, the event loop gets a turn.
 
 _ALL_PROTOCOLS = socket.htons(3)
 _SOL_PACKET = 263
@@ -38,7 +38,7 @@ class Transit(NamedTuple):
 
 
 class Tap:
-    """Gives the payload of each reply to all `listeners`. Use it in the event loop."""
+    """Passes the payload of each reply to all `listeners`. Use it from the event loop."""
 
     def __init__(self, port: int, tunnel: str, on_transit: Callable[[Transit], object]) -> None:
         self.listeners: set[Callable[[bytes], None]] = set()
@@ -56,7 +56,7 @@ class Tap:
         self._loop.add_reader(self._socket, self._read)
 
     def expect(self, senders: Iterable[Address]) -> None:
-        """Hear what WireGuard sends from these addresses."""
+        """Capture WireGuard's packets from these addresses."""
         if (senders := frozenset(senders)) != self._senders:
             self._senders = senders
             self._set_filter()
@@ -76,9 +76,9 @@ class Tap:
         for _ in range(READS_MAX):
             try:
                 packet, (device, *_) = self._socket.recvfrom(PACKET_BYTES_MAX)
-            except OSError:  # There is no more.
+            except OSError:  # The socket is empty.
                 return
-            if (layout := LAYOUTS.get(int.from_bytes(packet[:1]) >> 4)) is None:  # It has come before the filter.
+            if (layout := LAYOUTS.get(int.from_bytes(packet[:1]) >> 4)) is None:  # queued before the filter was set
                 continue
             header = layout.body
             length = int.from_bytes(packet[header + 4 : header + 6])  # Ethernet pads a short packet.
@@ -90,11 +90,11 @@ class Tap:
                     listener(payload)
 
     def close(self) -> None:
-        """Hear no more."""
+        """Stop capturing."""
         self._loop.remove_reader(self._socket)
         self._socket.close()
 
 
 def _ends(packet: bytes, layout: IpLayout) -> tuple[Address, Address]:
-    """Return the source and the destination. In both IP versions they end the header."""
+    """Return the source and the destination, which are the last header fields in both IP versions."""
     return ip_address(packet[layout.source : layout.destination]), ip_address(packet[layout.destination : layout.body])

@@ -1,5 +1,5 @@
-"""Reads and writes the files of plain WireGuard servers: wg-quick's, systemd-networkd's and wg-easy's.
+"""Reads and writes the configuration files of plain WireGuard servers: wg-quick, systemd-networkd and wg-easy.
 
-`reading.py` is the way in, and `writing.py` the way out. Nothing here runs a line of a file, opens a file that it
-names, or looks a host name up. `of_client.py` reads the file of a client with the same parts.
+`reading.py` is the entry point for imports, and `writing.py` for exports. Nothing here executes a line of a file, opens
+a file that it refers to, or resolves a host name. `of_client.py` reuses the same parts to read a client file.
 """

@@ -1,4 +1,4 @@
-"""The expiry dates of peers in files. WireGuard has none, so `export` writes each into a comment for `import`."""
+"""Peer expiry dates in files. WireGuard has none, so `export` writes each as a comment for `import` to read."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftstore.system.times import parse_time
 from raftstore.wireguard.clients.expiry import EXPIRY_MAX_S
 from raftstore.wireguard.server_files.model import ServerPeer
 
-DATE_CHARS_MAX = 64  # A longer text in a file is no expiry date.
+DATE_CHARS_MAX = 64  # Longer text in a file is not an expiry date.
 DATE_ADVICE = "write it like 2027-03-31T18:00:00Z"
 
 _COMMENT = re.compile(r"# ?raftstore (expires|expired)\b(.*)")
@@ -19,7 +19,7 @@ _DAY = re.compile(r"\d{4}-\d\d-\d\d")
 
 
 def read_date(text: str) -> int | None:
-    """Return the Unix time in seconds, or None if this is no date. A duration or "today" means nothing in a file."""
+    """Return the Unix time in seconds, or None if this is not a date. A file cannot use a duration or "today"."""
     if len(text) <= DATE_CHARS_MAX and _DAY.match(text):
         with suppress(ValueError):
             at_s = parse_time(text, 0) // 1_000
@@ -28,19 +28,19 @@ def read_date(text: str) -> int | None:
 
 
 def written_date(at_s: int) -> str:
-    """Return the date as one word that means the same in every time zone."""
+    """Format the date as a single word that means the same in every time zone."""
     return f"{datetime.fromtimestamp(at_s, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def date_comments(peer: ServerPeer) -> list[str]:
-    """Return the line from which `read_date_comment` gets the peer's date back, if it has one."""
+    """Return the comment line with the peer's expiry date for `read_date_comment`, if it has a date."""
     if peer.expires_at is None:
         return []
     return [f"# raftstore {'expired' if peer.has_expired else 'expires'} {written_date(peer.expires_at)}"]
 
 
 def read_date_comment(peer: ServerPeer, comments: Iterable[str]) -> None:
-    """Give the peer the date in its comments. With a damaged one it is left out, or it would get in for ever."""
+    """Set the peer's date from its comments. A peer with a corrupt date is skipped, or it would never expire."""
     for comment in filter(None, map(_COMMENT.fullmatch, comments)):
         peer.expires_at = read_date(comment[2].strip())
         peer.has_expired = peer.is_disabled and comment[1] == "expired"

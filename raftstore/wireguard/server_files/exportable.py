@@ -1,7 +1,7 @@
-"""Decides what of the shared table can go into an export.
+"""Decides which parts of the shared table can be exported.
 
-`wg-quick` gives up at the first value that it cannot use, and then serves nobody. Earlier releases stored such values,
-and other programs may write into the table too. So a bad value costs only itself, and a bad entry only its client.
+`wg-quick` aborts at the first value that it cannot use, and then serves no clients. Older releases stored such values,
+and other programs can write to the table too. So we drop only the bad value, or for a bad entry only that client.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftstore.wireguard.clients.roster import check_endpoint, in_usual_form
 from raftstore.wireguard.server_files.model import ServerPeer
 
 _LISTS = ("addresses", "networks")
-_PARTS = {  # the fields that a client can do without, and their names in messages
+_PARTS = {  # a client's optional fields, and their names in messages
     **dict.fromkeys(_LISTS, "AllowedIPs"),
     "endpoint": "Endpoint",
     "keepalive": "PersistentKeepalive",
@@ -29,7 +29,7 @@ _PARTS = {  # the fields that a client can do without, and their names in messag
 
 
 class ExportableTable:
-    """`entries` is the shared table without what cannot be exported, and `remarks` name each thing that is missing."""
+    """`entries` is the exportable part of the shared table, and `remarks` lists everything that was left out."""
 
     def __init__(self, entries: Mapping[str, bytes], gateways: WireguardTable, private_key: str) -> None:
         self.entries = dict(entries)
@@ -51,13 +51,13 @@ class ExportableTable:
         self._check_keys(entry)
         if self._objection(entry):
             self.entries[prefix + name] = self._usable_parts(name, entry).pack()
-            self.entries.pop(LABELS + name, None)  # The entry has that label now, if it can be used.
+            self.entries.pop(LABELS + name, None)  # The entry now includes that label, if it is usable.
 
     def _check_keys(self, entry: ClientEntry) -> None:
-        """Keys are never left out.
+        """Reject the whole client if a key is bad, because a key can never be left out.
 
-        A preshared key that was sealed with another key is not judged here. The key file is probably the wrong one
-        then, and the export must fail as a whole.
+        A preshared key that was sealed with a different server key is not checked here. In that case the key file is
+        probably wrong, and the whole export must fail.
         """
         if not isinstance(entry.key, str) or not isinstance(entry.sealed_key, str | None):
             raise InvalidArgument("key", "it is not stored as text")
@@ -66,7 +66,7 @@ class ExportableTable:
             self._seal.open(entry.sealed_key, entry.key)
 
     def _usable_parts(self, name: str, whole: ClientEntry) -> ClientEntry:
-        """Add one part after the other to a bare entry. Raises InvalidArgument if no address or network is usable."""
+        """Add the parts to a bare entry one by one. Raises InvalidArgument if no address or network is usable."""
         kept = ClientEntry(whole.key, (), whole.server_key, sealed_key=whole.sealed_key)
         remarks = []
         for field, value in _parts(whole):
@@ -89,7 +89,7 @@ class ExportableTable:
             return refusal.problem
         except (AttributeError, TypeError):
             return "the stored value has the wrong type"
-        if 0 < self._gateways.mtu < IPV6_MTU_MIN:  # Such a device takes no IPv6 route.
+        if 0 < self._gateways.mtu < IPV6_MTU_MIN:  # Such a device rejects IPv6 routes.
             for text in (*entry.addresses, *entry.networks):
                 if ip_network(text).version == 6:
                     return f"{text} needs an MTU of at least {IPV6_MTU_MIN}, and wireguard.mtu is {self._gateways.mtu}"

@@ -1,4 +1,4 @@
-"""Recognises the files of programs for which there is no reader, and tells how to get one that can be read."""
+"""Recognizes the files of unsupported programs, and explains how to get a file that can be read."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SIGNS = {
 
 
 def refuse_foreign(text: str) -> None:
-    """Raise LineError if the text is of such a program."""
+    """Raise LineError if the text comes from such a program."""
     for sign, what in _SIGNS.items():
         if sign.search(text):
             raise LineError(None, f"this is {what}")

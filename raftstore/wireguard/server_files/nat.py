@@ -1,7 +1,7 @@
-"""Tells the direction of a NAT rule in a server's file. `masquerade` replaces only NAT out of the tunnel.
+"""Determines the direction of a NAT rule in a server file. `masquerade` replaces only NAT out of the tunnel.
 
-It reads the usual words of iptables, nftables and firewalld. A condition that it cannot read, such as a variable, is
-taken to match the packets of clients.
+It understands the common syntax of iptables, nftables and firewalld. A condition that it cannot parse, such as a
+variable, is assumed to match client packets.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _OUT_INTERFACE = "-o|--out-interface|oifname|oif"
 _SOURCE = "-s|--source|--src|--src-range|saddr|source address"
 _DESTINATION = "-d|--destination|--dst|--dst-range|daddr|destination address"
 
-_Span = tuple[tuple[int, int], tuple[int, int]]  # its first and last address, each with the IP version before it
+_Span = tuple[tuple[int, int], tuple[int, int]]  # first and last address, each as (IP version, address)
 
 
 class _Condition(NamedTuple):
@@ -39,18 +39,18 @@ class _Condition(NamedTuple):
 
 
 def adds_source_nat(command: str) -> bool:
-    """Return whether the command adds a rule that translates the source of packets, in whichever direction."""
+    """Return whether the command adds a source NAT rule, in either direction."""
     return bool(_NAT.search(command)) and not DELETES.search(command)
 
 
 def way_out(command: str) -> str | None:
-    """Return the device to which the rule is limited, if that is a single one."""
+    """Return the output interface that the rule is limited to, if there is exactly one."""
     devices = _condition(_OUT_INTERFACE, command).only
     return devices[0] if len(devices) == 1 else None
 
 
 class Tunnel:
-    """The device of a server whose file has been read, and the addresses in it. `device` is its name, if known."""
+    """The device of a parsed server, and the addresses behind it. `device` is its name, if known."""
 
     def __init__(self, server: Server, device: str | None) -> None:
         self._server = server
@@ -70,7 +70,7 @@ class Tunnel:
         devices = _condition(_OUT_INTERFACE, rule).only
         if devices and all(map(self._is_device, devices)):
             return True
-        # The server's own network may be a part of the LAN. A rule for that names the device of the LAN.
+        # The server's own network may be part of the LAN. A rule for that case names the LAN interface.
         inside = self._addresses_of_peers if devices else self._all_addresses
         destinations = _spans(_condition(_DESTINATION, rule).only)
         return bool(destinations) and all(map(inside.covers, destinations))
@@ -80,7 +80,7 @@ class Tunnel:
 
     @cached_property
     def _networks_of_peers(self) -> list[Network]:
-        """A default route, or half of one, does not move in. It would make every destination a client."""
+        """A default route, or half of one, is not imported. It would make every destination a client."""
         return [network for peer in self._server.peers for network in peer.allowed_ips if network.prefixlen > 1]
 
     @cached_property
@@ -126,7 +126,7 @@ def _condition(names: str, rule: str) -> _Condition:
 
 
 def _spans(texts: Iterable[str]) -> list[_Span]:
-    """Read addresses, networks and ranges. Returns none at all if one of them cannot be read."""
+    """Parse addresses, networks and ranges. Returns an empty list if any of them cannot be parsed."""
     try:
         return [_read_span(text) for text in texts]
     except ValueError:

@@ -1,4 +1,4 @@
-"""Reads the .netdev files of systemd-networkd. The server's own addresses are not in them, but in a .network file."""
+"""Parses systemd-networkd's .netdev files. The server's own addresses are in a separate .network file."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftstore.wireguard.server_files.sections import Line, Section, guess, numb
 from raftstore.wireguard.server_files.values import Setting
 
 TITLES = ("netdev", "wireguard", "wireguardpeer")
-CREDENTIAL = "@"  # A key that begins with it is the name of a credential of systemd.
+CREDENTIAL = "@"  # A key with this prefix is the name of a systemd credential.
 
 _ROUTING_KEYS = ("FirewallMark", "FwMark", "RouteTable", "RouteMetric")
 _DEVICE_KEYS = ("Name", "Kind", "Description", "MTUBytes", "PrivateKey", "PrivateKeyFile", "ListenPort", *_ROUTING_KEYS)
@@ -22,12 +22,12 @@ _PEER_KEYS = (*PEER_KEYS, "PublicKeyFile", "PresharedKeyFile", *_ROUTING_KEYS)
 
 
 def is_netdev(text: str) -> bool:
-    """Return whether the text has a section that only systemd-networkd knows."""
+    """Return whether the text has a section that is specific to systemd-networkd."""
     return any(title_of(line) in TITLES for _, line in numbered(text) if line.startswith("["))
 
 
 def read_netdev(text: str, drop_ins: Mapping[str, str]) -> Server:
-    """Return what the file and its drop-ins say, whose texts are given by their names. Raises LineError."""
+    """Parse the file and its drop-ins, which map file names to contents. Raises LineError."""
     server = Server()
     given: dict[str, int] = {}
     drafts = []
@@ -47,7 +47,7 @@ def read_netdev(text: str, drop_ins: Mapping[str, str]) -> Server:
 
 
 def drop_ins_of(path: Path) -> list[Path]:
-    """Return the files beside this one that systemd-networkd reads as a part of it, in their order."""
+    """Return the drop-in files that systemd-networkd reads along with this one, in order."""
     folder = path.with_name(f"{path.name}.d")
     try:
         names = sorted(os.listdir(folder))
@@ -57,7 +57,7 @@ def drop_ins_of(path: Path) -> list[Path]:
 
 
 def _sections(text: str, drop_ins: Mapping[str, str]) -> Iterator[Section]:
-    """No section goes on in the next file."""
+    """A section never continues into the next file."""
     yield from split_sections(_logical_lines(text))
     before = text.count("\n") + 2
     for name, more in drop_ins.items():
@@ -66,7 +66,7 @@ def _sections(text: str, drop_ins: Mapping[str, str]) -> Iterator[Section]:
 
 
 def _logical_lines(text: str) -> Iterator[Line]:
-    """Join each line that ends in a backslash with the next, and let all comments begin with "#"."""
+    """Join lines that end in a backslash, and normalize all comments to start with "#"."""
     pieces: list[str] = []
     first = 0
     for number, line in numbered(text + "\n"):

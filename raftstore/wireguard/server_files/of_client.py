@@ -1,4 +1,4 @@
-"""Reads the file of a client, which has the format of a server's file for `wg-quick`."""
+"""Parses a client file, which has the same format as a `wg-quick` server file."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from raftstore.wireguard.server_files.reading import File
 from raftstore.wireguard.server_files.sections import numbered
 from raftstore.wireguard.server_files.wg_quick import read_any_wg_quick
 
-CLIENT_FILE_BYTES_MAX = 2**20  # A larger file is refused. AllowedIPs may name the networks of thousands of sites.
+CLIENT_FILE_BYTES_MAX = 2**20  # A larger file is rejected. AllowedIPs may list the networks of thousands of sites.
 
 _NAME_ANOTHER = "Use a client file, as printed by `raftstore wireguard add`."
 
 
 @dataclass(frozen=True)
 class ClientFile:
-    """What a client needs to reach its gateways. Keys are texts, as WireGuard writes them."""
+    """What a client needs to reach its gateways. Keys are base64 strings, as in WireGuard."""
 
     source: str  # the name of the file in messages
     private_key: str = field(repr=False)
@@ -33,7 +33,7 @@ class ClientFile:
 
 
 def read_client_file(file: File) -> ClientFile:
-    """Return what the file says. Raises ConfigError, which shows no key, if it cannot be read or used."""
+    """Parse the file. Raises ConfigError, which never shows a key, if it cannot be read or used."""
     try:
         source, text = read_named(file, CLIENT_FILE_BYTES_MAX)
     except OSError as problem:

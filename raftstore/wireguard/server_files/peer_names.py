@@ -1,6 +1,6 @@
-"""Finds what a file calls its peers, and makes names of clients from that.
+"""Finds the names that a file gives its peers, and derives client names from them.
 
-WireGuard knows no names, so each generator has its own form of comment. A *label* is the name as the file wrote it.
+WireGuard has no peer names, so each generator has its own comment format. A *label* is the name as written in the file.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from raftstore.wireguard.server_files.hiding import holds_key
 from raftstore.wireguard.server_files.model import ServerPeer
 from raftstore.wireguard.server_files.sections import Comments
 
-COMMENT_CHARS_MAX = 4_000  # A longer comment names nobody.
-BARE_WORDS_MAX = 8  # nor does a comment of more words that has none of the known forms
-STEM_CHARS = 39  # So much of a label fits into a name beside a suffix.
+COMMENT_CHARS_MAX = 4_000  # A longer comment is not a name.
+BARE_WORDS_MAX = 8  # Nor is a comment with more words, unless it has one of the known formats.
+STEM_CHARS = 39  # This much of a label fits in a name that also has a suffix.
 NAME_CHARS = 48
 
 _OWN_FORM = re.compile(rf"# ?raftstore client (\S+)(?: [{DOUBLE_QUOTES}](.*)[{DOUBLE_QUOTES}])?")
 _FORMS = [
     re.compile(form, re.IGNORECASE)
     for form in (
-        r"#+ ?friendly_name ?= ?(.+)",  # wg-portal, and the exporter for Prometheus
+        r"#+ ?friendly_name ?= ?(.+)",  # wg-portal, and the Prometheus exporter
         r"#+ ?-WGP- Display name ?: ?(.+)",  # wg-portal
         r"#+ ?Name ?[=:] ?(.+)",  # wireguard-ui, wg-meshconf, Ansible roles
         r"#+ ?Client ?: ?(.+) \([\w-]+\)",  # wg-easy
@@ -58,7 +58,7 @@ _LETTERS = str.maketrans(
 
 
 def own_comment(peer: ServerPeer) -> str:
-    """Return the comment from which `read_comments` gets name and label back. It is one line, whatever they hold."""
+    """Return the comment that stores the name and label for `read_comments`. It is always a single line."""
     name = _escaped(peer.name)
     return f"# raftstore client {name}" + ("" if peer.label is None else f' "{_escaped(peer.label)}"')
 
@@ -71,7 +71,7 @@ def read_comments(comments: Comments) -> tuple[str, str | None]:
         try:
             return check_name(own[1]), as_label(json.loads(f'"{own[2] or ""}"'))
         except ValueError:
-            continue  # Somebody has edited it.
+            continue  # It was edited by hand.
     for form in _FORMS:
         for line in lines:
             if label := _in_form(form, line):
@@ -81,15 +81,16 @@ def read_comments(comments: Comments) -> tuple[str, str | None]:
 
 
 def as_label(text: str) -> str | None:
-    """Return the text as it can be stored, or None if it is empty or may hold a key."""
+    """Return the text in a form that can be stored, or None if it is empty or may contain a key."""
     return None if holds_key(text) else text.encode(errors="replace").decode() or None
 
 
 def give_names(peers: Sequence[ServerPeer]) -> None:
-    """Give each peer a valid name that no other has.
+    """Give each peer a valid, unique name.
 
-    A label that is a valid name stays as it is. If two peers want one name, the later gets a piece of its public key as
-    a suffix, and so does a peer without a label. So the name does not depend on how many peers stand before it.
+    A label that is already a valid name is kept. If two peers want the same name, the later one gets part of its public
+    key as a suffix, and so does a peer without a label. A name therefore does not depend on how many peers come before
+    it.
     """
     taken: set[str] = set()
     for peer in sorted(peers, key=lambda peer: (not peer.name, not _is_name(peer.label or ""))):
@@ -102,7 +103,7 @@ def _escaped(text: str) -> str:
 
 
 def _in_form(form: re.Pattern[str], line: str) -> str | None:
-    """Match a comment whose spaces may be doubled, and return the name with its spaces as they were written."""
+    """Match a comment that may have repeated spaces, and return the name with its original spacing."""
     found = form.fullmatch(" ".join(line.split()))
     if found is None or not found[1].strip():
         return None
@@ -111,7 +112,7 @@ def _in_form(form: re.Pattern[str], line: str) -> str | None:
 
 
 def _after_commented_peer(above: list[str]) -> list[str]:
-    """Leave out a peer that is commented out directly above, because its name is not this one's."""
+    """Skip a commented-out peer directly above, because its name does not belong to this one."""
     settings = [place for place, line in enumerate(above) if "=" in line]
     has_heading = any(line.lstrip("# ").startswith("[") for line in above)
     return above[settings[-1] + 1 :] if settings and has_heading else above
@@ -143,7 +144,7 @@ def _choices(peer: ServerPeer) -> Iterator[str]:
 
 
 def _as_name(label: str) -> str:
-    """Drop accents, and put "-" for all else that a name cannot hold. The result may be empty."""
+    """Strip accents, and replace all other invalid characters with "-". The result may be empty."""
     if _is_name(label):
         return label
     letters = unicodedata.normalize("NFKD", label.translate(_LETTERS))

@@ -1,4 +1,4 @@
-"""Reads the section of a peer, and resolves duplicates among peers as WireGuard does."""
+"""Parses a peer's section, and resolves duplicates among peers as WireGuard does."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ from raftstore.wireguard.server_files.values import Setting
 PEER_KEYS = ("PublicKey", "PresharedKey", "AllowedIPs", "Endpoint", "PersistentKeepalive")
 
 _KEYS = ("PublicKey", "PresharedKey")
-# A setting or a heading that has slipped into the line, or an address that `wg` takes away from the peer
+# A setting or section header that ended up on the same line, or an address that `wg` removes from the peer
 _MORE_THAN_A_VALUE = re.compile(r"=|\[[a-z ]*(peer|interface)|preshared|(^|[, ])-[0-9a-f]*[.:]", re.IGNORECASE)
 
 
 @dataclass
 class Draft:
-    """A peer as one section describes it. A later section with the same key changes only what it names."""
+    """A peer as one section describes it. A later section with the same key changes only the settings that it has."""
 
     peer: ServerPeer
-    given: dict[str, int] = field(default_factory=dict)  # the line of each setting, by its name
+    given: dict[str, int] = field(default_factory=dict)  # the line number of each setting, by name
 
     @classmethod
     def of(cls, section: Section) -> Draft:
-        """Begin with what the comments of the section say."""
+        """Start a draft from the section's comments."""
         name, label = read_comments(section.comments)
         peer = ServerPeer("", section.line, name, label, is_disabled=section.is_disabled)
         read_date_comment(peer, section.comments.first)
         return cls(peer)
 
     def set(self, server: Server, setting: Setting) -> None:
-        """Take one of PEER_KEYS other than AllowedIPs."""
+        """Apply one of PEER_KEYS other than AllowedIPs."""
         with self._as_a_part(setting, may_be_lost=setting.name not in _KEYS and _is_only_a_value(setting)):
             match setting.name:
                 case "PublicKey":
@@ -74,7 +74,7 @@ class Draft:
 
     @contextmanager
     def _as_a_part(self, setting: Setting, *, may_be_lost: bool) -> Iterator[None]:
-        """Note a wrong value that `may_be_lost`, and go on without it. With any other the whole file is wrong."""
+        """Record and skip an invalid value if it `may_be_lost`. Any other invalid value fails the whole file."""
         try:
             yield
         except LineError as error:
@@ -83,26 +83,26 @@ class Draft:
             self.peer.lost_parts.append(Note(setting.line, error.problem))
 
     def finished(self) -> Draft:
-        """Return this draft if it describes a peer. Otherwise raise LineError."""
+        """Return this draft if it describes a peer, or raise LineError."""
         if not self.peer.public_key:
             raise LineError(self.peer.line, "this peer has no PublicKey.")
         return self
 
 
 def _is_only_a_value(setting: Setting) -> bool:
-    """A line that has swallowed the next one may hold a preshared key, which must never get lost."""
+    """A line that was merged with the next one may contain a preshared key, which must never be dropped."""
     return not (_MORE_THAN_A_VALUE.search(setting.value) or holds_key(setting.value))
 
 
 def note_repetition(server: Server, given: dict[str, int], setting: Setting) -> None:
-    """Enter a setting that has only one value into `given`, and warn if it was there."""
+    """Record a single-valued setting in `given`, and warn if it is a duplicate."""
     if setting.name in given:
         server.note(setting.line, f"{setting.name} is also set on line {given[setting.name]}. The last value wins.")
     given[setting.name] = setting.line
 
 
 def resolve(server: Server, drafts: Sequence[Draft]) -> list[ServerPeer]:
-    """Return the peers that a WireGuard device has after it got these in their order, and the disabled ones."""
+    """Return the peers that a WireGuard device would have after applying these in order, plus the disabled ones."""
     own_key = server.private_key and public_key(server.private_key)
     enabled = _Device(server)
     disabled: dict[str, ServerPeer] = {}
@@ -128,7 +128,7 @@ def resolve(server: Server, drafts: Sequence[Draft]) -> list[ServerPeer]:
 
 
 class _Device:
-    """Does what a WireGuard device does with the peers that it is given. Each network belongs to one peer at most."""
+    """Mimics how a WireGuard device applies peers. Each network belongs to at most one peer."""
 
     def __init__(self, server: Server) -> None:
         self._server = server

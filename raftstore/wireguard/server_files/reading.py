@@ -1,4 +1,4 @@
-"""Reads the file of a WireGuard server, and tells by its content which program it was written for."""
+"""Reads a WireGuard server's file, and detects from its contents which program it was written for."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from raftstore.wireguard.server_files.wg_easy import read_wg_easy
 from raftstore.wireguard.server_files.wg_quick import read_wg_quick
 
 SERVER_FILE_BYTES_MAX = 16 * 2**20  # 1 KiB for each entry that the shared table can hold
-# Memory and time depend on these more than on the bytes.
+# Memory use and parse time depend more on these than on the size in bytes.
 SERVER_FILE_LINES_MAX = 500_000
-SERVER_FILE_WORDS_MAX = 1_500_000  # A file with more words is refused.
+SERVER_FILE_WORDS_MAX = 1_500_000  # A file with more words is rejected.
 
 _WORD = re.compile(r"[\[{]|[^\s,;&|\[{]+")
 
@@ -31,7 +31,7 @@ File = Path | str | IO[bytes]  # a path, or an open file such as standard input
 
 
 def read_server_file(file: File) -> Server:
-    """Return what the file says. Raises ConfigError, which names the line and shows no key, if it has an error."""
+    """Parse the file. On an error, raises ConfigError, which names the line and never shows a key."""
     try:
         source, text = read_named(file, SERVER_FILE_BYTES_MAX)
     except WrongKindError as wrong:
@@ -58,14 +58,14 @@ def read_server_file(file: File) -> Server:
 
 
 def read_key_file(file: File, kind: KeyKind = "private") -> str:
-    """Do what `read_key` does, for a file that somebody has named in a command."""
+    """Like `read_key`, but for a file that was named on the command line."""
     if isinstance(file, (str, Path)) and str(file).endswith("=") and holds_key(str(file)):
         raise ConfigError("this is a key, not a file name. Put it in a file that only you can read.")
     return read_key(file, kind)
 
 
 def _read_drop_ins(file: Path | str, text: str) -> dict[str, str]:
-    """Return their texts by their names. The limits of a file hold for all together, with the `text` of the first."""
+    """Return the drop-ins' contents by name. The file size limits apply to all of them together with `text`."""
     drop_ins = {}
     size = len(text)
     try:

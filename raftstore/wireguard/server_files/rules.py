@@ -1,6 +1,7 @@
-"""Tells what changes for packets when the firewall commands of a server's file run no more.
+"""Explains what changes for packets once the firewall commands in a server file no longer run.
 
-It reads the commands by their usual words, and is no parser of iptables or nftables. So it quotes each rule.
+It recognizes commands by common keywords, and is not a full iptables or nftables parser. That is why it quotes each
+rule.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ _ONLY_VERSION = {4: re.compile(r"\biptables\b|\bnft\b.* ip |--add-masquerade"), 
 
 
 def changes_for_packets(server: Server) -> Iterator[Note]:
-    """Yield a note for each rule that denies or forwards something, and for all that NAT translates anew."""
+    """Yield a note for each rule that denies or forwards something, and for traffic that is newly translated."""
     for command in server.commands:
         if effect := _effect(command):
             yield Note(command.line, f"`{shown(command.text)}` {effect}.")
@@ -52,7 +53,7 @@ def changes_for_packets(server: Server) -> Iterator[Note]:
 
 
 def newly_translated_interfaces(server: Server, interfaces: Iterable[str]) -> Iterator[Note]:
-    """Yield a note if `masquerade` translates what leaves by one of these cards, and the server's NAT did not."""
+    """Yield a note if `masquerade` translates traffic on one of these interfaces, and the server's NAT did not."""
     rules = [command for command in server.commands if command.is_nat]
     patterns = [(rule.nat_device or "*").replace("+", "*") for rule in rules]
     others = [
@@ -89,7 +90,7 @@ def _effect(command: Command) -> str | None:
 
 
 def _untranslated_clients(server: Server, rules: Sequence[Command]) -> Iterator[Note]:
-    """Yield a note for each IP version in which the rules leave out some addresses of clients."""
+    """Yield a note for each IP version in which the rules do not cover some client addresses."""
     for version in (4, 6):
         sources = {source for rule in rules for source in _sources(rule, version)}
         lengths = {source.prefixlen for source in sources}
@@ -106,7 +107,7 @@ def _untranslated_clients(server: Server, rules: Sequence[Command]) -> Iterator[
 
 
 def _sources(rule: Command, version: int) -> list[Network]:
-    """Return the sources of one IP version that a NAT rule translates. What cannot be read counts as all."""
+    """Return the sources of one IP version that a NAT rule translates. An unparsable source counts as all."""
     versions = [each for each, sign in _ONLY_VERSION.items() if sign.search(rule.text)] or [4, 6]
     everything = [ip_network("0.0.0.0/0" if version == 4 else "::/0")] if version in versions else []
     if (source := _SOURCE.search(rule.text)) is None:

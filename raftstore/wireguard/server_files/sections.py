@@ -1,4 +1,4 @@
-"""Splits a file of wg-quick or systemd-networkd into sections, each with its settings and the comments around it."""
+"""Splits a wg-quick or systemd-networkd file into sections, each with its settings and the comments around it."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from difflib import get_close_matches
 from raftstore.wireguard.server_files.model import SERVER_SECTIONS_MAX, LineError, too_many
 from raftstore.wireguard.server_files.values import Setting
 
-DISABLED_MARK = "#[disabled]"  # PiVPN puts it before each line of a disabled peer.
-NAME_CHARS_MAX = 40  # A longer word is no misspelled key.
+DISABLED_MARK = "#[disabled]"  # PiVPN prefixes each line of a disabled peer with this.
+NAME_CHARS_MAX = 40  # A longer word cannot be a misspelled key.
 
 Line = tuple[int, str]  # with its number
 
@@ -19,19 +19,19 @@ _ESCAPE = "\x1b"
 _DISABLED = re.compile(r"#\s*\[disabled\]\s*", re.IGNORECASE)
 
 
-@dataclass(repr=False)  # A comment may hold a key.
+@dataclass(repr=False)  # A comment may contain a key.
 class Comments:
-    """The comments that may say something about a section, each with its "#"."""
+    """The comments that may describe a section, each with its "#"."""
 
-    first: list[str] = field(default_factory=list)  # between the heading and the first setting
-    above: list[str] = field(default_factory=list)  # directly above the heading
-    beside: list[str] = field(default_factory=list)  # at the end of the heading's line
-    near: list[str] = field(default_factory=list)  # further down inside, or above with empty lines around them
+    first: list[str] = field(default_factory=list)  # between the header and the first setting
+    above: list[str] = field(default_factory=list)  # directly above the header
+    beside: list[str] = field(default_factory=list)  # at the end of the header line
+    near: list[str] = field(default_factory=list)  # further down in the section, or above it and set off by blank lines
 
 
 @dataclass
 class Section:
-    """A heading and what follows it. `title` is in small letters, without brackets and spaces."""
+    """A section header and its lines. `title` is lowercase, without brackets or spaces."""
 
     line: int
     title: str
@@ -40,7 +40,7 @@ class Section:
     comments: Comments = field(default_factory=Comments)
 
     def settings(self, known: Collection[str]) -> Iterator[Setting]:
-        """Yield the settings. A name among `known` gets the spelling that it has there."""
+        """Yield the settings. A name that is in `known` is normalized to its spelling there."""
         spellings = {name.lower(): name for name in known}
         for number, text in self.lines:
             name, equals, value = text.partition("=")
@@ -51,25 +51,25 @@ class Section:
 
 
 def numbered(text: str) -> Iterator[Line]:
-    """Yield the lines without the white space around them. As for `wg`, only LF ends a line."""
+    """Yield the numbered lines, stripped of whitespace. As in `wg`, only LF ends a line."""
     return enumerate((line.strip() for line in text.split("\n")), 1)
 
 
 def title_of(line: str) -> str | None:
-    """Return the title if this line is a heading."""
+    """Return the title if this line is a section header."""
     compact = "".join(line.partition("#")[0].split())
     return compact[1:-1].lower() if compact.startswith("[") and compact.endswith("]") else None
 
 
 def guess(word: str, known: Collection[str]) -> str:
-    """Return a question for a message if the word is like a known one. The word itself may be a piece of a key."""
+    """Return a "Did you mean" hint if the word is close to a known one. The word itself may be part of a key."""
     spellings = {name.lower(): name for name in known}
     close = get_close_matches(word[:NAME_CHARS_MAX].lower(), spellings, n=1)
     return f" Did you mean {spellings[close[0]]}?" if close else ""
 
 
 def split_sections(lines: Iterable[Line]) -> list[Section]:
-    """Return the sections in their order. Raises LineError if something stands before the first one."""
+    """Return the sections in order. Raises LineError if anything but comments precedes the first one."""
     splitter = _Splitter()
     for number, text in lines:
         splitter.take(number, text)
@@ -78,12 +78,12 @@ def split_sections(lines: Iterable[Line]) -> list[Section]:
 
 
 class _Splitter:
-    """Decides to which section a comment belongs, which only the next line that is no comment can tell."""
+    """Assigns each comment to a section, which is only possible once the next non-comment line is known."""
 
     def __init__(self) -> None:
         self.sections: list[Section] = []
-        self._enabled: Section | None = None  # To `wg`, a disabled section is comments and does not end this one.
-        self._blocks: list[list[str]] = [[]]  # the comments since the last other line, parted by empty lines
+        self._enabled: Section | None = None  # To `wg`, a disabled section is just comments and does not end this one.
+        self._blocks: list[list[str]] = [[]]  # the comments since the last other line, split at blank lines
 
     def take(self, number: int, text: str) -> None:
         mark = _DISABLED.match(text)

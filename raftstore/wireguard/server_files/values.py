@@ -1,4 +1,4 @@
-"""Reads single values as `wg` does. Each function raises LineError if it cannot."""
+"""Parses single values as `wg` does. Each function raises LineError on invalid input."""
 
 from __future__ import annotations
 
@@ -16,26 +16,27 @@ from raftstore.wireguard.clients.keys import check_key, why_no_key
 from raftstore.wireguard.server_files.hiding import holds_key, shown_value
 from raftstore.wireguard.server_files.model import Interface, LineError
 
-NO_KEY = "A" * 43 + "="  # To WireGuard, a key of zeros means that there is none.
+NO_KEY = "A" * 43 + "="  # WireGuard treats an all-zero key as no key.
 NUMBER_MAX = 65_535
 
 _NUMBER = re.compile(r"0*([0-9]{1,5})")
-_ADDRESS = re.compile(r"[0-9A-Fa-f:.]{2,45}(/[0-9]{1,3})?")  # Python alone would also take netmasks and zones.
+# Python's parser alone would also accept netmasks and zones.
+_ADDRESS = re.compile(r"[0-9A-Fa-f:.]{2,45}(/[0-9]{1,3})?")
 
 
 class Setting(NamedTuple):
-    """A key with its value. `name` is spelled as in the manual if the key is a known one."""
+    """A key with its value. For a known key, `name` is spelled as in the man page."""
 
     line: int
     name: str
     value: str
 
     def __repr__(self) -> str:
-        return repr_without(self, "name", "value")  # A line with only a key has it in place of the name.
+        return repr_without(self, "name", "value")  # If a line has only a secret key, it ends up in `name`.
 
     @property
     def compact(self) -> str:
-        """The value without white space, which `wg` ignores everywhere."""
+        """The value without whitespace, which `wg` ignores everywhere."""
         return "".join(self.value.split())
 
     def wrong(self, problem: str) -> LineError:
@@ -46,7 +47,7 @@ class Setting(NamedTuple):
 
 
 def key(setting: Setting) -> str:
-    """Read a key. The message never shows it."""
+    """Parse a key. The error message never shows it."""
     try:
         return check_key(setting.compact)
     except InvalidArgument:
@@ -55,13 +56,13 @@ def key(setting: Setting) -> str:
 
 
 def secret_key(setting: Setting) -> str | None:
-    """Read a private or preshared key, which may say that there is none."""
+    """Parse a private or preshared key. The all-zero key gives None."""
     found = key(setting)
     return None if found == NO_KEY else found
 
 
 def number(setting: Setting, off: str | None = None) -> int | None:
-    """Read a port, an MTU or an interval. Zero and the word `off` give None."""
+    """Parse a port, an MTU or an interval. Zero and the word `off` give None."""
     if setting.compact.lower() == off:
         return None
     digits = _NUMBER.fullmatch(setting.compact)
@@ -71,7 +72,7 @@ def number(setting: Setting, off: str | None = None) -> int | None:
 
 
 def address(setting: Setting, text: str) -> Interface:
-    """Read one item of the setting: an IP address, perhaps with a prefix length."""
+    """Parse one item of the setting: an IP address with an optional prefix length."""
     try:
         if _ADDRESS.fullmatch(text):
             return ip_interface(text)
@@ -82,12 +83,12 @@ def address(setting: Setting, text: str) -> Interface:
 
 
 def words(setting: Setting) -> list[str]:
-    """Split a list in which commas or spaces stand between the items."""
+    """Split a list separated by commas or spaces."""
     return split_list(setting.value)
 
 
 def endpoint(setting: Setting) -> str:
-    """Read "host:port". `wg` also takes an IPv6 address without brackets."""
+    """Parse "host:port". `wg` also accepts an IPv6 address without brackets."""
     host, _, port = setting.compact.rpartition(":")
     if ":" in host and not host.startswith("["):
         host = f"[{host}]"

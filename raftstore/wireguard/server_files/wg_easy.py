@@ -1,4 +1,4 @@
-"""Reads wg0.json, which is also the backup that wg-easy offers. The clients' private keys in it are never looked at."""
+"""Parses wg0.json, which is also wg-easy's backup format. The clients' private keys in it are never used."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from raftstore.wireguard.server_files.peer_names import as_label
 from raftstore.wireguard.server_files.peers import Draft, resolve
 from raftstore.wireguard.server_files.values import Setting
 
-PREFIX_LENGTH = 24  # wg-easy gives it to the server's address, and does not store it.
-JSON_DEPTH_MAX = 16  # JSON with more levels is refused. wg-easy needs 3.
+PREFIX_LENGTH = 24  # wg-easy uses this for the server's address, and does not store it.
+JSON_DEPTH_MAX = 16  # More deeply nested JSON is rejected. wg-easy needs 3 levels.
 
 _TAKEN = ("name", "address", "publicKey", "preSharedKey", "enabled", "expiredAt")
 _UNIMPORTANT = ("id", "privateKey", "createdAt", "updatedAt", "oneTimeLink", "oneTimeLinkExpiresAt")
@@ -29,7 +29,7 @@ _Path = tuple[str, ...]
 
 
 def read_wg_easy(text: str) -> Server:
-    """Return what the file says. Raises LineError if it is no JSON, or not wg-easy's."""
+    """Parse the file. Raises LineError if it is not JSON, or not from wg-easy."""
     document = _parse(text)
     lines = _lines_of_keys(text)
     if not isinstance(document.get("server"), dict) or not isinstance(document.get("clients"), dict):
@@ -56,7 +56,7 @@ def read_wg_easy(text: str) -> Server:
 
 
 class _Object:
-    """An object of the document that knows the lines of its fields."""
+    """A JSON object that knows the line numbers of its fields."""
 
     def __init__(self, fields: object, path: _Path, lines: dict[_Path, int]) -> None:
         self.line = lines[path]
@@ -96,7 +96,7 @@ def _read_client(server: Server, client: _Object) -> Draft:
 
 
 def _read_expiry(peer: ServerPeer, setting: Setting) -> None:
-    """wg-easy disables a client when its date has come, and does not record that this was the reason."""
+    """wg-easy disables a client when it expires, and does not record that this was the reason."""
     peer.expires_at = read_date(setting.value)
     if peer.expires_at is None:
         raise LineError(setting.line, f"{setting.name}: this is not a date; {DATE_ADVICE}.")
@@ -119,16 +119,16 @@ def _parse(text: str) -> dict[str, Any]:
 
 
 def _lines_of_keys(text: str) -> dict[_Path, int]:
-    """Return the line of each key of valid JSON, down to the fields of clients. The module json does not tell them.
+    """Return the line of each key in valid JSON, down to the client fields. The json module does not report them.
 
-    Raises LineError at a key that stands twice, because json keeps only the last, and a client would get lost.
+    Raises LineError on a duplicate key, because json keeps only the last one, and a client would be lost.
     """
     lines: dict[_Path, int] = {}
     path: list[str] = []
     brackets: list[str] = []
     line = 1
     last_text = slice(0)
-    without_escapes = text.replace("\\\\", "__").replace('\\"', "__")  # A pattern for them would need much memory.
+    without_escapes = text.replace("\\\\", "__").replace('\\"', "__")  # A regex for them would use a lot of memory.
     for token in _TOKEN.finditer(without_escapes):
         match token[0]:
             case "\n":

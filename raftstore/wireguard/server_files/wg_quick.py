@@ -1,6 +1,6 @@
-"""Reads the files of `wg-quick`, and so also those of `wg setconf` and `wg showconf`.
+"""Parses `wg-quick` files, and so also the format of `wg setconf` and `wg showconf`.
 
-It tells what the commands in PostUp and its like are for, and what replaces them. It never runs one.
+It works out what the commands in PostUp and the other hooks are for, and what replaces them. It never runs them.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ HOOKS = ("PreUp", "PostUp", "PreDown", "PostDown")
 INTERFACE_KEYS = ("PrivateKey", "ListenPort", "FwMark", "Address", "MTU", "DNS", "Table", "SaveConfig", *HOOKS)
 ANDROID_KEYS = ("ExcludedApplications", "IncludedApplications")  # The app writes them into [Interface].
 
-_ENDPOINT = re.compile(r"#\s*ENDPOINT\s+([\w.:\[\]-]{1,260})", re.ASCII)  # as Nyr/wireguard-install writes it
-_NOT_TAKEN_OVER = {  # the values that mean the default, and what replaces the others
+_ENDPOINT = re.compile(r"#\s*ENDPOINT\s+([\w.:\[\]-]{1,260})", re.ASCII)  # as written by Nyr/wireguard-install
+_NOT_TAKEN_OVER = {  # the values that mean the default, and the advice for any other value
     "FwMark": (("0", "off"), "The gateways do not mark packets, so rules that test this mark will not match."),
     "Table": (("", "auto", "main"), "The gateways add their client routes to the main table."),
     "DNS": (("",), "It sets the server's own resolver. `dns` in [wireguard] sets the servers for new clients."),
@@ -31,7 +31,7 @@ _NOT_TAKEN_OVER = {  # the values that mean the default, and what replaces the o
 
 _BETWEEN_COMMANDS = re.compile(r"(?<!\\);|&&|\|\|")
 _DEVICE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,14}")
-_WORDS = re.compile(r"(?:[A-Z][a-z]{2,11}){1,4}")  # such as ListenPort, and unlike a piece of a key
+_WORDS = re.compile(r"(?:[A-Z][a-z]{2,11}){1,4}")  # matches names such as ListenPort, but not fragments of a key
 _OWN_PROXY_HOOK = re.compile(r"printf 'neigh \w+ proxy %s dev \S+' [0-9a-f:. ]+\| ip -force -batch - \|\| true")
 _KEY_FILE = re.compile(r"\bwg set .*\bprivate-key (/[\w%./-]+)")
 _PRESHARED_KEY = re.compile(r"\bpeer (\S+)(?= )(?:(?!\bpeer ).)* preshared-key ")
@@ -51,9 +51,9 @@ _REPLACEMENTS = {
 
 
 def read_wg_quick(text: str, device: str | None = None) -> Server:
-    """Return what a server's file says. Raises LineError where `wg-quick up` would fail, and for a client's file.
+    """Parse a server file. Raises LineError where `wg-quick up` would fail, and for a client file.
 
-    `device` is the name of the file without its ending, which `wg-quick` gives to the device.
+    `device` is the file name without its extension, which `wg-quick` uses as the device name.
     """
     reader = _read(text)
     server = reader.finish(device)
@@ -69,7 +69,7 @@ def read_wg_quick(text: str, device: str | None = None) -> Server:
 
 
 def read_any_wg_quick(text: str) -> Server:
-    """Do what `read_wg_quick` does, but take the file of a client too."""
+    """Like `read_wg_quick`, but also accept a client file."""
     return _read(text).finish()
 
 
@@ -88,8 +88,8 @@ class _WgQuickReader:
     def __init__(self) -> None:
         self._server = Server()
         self._drafts: list[Draft] = []
-        self._given: dict[str, int] = {}  # the line of each setting of [Interface]
-        self._loaded_keys: dict[str, int] = {}  # the line that loads a peer's preshared key, by its public key
+        self._given: dict[str, int] = {}  # the line number of each setting in [Interface]
+        self._loaded_keys: dict[str, int] = {}  # the line that loads a peer's preshared key, by public key
         self._hooks: list[Setting] = []
         self.android_setting: Setting | None = None
 
@@ -128,10 +128,10 @@ class _WgQuickReader:
         return server
 
     def _read_hooks(self, tunnel: Tunnel) -> None:
-        """They are read last, because the direction of a NAT rule depends on the addresses of the peers."""
+        """Hooks are read last, because the direction of a NAT rule depends on the peers' addresses."""
         with_proxy = set()
         for setting in self._hooks:
-            if _OWN_PROXY_HOOK.fullmatch(setting.value):  # An export has thousands, and one warning says it all.
+            if _OWN_PROXY_HOOK.fullmatch(setting.value):  # An export has thousands, and one warning is enough.
                 if setting.name in with_proxy:
                     continue
                 with_proxy.add(setting.name)
@@ -187,7 +187,7 @@ class _WgQuickReader:
             self._server.note(setting.line, f"{setting.name} is not imported. {replacement}")
 
     def _read_disabled(self, section: Section) -> None:
-        """To `wg` these lines are comments, so a mistake in them does not make the file wrong."""
+        """To `wg` these lines are comments, so a mistake in them does not invalidate the file."""
         try:
             if section.title == "peer":
                 self._read_peer(section)
@@ -210,13 +210,13 @@ class _WgQuickReader:
 
 
 def _unknown_key(heading: str, setting: Setting, known: Collection[str]) -> LineError:
-    """Name the key only if it looks like words, because what stands before a "=" may be the end of a private key."""
+    """Show the name only if it looks like words, because the text before a "=" may be the end of a private key."""
     name = f": {setting.name}" if setting.value and _WORDS.fullmatch(setting.name) else ""
     return LineError(setting.line, f"unknown key in {heading}{name}.{guess(setting.name, known)}")
 
 
 def _read_hook(server: Server, setting: Setting, tunnel: Tunnel) -> None:
-    """Note that this line is not taken over, and learn from it what `init` needs."""
+    """Note that this line is not imported, and extract what `init` needs from it."""
     if not setting.value:
         return
     if setting.name.endswith("Down"):

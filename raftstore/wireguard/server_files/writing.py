@@ -1,4 +1,4 @@
-"""Writes a file for `wg-quick`, with which one plain server does what the gateways do."""
+"""Writes a `wg-quick` file that lets one plain server replace the gateways."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from raftstore.wireguard.server_files.model import ServerPeer
 from raftstore.wireguard.server_files.peer_names import own_comment
 from raftstore.wireguard.server_files.sections import DISABLED_MARK
 
-_NAT_TABLE = "inet nat-%i"  # wg-quick puts the name of the device for %i.
+_NAT_TABLE = "inet nat-%i"  # wg-quick replaces %i with the device name.
 _FORWARDING = {4: "ipv4/ip_forward", 6: "ipv6/conf/all/forwarding"}
 
 
 def wg_quick_file(
     gateways: WireguardTable, private_key: str, peers: Sequence[ServerPeer], remarks: Sequence[str] = ()
 ) -> str:
-    """Return the text of the file. Of the peers, only name and label may be free text. Each remark is one line."""
+    """Return the file's contents. Only the peers' names and labels may be free text. Each remark is one line."""
     head = [*_head(gateways), *(f"# {remark}" for remark in remarks)]
     parts = [head, _interface(gateways, private_key, peers), *map(_peer, peers)]
     return "\n\n".join("\n".join(lines) for lines in parts) + "\n"
@@ -37,7 +37,7 @@ def _interface(gateways: WireguardTable, private_key: str, peers: Sequence[Serve
     yield "[Interface]"
     yield f"PrivateKey = {private_key}"
     yield f"ListenPort = {gateways.port}"
-    own_addresses = dict.fromkeys(gateways.tunnel_addresses)  # wg-quick fails on one that it has added already.
+    own_addresses = dict.fromkeys(gateways.tunnel_addresses)  # wg-quick fails on a duplicate address.
     yield from list_lines("Address = ", (_with_prefix(each, gateways.clients) for each in own_addresses))
     if gateways.mtu:
         yield f"MTU = {gateways.mtu}"
@@ -63,13 +63,13 @@ def _switch_on(setting: str) -> str:
 
 
 def _keep_learning_routes(device: str) -> str:
-    """A device that forwards IPv6 forgets the routes that routers have advertised, unless `accept_ra` is 2."""
+    """An interface that forwards IPv6 drops routes from router advertisements, unless `accept_ra` is 2."""
     path = f"/proc/sys/net/ipv6/conf/{device}/accept_ra"
     return f"PostUp = grep -qs 1 {path} && echo 2 > {path} || true"
 
 
 def _nat() -> Iterator[str]:
-    """The rule names no network card, so that it fits every machine. WireGuard's own packets have a local source."""
+    """The rule names no interface, so that it works on any machine. WireGuard's own packets have a local source."""
     yield f"PostUp = nft add table {_NAT_TABLE}"
     yield f"PostUp = nft add chain {_NAT_TABLE} postrouting '{{ type nat hook postrouting priority 100; }}'"
     packets = """iifname '"%i"' oifname != '"%i"' fib saddr type != local"""
@@ -78,7 +78,7 @@ def _nat() -> Iterator[str]:
 
 
 def _neighbour_proxy(gateways: WireguardTable, peers: Sequence[ServerPeer]) -> Iterator[str]:
-    """Without NAT, hosts of the inner network look for clients by ARP and NDP, and the gateways answer."""
+    """Without NAT, inside hosts resolve clients by ARP and NDP, and the gateways answer for them."""
     ranges = [ip_network(text) for text in gateways.clients]
     networks = (network for peer in peers if not peer.is_disabled for network in peer.allowed_ips)
     singles = (network.network_address for network in networks if network.num_addresses == 1)

@@ -1,7 +1,7 @@
-"""Finds out whether the machine's firewall drops what a gateway must let pass, by reading its rules.
+"""Determines from the firewall rules whether the machine drops packets that a gateway must accept.
 
-So the answer needs no traffic and is known before the first client arrives. Nothing here changes a rule.
-Begin at `checks.py`.
+This needs no traffic, so the result is known before the first client arrives. Nothing here changes a rule. Start with
+`checks.py`.
 """
 
 from raftstore.wireguard.kernel.firewall.checks import firewall_findings, list_firewall

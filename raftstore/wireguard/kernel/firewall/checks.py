@@ -1,4 +1,4 @@
-"""Which packets a gateway needs to pass, and the rule to add for those that the firewall drops."""
+"""The packets that a gateway needs the firewall to accept, and the rules to add for those that it drops."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from raftstore.wireguard.kernel.firewall import iptables, nftables
 from raftstore.wireguard.kernel.firewall.model import Packet, RuleTable
 from raftstore.wireguard.kernel.state import EVERYWHERE, Network, covers, ip_versions, links
 
-# A longer listing, as fail2ban causes it, is parsed in a child process. This is about 300 rules.
+# A longer listing, as fail2ban produces, is parsed in a child process. This is about 300 rules.
 IN_PROCESS_MAX_CHARS = 100_000
 
 _DNS_PORT = 53
-_POLICY = "to-vpn"  # what the advice calls its policy of firewalld
+_POLICY = "to-vpn"  # the name of the firewalld policy in our advice
 _GUIDE = 'see "Firewalls" in the manual to make that permanent'
-# Another release of a program may print what is not expected here. That must not keep a gateway from serving.
+# Other versions of these tools may print unexpected output. That must not keep a gateway from serving.
 _UNREADABLE = (CommandError, ValueError, LookupError, TypeError, AttributeError)
-_NFTABLES = 0  # in place of the IP version of a listing by iptables
+_NFTABLES = 0  # marks an nftables listing, where an iptables listing has its IP version
 
 
 class Drop(NamedTuple):
@@ -38,18 +38,18 @@ class Drop(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """The machine's rules as its programs have printed them."""
+    """The machine's rules, as printed by its firewall tools."""
 
     texts: list[tuple[int, str]]  # each with its IP version, or `_NFTABLES`
-    unread: list[Finding]  # one, if a program has failed
+    unread: list[Finding]  # one finding, if a tool failed
 
     @property
     def size(self) -> int:
-        """The number of characters, on which the cost of a look depends."""
+        """The number of characters, which determines the cost of a check."""
         return sum(len(text) for _, text in self.texts)
 
     def parse(self) -> tuple[list[RuleTable], list[Finding]]:
-        """Return the tables, and a finding if some cannot be read."""
+        """Return the tables, and a finding if some cannot be parsed."""
         tables: list[RuleTable] = []
         unread = self.unread
         for version, text in self.texts:
@@ -61,8 +61,8 @@ class Listing(NamedTuple):
 
 
 def list_firewall() -> Listing:
-    """Ask the programs that are installed for the rules. That takes seconds if there are very many."""
-    # iptables comes first. `nft` also lists its tables, but does not understand all of them and must not change them.
+    """List the rules with the installed tools. This takes seconds for very large rulesets."""
+    # iptables comes first. `nft` lists its tables too, but does not fully understand them and must not change them.
     sources: list[tuple[Sequence[str], int]] = [
         *((iptables.list_command(version), version) for version in ip_versions()),
         (nftables.LIST_COMMAND, _NFTABLES),
@@ -81,9 +81,9 @@ def list_firewall() -> Listing:
 def firewall_findings(
     listing: Listing, settings: WireguardTable, exits: Collection[str], passed: Collection[Packet] = ()
 ) -> list[Finding]:
-    """Return what the firewall certainly drops. `exits` are the devices by which clients' packets may leave.
+    """Return what the firewall definitely drops. `exits` are the possible output interfaces for client packets.
 
-    A table that seems to drop one of the packets that have `passed` is misread, and is left out.
+    A table that appears to drop one of the `passed` packets has been misread, and is ignored.
     """
     if listing.size <= IN_PROCESS_MAX_CHARS:
         return _judge(listing, settings, exits, passed)
@@ -98,7 +98,7 @@ def firewall_findings(
 def _judge_json(
     texts: list[tuple[int, str]], keys: dict[str, Any], exits: list[str], packets: list[dict[str, Any]]
 ) -> list[tuple[str, str, str]]:
-    """Do what `_judge` does, with arguments and a result that JSON can carry."""
+    """Like `_judge`, but with JSON-serializable arguments and result."""
     keys = {key: tuple(value) if isinstance(value, list) else value for key, value in keys.items()}
     for packet in packets:
         packet.update(source=ip_network(packet["source"]), destination=ip_network(packet["destination"]))
@@ -116,16 +116,16 @@ def _judge(
 def findings_of(
     tables: Sequence[RuleTable], settings: WireguardTable, exits: Collection[str], passed: Collection[Packet] = ()
 ) -> list[Finding]:
-    """Do what `firewall_findings` does, as if the machine had these tables."""
+    """Like `firewall_findings`, but as if the machine had these tables."""
     try:
         tables = [table for table in tables if not any(map(table.dropping_chain, passed))]
         return findings_in(tables, settings, exits, _own_addresses(settings))
-    except _UNREADABLE as problem:  # Values in rules are read only when a packet reaches them.
+    except _UNREADABLE as problem:  # Values in rules are parsed only when a packet reaches them.
         return [_unread(problem)]
 
 
 def _own_addresses(settings: WireguardTable) -> list[Network]:
-    """Return the addresses of `outer`, if clients' packets come to them and not to a virtual IP."""
+    """Return the addresses of `outer`, if clients send to those instead of to a virtual IP."""
     outer = None if settings.address else links().get(settings.outer)
     return [] if outer is None else [ip_network(address.ip) for address in outer.addresses]
 
@@ -138,13 +138,13 @@ def _unread(problem: Exception) -> Finding:
 def findings_in(
     tables: Sequence[RuleTable], settings: WireguardTable, exits: Collection[str], own_addresses: Sequence[Network] = ()
 ) -> list[Finding]:
-    """Return what these tables certainly drop. Without a virtual IP, clients' packets come to `own_addresses`."""
+    """Return what these tables definitely drop. Without a virtual IP, clients send to `own_addresses`."""
     receivers = [ip_network(settings.address)] if settings.address else own_addresses
     found = [*_port_findings(tables, settings, receivers), *_dns_findings(tables, settings)]
     ranges = [ip_network(text) for text in settings.clients]
     for clients in ranges:
         forward = list(_forward_findings(tables, settings, exits, clients))
-        if all(finding.severity is Severity.NOTE for finding in forward):  # Otherwise their remedy comes first.
+        if all(finding.severity is Severity.NOTE for finding in forward):  # Otherwise those need fixing first.
             found += _between_gateways_findings(tables, settings, clients)
         for finding in forward:
             # If every gateway drops only IPv6, all would be unhealthy and IPv4 would not be served either.
@@ -174,7 +174,7 @@ def _port_findings(
 
 
 def _dns_findings(tables: Sequence[RuleTable], settings: WireguardTable) -> Iterator[Finding]:
-    """Look whether queries reach a DNS server that clients expect on the gateway itself."""
+    """Check that queries reach a DNS server that clients expect on the gateway itself."""
     ranges = [ip_network(text) for text in settings.clients]
     for server in (ip_network(text) for text in settings.tunnel_addresses if text in settings.dns):
         askers = [clients for clients in ranges if clients.version == server.version]
@@ -201,7 +201,7 @@ def _forward_findings(
         ways = [Packet("forward", device, tunnel, anywhere, clients, "tcp", state) for device in devices]
         return _drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
 
-    # A connection needs its first packet to pass in one direction, and the answer in the other one.
+    # A connection needs its first packet to pass in one direction, and the reply in the other.
     outwards = from_clients(exits, "new") or to_clients(exits, "established")
     inwards = to_clients(exits, "new") or from_clients(exits, "established")
     severity = Severity.WARNS
@@ -212,13 +212,13 @@ def _forward_findings(
         elif beyond := _networks_beyond(settings, clients.version):
             problem = f"blocks clients in {clients} from reaching {beyond[0]}, which is in wireguard.networks"
         else:
-            severity = Severity.NOTE  # That may be meant. What imported clients send into the tunnel is not known.
+            severity = Severity.NOTE  # This may be intended. We do not know the AllowedIPs of imported clients.
             problem = f"lets clients in {clients} reach only each other or the gateway"
     elif drop := from_clients([settings.inner], "new") or to_clients([settings.inner], "established"):
         problem = f"blocks clients in {clients} from connecting to hosts behind {settings.inner}"
         if str(anywhere) in settings.networks:  # The clients may be meant to reach only the Internet.
             severity = Severity.NOTE
-    elif not settings.masquerade and (drop := to_clients([settings.inner], "new")):  # With NAT only answers arrive.
+    elif not settings.masquerade and (drop := to_clients([settings.inner], "new")):  # With NAT only replies arrive.
         problem = f"lets only replies through to {clients}, so a download stalls when its client moves here"
     else:
         return
@@ -228,7 +228,7 @@ def _forward_findings(
 def _between_gateways_findings(
     tables: Sequence[RuleTable], settings: WireguardTable, clients: Network
 ) -> Iterator[Finding]:
-    """Look whether the packets between two clients are treated alike, whether one gateway serves them or two."""
+    """Check that packets between two clients are treated the same, whether one gateway serves them or two."""
     if settings.mode == FLOATING:
         return
     tunnel = settings.device
@@ -252,9 +252,9 @@ def _between_gateways_findings(
 
 
 def _reach_the_gateway(tables: Sequence[RuleTable], settings: WireguardTable, clients: Network) -> bool:
-    """Return whether clients can connect to an address of the gateway that is meant for them.
+    """Return whether clients can connect to a gateway address that is meant for them.
 
-    An open `input` chain alone shows no such intent. A machine on which Docker has shut `forward` has one, too.
+    An open `input` chain alone does not show that intent. A machine where Docker has closed `forward` has one too.
     """
     is_named = settings.address and ip_network(settings.address) in map(ip_network, settings.networks)
     meant = map(ip_network, (*settings.tunnel_addresses, *([settings.address] if is_named else [])))
@@ -265,7 +265,7 @@ def _reach_the_gateway(tables: Sequence[RuleTable], settings: WireguardTable, cl
 
 
 def _networks_beyond(settings: WireguardTable, version: int) -> list[Network]:
-    """Return what clients send into the tunnel that is neither a client nor the gateway."""
+    """Return the networks that clients send into the tunnel, other than clients and the gateway."""
     within = [ip_network(text) for text in (*settings.clients, *settings.tunnel_addresses, settings.address) if text]
     named = (network for network in map(ip_network, settings.networks) if network.version == version)
     return [network for network in named if not any(covers(known, network) for known in within)]
@@ -286,7 +286,7 @@ def _is_ufw(table: RuleTable) -> bool:
 
 
 def _is_firewalld(table: RuleTable) -> bool:
-    """It writes its rules anew at each reload. From its release 2.2 on, the kernel lets nobody else change them."""
+    """firewalld rewrites its rules on each reload. Since version 2.2, the kernel lets only firewalld change them."""
     return table.name == "inet firewalld" or (table.program != "nft" and "INPUT_ZONES" in table.chains)
 
 
@@ -296,12 +296,12 @@ def _firewall_cmd(*changes: str) -> str:
 
 
 def _zone_of(device: str) -> str:
-    """Return the words by which a shell finds the zone of a device. One that has none is in the default zone."""
+    """Return a shell expression for the zone of a device. A device without one is in the default zone."""
     return f"$(firewall-cmd --get-zone-of-interface={device} || firewall-cmd --get-default-zone)"
 
 
 def _port_rule(drop: Drop, protocol: str, port: int, arrives_at: str, *, only_there: bool = False) -> str:
-    """Return the command that opens a port for packets that arrive at a device, and perhaps for all others."""
+    """Return the command that opens a port on one interface, and possibly on all others too."""
     table, chain = drop
     device = arrives_at if only_there else ""
     if _is_firewalld(table):
@@ -317,16 +317,16 @@ def _port_rule(drop: Drop, protocol: str, port: int, arrives_at: str, *, only_th
 
 
 def _forward_rules(drop: Drop, settings: WireguardTable) -> str:
-    """Return the commands that let packets out of the tunnel and back into it.
+    """Return the commands that allow forwarding out of the tunnel and back into it.
 
-    With NAT answers come back through any device, and ufw lets those pass by itself. New connections come from `inner`
-    without NAT, and from the clients of other gateways.
+    With NAT, replies can arrive on any interface, and ufw accepts those by default. New connections come from `inner`
+    if there is no NAT, and from the clients of other gateways.
     """
     table, chain = drop
     tunnel = settings.device
     inner = settings.inner
     needs_inwards = not settings.masquerade or settings.mode != FLOATING
-    if _is_firewalld(table):  # It lets answers pass by itself.
+    if _is_firewalld(table):  # It accepts replies by default.
         policy = f"--policy={_POLICY}"
         to_tunnel = (
             f"--zone={_zone_of(inner)} --change-interface={inner}",  # A policy ignores a device that has no zone.

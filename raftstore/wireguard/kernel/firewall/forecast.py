@@ -1,6 +1,6 @@
-"""Tells what the firewall will be without a plain WireGuard server. Its commands are read, and never run.
+"""Predicts the firewall once a plain WireGuard server is gone. The server's commands are parsed, never run.
 
-The rules that it deletes when it stops are gone at once. Those that it only adds are gone after the next boot.
+Rules that it deletes when it stops disappear immediately. Rules that it only adds disappear at the next boot.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _UFW_OPTIONS = {"in": "-i", "out": "-o", "from": "-s", "to": "-d", "port": "--dp
 
 
 class _Rule(NamedTuple):
-    """A rule of iptables, in a form that is the same in a command and in what `iptables-save` prints."""
+    """An iptables rule, normalized so that a command and the output of `iptables-save` compare equal."""
 
     program: str
     chain: str
@@ -58,17 +58,17 @@ class _Rule(NamedTuple):
 
 
 class Forecast:
-    """The firewall after a server with these commands has stopped. They have the device's name in the place of %i."""
+    """The firewall after a server with these commands has stopped. %i must already be replaced by the device name."""
 
     def __init__(self, tables: Iterable[RuleTable], at_start: Iterable[str], at_stop: Iterable[str]) -> None:
         self.tables = [_copy(table) for table in tables]
         self._deleted: Counter[_Rule] = Counter()
         self.unforeseen = [command for command in at_stop if not self._apply(_words(command))]
-        """The commands whose effect is not known, such as scripts."""
+        """The commands whose effect is unknown, such as scripts."""
         self.unforeseen += [command for command in at_start if not self._take_back(_words(command))]
 
     def _apply(self, words: list[str]) -> bool:
-        """Do to the tables what a command would do. Returns whether that is known."""
+        """Apply a command to the tables. Returns whether its effect is known."""
         match words:
             case ["nft", *rest]:
                 return self._apply_nft(rest)
@@ -81,7 +81,7 @@ class Forecast:
         return bool(words) and words[0] in _WITHOUT_RULES
 
     def _take_back(self, words: list[str]) -> bool:
-        """Remove what a command has added, unless that is gone already. Returns whether that is known."""
+        """Remove what a command added, unless it is already gone. Returns whether its effect is known."""
         match words:
             case ["nft", "add" | "insert", "rule", *rest] if "accept" in rest:
                 name, rest = _nft_place(rest)
@@ -97,7 +97,7 @@ class Forecast:
                 return True
             case ["nft", *rest]:
                 return not {"-f", "--file"}.intersection(rest)
-        return bool(words) and words[0] in {"ufw", *_WITHOUT_RULES}  # ufw keeps its rules across a boot.
+        return bool(words) and words[0] in {"ufw", *_WITHOUT_RULES}  # ufw rules persist across reboots.
 
     def _apply_iptables(self, program: str, words: list[str]) -> bool:
         action, name = _action(words)
@@ -142,9 +142,9 @@ class Forecast:
         return True
 
     def _delete_of_ufw(self, hook: str, words: list[str]) -> bool:
-        """ufw makes a rule for each IP version, and for a port without a protocol one for TCP and one for UDP."""
+        """ufw creates one rule per IP version, and for a port without a protocol, one each for TCP and UDP."""
         words = [word for word in words if word != "on"]
-        if len(words) % 2:  # The last word is like 51820/udp.
+        if len(words) % 2:  # The last word has the form 51820/udp.
             port, _, protocol = words.pop().partition("/")
             words += ["port", port, "proto", protocol or "any"]
         pairs = [(key, value) for key, value in zip(words[::2], words[1::2], strict=True) if value != "any"]
@@ -158,7 +158,7 @@ class Forecast:
         return any(removed)
 
     def _remove(self, rule: _Rule) -> bool:
-        """Remove the first such rule, as iptables does. Returns whether there was one."""
+        """Remove the first matching rule, as iptables does. Returns whether there was one."""
         table = self._table(rule.program, "filter")
         current = table.chains[rule.chain].rules if table and rule.chain in table.chains else []
         for place, each in enumerate(current):
@@ -169,7 +169,7 @@ class Forecast:
         return False
 
     def _forget_twin(self, program: str) -> None:
-        """The view of `nft` would still have the former rules."""
+        """Drop the `nft` view of this table, which would still have the old rules."""
         twin = self._table("nft", _NFT_TWINS[program])
         if twin and {"INPUT", "FORWARD"}.intersection(twin.chains):
             self.tables.remove(twin)
@@ -183,7 +183,7 @@ def _copy(table: RuleTable) -> RuleTable:
 
 
 def _words(command: str) -> list[str]:
-    """Split a command, and give the program and its options their usual names. Returns none if that fails."""
+    """Split a command, and normalize the names of the program and its options. Returns no words on failure."""
     try:
         path, *words = shlex.split(_REDIRECTION.sub("", command))
     except ValueError:
@@ -195,7 +195,7 @@ def _words(command: str) -> list[str]:
 
 
 def _action(words: Sequence[str]) -> tuple[str, str]:
-    """Return what a command of iptables does to the table "filter", and to which chain. Both may be empty."""
+    """Return the action of an iptables command on the "filter" table, and its chain. Both may be empty."""
     options = {option: value for _, option, value in options_in(words)}
     action = next((option for option in options if option in _ACTIONS), "")
     if not action or options.get("-t", "filter") != "filter":
@@ -224,6 +224,6 @@ def _network(text: str) -> str:
 
 
 def _nft_place(words: list[str]) -> tuple[str, list[str]]:
-    """Return the table with which these words begin, and the other words."""
+    """Return the table name that these words start with, and the remaining words."""
     words = words if words and words[0] in _NFT_FAMILIES else ["ip", *words]
     return " ".join(words[:2]), words[2:]

@@ -1,4 +1,4 @@
-"""Reads the rules of iptables, which ufw and Docker use, from what `iptables-save` prints."""
+"""Parses iptables rules, which ufw and Docker use, from the output of `iptables-save`."""
 
 from __future__ import annotations
 
@@ -26,24 +26,24 @@ _PROGRAMS = {4: "iptables", 6: "ip6tables"}
 _HOOKS = {"INPUT": "input", "FORWARD": "forward"}
 VERDICTS = {
     "ACCEPT": RuleVerdict.ACCEPT,
-    "QUEUE": RuleVerdict.ACCEPT,  # A program decides.
+    "QUEUE": RuleVerdict.ACCEPT,  # A userspace program decides.
     "NFQUEUE": RuleVerdict.ACCEPT,
     "DROP": RuleVerdict.DROP,
     "REJECT": RuleVerdict.DROP,
     "RETURN": RuleVerdict.RETURN,
 }
-_PLAIN_MODULES = {"tcp", "udp", "multiport", "conntrack", "state", "comment"}  # Only their options test something.
+_PLAIN_MODULES = {"tcp", "udp", "multiport", "conntrack", "state", "comment"}  # Only their options match anything.
 _PROTOCOLS = {"6": "tcp", "17": "udp"}
 _WORD = re.compile(r'"(?:\\.|[^"\\])*"|\S+')
 
 
 def list_command(version: int) -> tuple[str, ...]:
-    """Return the command that lists the rules. With `-t filter` it would load the kernel's module for that table."""
+    """Return the command that lists the rules. With `-t filter`, it would load the kernel module for that table."""
     return (f"{_PROGRAMS[version]}-save",)
 
 
 def parse_tables(version: int, saved: str) -> list[RuleTable]:
-    """Return the table "filter", which may be empty, from what `list_command` has printed."""
+    """Return the "filter" table, which may be empty, from the output of `list_command`."""
     found = re.search(r"^\*filter$(.*?)^COMMIT$", saved, re.MULTILINE | re.DOTALL)
     table = parse_table(_PROGRAMS[version], version, "" if found is None else found[1])
     table.has_dnat = re.search(r" -j (DNAT|REDIRECT|NETMAP)\b", saved) is not None
@@ -51,7 +51,7 @@ def parse_tables(version: int, saved: str) -> list[RuleTable]:
 
 
 def has_legacy_tables() -> bool:
-    """Return whether the kernel has tables of `iptables-legacy`, whose changes it does not notify."""
+    """Return whether the kernel has `iptables-legacy` tables, for which it sends no notifications."""
     for name in ("ip_tables_names", "ip6_tables_names"):
         try:
             if (TABLES / name).read_text():
@@ -89,7 +89,7 @@ def parse_rule(words: Sequence[str], table: RuleTable) -> FilterRule | None:
 
 
 def options_in(words: Sequence[str]) -> Iterator[tuple[bool, str, str]]:
-    """Yield for each option whether it is negated, its name, and the word behind it."""
+    """Yield for each option whether it is negated, its name, and the word after it."""
     for before, option, value in zip(["", *words], words, [*words[1:], ""], strict=False):
         if option.startswith("-"):
             yield before == "!", option, value
@@ -107,7 +107,7 @@ def _matches(option: str, value: str, packet: Packet) -> Answer:
             return is_device(packet.outgoing, value, "+")
         case "-p":
             return _PROTOCOLS.get(value, value) == packet.protocol
-        case "-s" | "-d" if value.rpartition("/")[2].isdigit():  # A mask with gaps has no length.
+        case "-s" | "-d" if value.rpartition("/")[2].isdigit():  # A noncontiguous mask has no prefix length.
             return is_within(packet.source if option == "-s" else packet.destination, ip_network(value, strict=False))
         case "--state" | "--ctstate":
             return any_of(_is_in_state(packet, state) for state in value.split(","))

@@ -1,7 +1,7 @@
-"""What nftables and iptables have in common: tables of chains, and the way of a packet through them.
+"""What nftables and iptables have in common: tables of chains, and how a packet traverses them.
 
-A test that is not understood may match or not, and both ways are followed. So a packet counts as dropped only if no
-way lets it pass, and an unusual firewall causes no false alarm.
+A match that is not understood may go either way, and both branches are followed. A packet counts as dropped only if no
+branch accepts it, so an unusual firewall causes no false alarm.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from raftstore.wireguard.kernel.state import Network, covers
 
 
 class Packet(NamedTuple):
-    """A kind of packet. None stands for any value."""
+    """A class of packets. None means any value."""
 
     hook: str  # "input" or "forward"
-    incoming: str  # the device
+    incoming: str  # the input interface
     outgoing: str
     source: Network
     destination: Network
     protocol: str  # "tcp" or "udp"
-    state: str  # what connection tracking says: "new" or "established"
-    port: int | None = None  # of the destination
-    may_be_redirected: bool = False  # whether a rule of the machine does DNAT
+    state: str  # the conntrack state: "new" or "established"
+    port: int | None = None  # the destination port
+    may_be_redirected: bool = False  # whether any rule on the machine does DNAT
 
     @property
     def is_dnat(self) -> bool | None:
@@ -33,7 +33,7 @@ class Packet(NamedTuple):
         return None if self.may_be_redirected and self.hook == "input" else False
 
 
-Answer = bool | None  # None means that it depends on something that is not known.
+Answer = bool | None  # None means that it depends on something unknown.
 Test = Callable[[Packet], Answer]
 
 
@@ -48,17 +48,17 @@ class RuleVerdict(enum.Enum):
 
 
 class FilterRule(NamedTuple):
-    """A rule with a verdict. The others do not matter here."""
+    """A rule with a verdict. Other rules do not matter here."""
 
     tests: tuple[Test, ...]
     verdict: RuleVerdict
-    target: str = ""  # the chain of JUMP and GOTO
-    words: Sequence[str] = ()  # as `iptables-save` has printed it, behind its chain
+    target: str = ""  # the chain for JUMP and GOTO
+    words: Sequence[str] = ()  # as printed by `iptables-save`, after the chain name
 
 
 @dataclass(slots=True)
 class Chain:
-    """A list of rules. Packets enter a table at the chains that have a hook."""
+    """A list of rules. Packets enter a table at its base chains, which have a hook."""
 
     hook: str = ""
     policy: RuleVerdict = RuleVerdict.ACCEPT
@@ -70,13 +70,13 @@ class RuleTable:
     """Chains that can jump to each other."""
 
     program: str  # the command that changes it, such as "nft" or "ip6tables"
-    name: str  # what that command calls it, such as "inet filter"
-    versions: tuple[int, ...]  # of IP
+    name: str  # its name for that command, such as "inet filter"
+    versions: tuple[int, ...]  # IP versions
     chains: dict[str, Chain] = field(default_factory=dict)
-    has_dnat: bool = False  # whether a rule here, or in the table "nat" of iptables, translates destinations
+    has_dnat: bool = False  # whether a rule here, or in the iptables "nat" table, does DNAT
 
     def dropping_chain(self, packet: Packet) -> str | None:
-        """Return the chain with a hook that certainly drops this packet, or None."""
+        """Return the base chain that definitely drops this packet, or None."""
         if packet.source.version not in self.versions:
             return None
         known: dict[str, set[RuleVerdict]] = {}
@@ -88,7 +88,7 @@ class RuleTable:
         return None
 
     def _ends(self, name: str, packet: Packet, known: dict[str, set[RuleVerdict]]) -> set[RuleVerdict]:
-        """Return which of ACCEPT, DROP and RETURN can become of the packet in a chain. The kernel allows no loops."""
+        """Return the possible verdicts for the packet in a chain: ACCEPT, DROP or RETURN. The kernel forbids loops."""
         if name not in known:
             known[name] = self._walk(self.chains[name], packet, known) if name in self.chains else {RuleVerdict.ACCEPT}
         return known[name]
@@ -108,7 +108,7 @@ class RuleTable:
 
 
 def unknown(_packet: Packet) -> Answer:
-    """Stand for a test that is not understood."""
+    """Stand in for a match that is not understood."""
     return None
 
 
@@ -118,7 +118,7 @@ def negated(test: Test) -> Test:
 
 
 def any_of(answers: Iterable[Answer]) -> Answer:
-    """Return whether one of the answers is yes."""
+    """Return whether any of the answers is true, or None if that is unknown."""
     found = set(answers)
     if True in found:
         return True
@@ -126,12 +126,12 @@ def any_of(answers: Iterable[Answer]) -> Answer:
 
 
 def is_device(device: str, pattern: str, wildcard: str) -> bool:
-    """Return whether a device has this name, which may end with the wildcard."""
+    """Return whether a device name matches the pattern, which may end with the wildcard."""
     return device.startswith(pattern[:-1]) if pattern.endswith(wildcard) else device == pattern
 
 
 def is_within(addresses: Network, network: Network) -> Answer:
-    """Return whether an address that is one of `addresses` is in `network`."""
+    """Return whether an arbitrary address from `addresses` is in `network`, or None if that depends on the address."""
     if covers(network, addresses):
         return True
     return None if covers(addresses, network) else False

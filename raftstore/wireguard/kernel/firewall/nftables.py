@@ -1,4 +1,4 @@
-"""Reads the rules of nftables from the JSON that `nft` prints."""
+"""Parses nftables rules from the JSON output of `nft`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ LIST_COMMAND = ("nft", "--json", "--terse", "list", "ruleset")
 _VERSIONS = {"ip": (4,), "ip6": (6,), "inet": (4, 6)}
 _VERDICTS = {
     "accept": RuleVerdict.ACCEPT,
-    "queue": RuleVerdict.ACCEPT,  # A program decides.
+    "queue": RuleVerdict.ACCEPT,  # A userspace program decides.
     "drop": RuleVerdict.DROP,
     "reject": RuleVerdict.DROP,
     "return": RuleVerdict.RETURN,
@@ -40,7 +40,7 @@ _PROTOCOLS: dict[int | str, str] = {6: "tcp", 17: "udp"}  # `nft` prints numbers
 
 
 def parse_tables(listed: str) -> list[RuleTable]:
-    """Return the tables from what `LIST_COMMAND` has printed."""
+    """Return the tables from the output of `LIST_COMMAND`."""
     tables: dict[tuple[str, str], RuleTable] = {}
     for entry in json.loads(listed)["nftables"]:
         [(kind, item)] = entry.items()
@@ -65,7 +65,7 @@ def _is_dnat(statement: object) -> bool:
 
 
 def _rules(statements: list[Any]) -> Iterator[FilterRule]:
-    """Yield what a rule does. A verdict map is one rule for each of its elements."""
+    """Yield what a rule does. A verdict map becomes one rule per element."""
     tests: list[Test] = []
     for statement in statements:
         kind, value = next(iter(statement.items())) if isinstance(statement, dict) else ("xt", statement)
@@ -76,12 +76,12 @@ def _rules(statements: list[Any]) -> Iterator[FilterRule]:
                 if verdict.keys() <= _VERDICTS.keys():
                     key = value["key"]
                     yield _rule([*tests, partial(_has_header, key), partial(_equals, key, element)], verdict)
-        elif kind == "vmap":  # The map has a name, and its elements are not listed.
+        elif kind == "vmap":  # a named map, whose elements are not listed
             yield FilterRule((*tests, unknown), RuleVerdict.ACCEPT)
         elif kind == "match" and value["op"] in ("==", "in", "!="):
             test = partial(_equals, value["left"], value["right"])
             tests += [partial(_has_header, value["left"]), negated(test) if value["op"] == "!=" else test]
-        elif kind == "xt" and statement is statements[-1]:  # a target of iptables, which may do anything
+        elif kind == "xt" and statement is statements[-1]:  # an iptables target, which may do anything
             yield FilterRule((*tests, unknown), RuleVerdict.ACCEPT)
         elif kind not in _WITHOUT_EFFECT:
             tests.append(unknown)
@@ -93,7 +93,7 @@ def _rule(tests: list[Test], statement: dict[str, Any]) -> FilterRule:
 
 
 def _has_header(left: object, packet: Packet) -> Answer:
-    """Return whether the packet has the header of the field `left`. Otherwise neither `==` nor `!=` matches."""
+    """Return whether the packet has the header that contains field `left`. If not, neither `==` nor `!=` matches."""
     match left:
         case {"payload": {"protocol": "ip" | "ip6" as header}}:
             return packet.source.version in _VERSIONS[header]
@@ -103,11 +103,11 @@ def _has_header(left: object, packet: Packet) -> Answer:
 
 
 def _equals(left: object, right: object, packet: Packet) -> Answer:
-    """Return whether the field `left` of the packet has the value `right`, or one of its values."""
+    """Return whether the packet's field `left` has the value `right`, or one of its values."""
     match left, right:
         case _, {"set": [*values]} | [*values]:
             return any_of(_equals(left, value, packet) for value in values)
-        case _, str() if right.startswith("@"):  # a set with a name
+        case _, str() if right.startswith("@"):  # a named set
             return None
         case {"meta": {"key": "iif" | "iifname"}}, str():
             return is_device(packet.incoming, right, "*")
