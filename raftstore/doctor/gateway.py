@@ -24,15 +24,15 @@ from raftstore.system.programs import which
 from raftstore.wireguard.clients.keys import read_key
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel.address_conflicts import check_address_conflicts
-from raftstore.wireguard.kernel.inspection import Finding, Severity, is_port_in_use
+from raftstore.wireguard.kernel.inspection import Finding, Impact, is_port_in_use
 from raftstore.wireguard.kernel.state import links as links_now
 
 VERDICTS = {
-    Severity.REFUSES: Verdict.PROBLEM,
-    Severity.WAITS: Verdict.PROBLEM,
-    Severity.UNHEALTHY: Verdict.PROBLEM,
-    Severity.WARNS: Verdict.WARNING,
-    Severity.NOTE: Verdict.WARNING,
+    Impact.REFUSES: Verdict.PROBLEM,
+    Impact.WAITS: Verdict.PROBLEM,
+    Impact.UNHEALTHY: Verdict.PROBLEM,
+    Impact.WARNS: Verdict.WARNING,
+    Impact.NOTE: Verdict.WARNING,
 }
 
 ANSWER_TIMEOUT_S = 2.0
@@ -145,12 +145,12 @@ def _check_firewall(settings: WireguardTable, find: Callable[[WireguardTable], l
     if which("nft") is None and which("iptables-save") is None:
         detail = "neither nft nor iptables is installed, so the kernel's rules cannot be read"
         return [Check("firewall", Verdict.UNCHECKED, detail, "If this machine has rules, run `apt install nftables`.")]
-    verdicts = VERDICTS | {Severity.NOTE: Verdict.UNCHECKED}  # Here a note says that the rules cannot be read.
+    verdicts = VERDICTS | {Impact.NOTE: Verdict.UNCHECKED}  # Here a note says that the rules cannot be read.
     return _checks("firewall", find(settings), "no rule was found that drops the clients' packets", verdicts)
 
 
 def _checks(
-    name: str, findings: list[Finding], ok_detail: str, verdicts: Mapping[Severity, Verdict] = VERDICTS
+    name: str, findings: list[Finding], ok_detail: str, verdicts: Mapping[Impact, Verdict] = VERDICTS
 ) -> list[Check]:
     checks = [Check(name, verdicts[found.severity], found.problem, _sentence(found.remedy)) for found in findings]
     return checks or [Check(name, Verdict.OK, ok_detail)]

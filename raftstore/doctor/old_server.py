@@ -15,7 +15,7 @@ from raftstore.system.programs import run
 from raftstore.wireguard.clients.keys import public_key, read_key
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.firewall.checks import findings_of, list_firewall
 from raftstore.wireguard.kernel.firewall.forecast import Forecast
 from raftstore.wireguard.server_files.hiding import shown
@@ -55,7 +55,7 @@ class OldServer:
         found = inspection.check_port(settings, self._node_id)
         if found and device is None and self._server.port in (None, port):
             problem = f"UDP port {port} is in use, but no device here has the server's key"
-            return [Finding(Severity.NOTE, problem, "make sure with `ss -ulpn` that it is the server's container")]
+            return [Finding(Impact.NOTE, problem, "make sure with `ss -ulpn` that it is the server's container")]
         return found
 
     def check_firewall(self, settings: WireguardTable) -> list[Finding]:
@@ -79,13 +79,13 @@ class OldServer:
         remedy = finding.remedy
         if "`ufw " in remedy:  # ufw adds no rule twice.
             remedy = f"remove `ufw delete` and `ufw route delete` from that file, and {remedy}"
-        return Finding(Severity.UNHEALTHY, problem, remedy)
+        return Finding(Impact.UNHEALTHY, problem, remedy)
 
     def _unforeseen(self, command: Command) -> Finding:
         place = f"{self._server.source}: line {command.line}"
         problem = f"{place}: it is not known what `{shown(command.text)}` does to the firewall"
         remedy = 'make sure that the rules of the page "Firewalls" of the manual do not depend on that line'
-        return Finding(Severity.NOTE, problem, remedy)
+        return Finding(Impact.NOTE, problem, remedy)
 
     def _device(self) -> str | None:
         """Return the device that has the server's key, whatever its name is."""

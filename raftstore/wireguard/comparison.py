@@ -24,7 +24,7 @@ from raftstore.gateway.checks import Fault
 from raftstore.status import GatewayStatus
 from raftstore.store.gateway_api import Fitness, GatewayApi
 from raftstore.system.wording import counted
-from raftstore.wireguard.kernel.forwarding import FurtherLan
+from raftstore.wireguard.kernel.forwarding import ExtraLan
 from raftstore.wireguard.shared_settings import PUBLIC_KEY, ExpectedKeys, digest, pack, shared_settings_of, unpack
 
 ENDPOINT_SETTINGS = ("address", "port")  # Clients cannot reach a gateway that has these wrong.
@@ -48,7 +48,7 @@ class Comparison:
         self.warnings: list[str] = []
         self.status = GatewayStatus()
 
-    def poll(self, public_key: str, clients: Mapping[str, bytes], lans: Sequence[FurtherLan], *, is_idle: bool) -> None:
+    def poll(self, public_key: str, clients: Mapping[str, bytes], lans: Sequence[ExtraLan], *, is_idle: bool) -> None:
         """Compare again, and update the settings for the next report. `is_idle` means that no client is served."""
         terms = shared_settings_of(self._settings, public_key)
         own = {name: digest(text) for name, text in terms.items()}
@@ -97,7 +97,7 @@ def _outvoted_setting(own: Mapping[str, str], others: Digests) -> Fault | None:
     return None
 
 
-def _about_lans(lans: Iterable[FurtherLan], others: Digests) -> Iterator[str]:
+def _about_lans(lans: Iterable[ExtraLan], others: Digests) -> Iterator[str]:
     """A machine with forwarding enabled globally, like any former VPN server, forwards on all its interfaces."""
     for lan in (lan for lan in lans if not lan.is_forwarded()):
         wanted = digest(str(lan.network))

@@ -10,7 +10,7 @@ from raftstore.gateway.checks import HealthCheck
 from raftstore.store.gateway_api import Fitness
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel.changes import PAUSE_S, ROUTING, CheckSchedule, KernelChanges
-from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.firewall import firewall_findings, list_firewall
 from raftstore.wireguard.kernel.firewall.iptables import has_legacy_tables
 from raftstore.wireguard.kernel.firewall.model import Packet
@@ -57,7 +57,7 @@ class FirewallWatch:
             findings, refuted = await self._read_rules()
         self.findings = findings
         self._refuted = refuted
-        return next((str(finding) for finding in findings if finding.severity is Severity.UNHEALTHY), None)
+        return next((str(finding) for finding in findings if finding.severity is Impact.UNHEALTHY), None)
 
     async def _read_rules(self) -> tuple[list[Finding], set[Finding]]:
         listing = await asyncio.to_thread(list_firewall)
@@ -72,4 +72,4 @@ class FirewallWatch:
 
 
 def _alarms(findings: Collection[Finding]) -> set[Finding]:
-    return {finding for finding in findings if finding.severity is not Severity.NOTE}
+    return {finding for finding in findings if finding.severity is not Impact.NOTE}

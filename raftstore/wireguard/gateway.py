@@ -48,7 +48,7 @@ from raftstore.wireguard.health_address import PING_EVERY_S, PINGS, HealthAddres
 from raftstore.wireguard.kernel.changes import ASK_EVERY_S, KernelChanges
 from raftstore.wireguard.kernel.device import AGAIN_AFTER_S, AT_ONCE, Batches, Peer, usable_endpoint
 from raftstore.wireguard.kernel.direct_clients import warnings_of
-from raftstore.wireguard.kernel.findings import Severity
+from raftstore.wireguard.kernel.findings import Impact
 from raftstore.wireguard.kernel.notifications import Subject
 from raftstore.wireguard.kernel.peer_watch import WATCH_CLIENTS_PER_S
 from raftstore.wireguard.kernel.state import has_link
@@ -464,7 +464,7 @@ class WireguardGateway(Gateway, DataPath):
     def warnings(self) -> Sequence[str]:
         """Report missing rules and routes that affect some client traffic, and problems with individual clients."""
         findings = (*self._firewall.findings, *self._path.findings())
-        warnings = [str(finding) for finding in findings if finding.severity is Severity.WARNS]
+        warnings = [str(finding) for finding in findings if finding.severity is Impact.WARNS]
         warnings += self._probes.disputes
         warnings += self._of_direct_clients
         warnings += self._expirer.warnings()

@@ -13,7 +13,7 @@ import time
 from ipaddress import ip_address
 
 from raftstore.config import WireguardTable
-from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.neighbours import AddressSocket, multicast_mac
 
 FORGET_AFTER_S = 8.0  # A conflict is over when the machine has not claimed the address for this long.
@@ -46,7 +46,7 @@ class AddressConflicts:
         problem = "another machine on {} claims the virtual IP {}, with MAC address {}"
         remedy = "remove it from that machine and from the DHCP range, or set wireguard.address to a free one"
         return [
-            Finding(Severity.WARNS, problem.format(self._device, self._address, mac.hex(":")), remedy)
+            Finding(Impact.WARNS, problem.format(self._device, self._address, mac.hex(":")), remedy)
             for mac in sorted(self._heard_s)
         ]
 

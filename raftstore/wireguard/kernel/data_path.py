@@ -29,7 +29,7 @@ from raftstore.wireguard.kernel.client_networks import ClientNetworks
 from raftstore.wireguard.kernel.client_setup import EntryReader
 from raftstore.wireguard.kernel.device import Device, Peer, host_network, tunnel_mtu
 from raftstore.wireguard.kernel.findings import Finding
-from raftstore.wireguard.kernel.forwarding import FurtherLan, further_lans, remove_old_forwarding, restore_forwarding
+from raftstore.wireguard.kernel.forwarding import ExtraLan, extra_lans, remove_old_forwarding, restore_forwarding
 from raftstore.wireguard.kernel.gating import Gating
 from raftstore.wireguard.kernel.handshaker import Handshaker
 from raftstore.wireguard.kernel.leftovers import remove_leftovers, remove_old_devices
@@ -84,7 +84,7 @@ class KernelPath:
         self._gating = Gating(settings, node_id, None)
         self.membership = Membership()  # Any thread may read this.
         self.own_addresses: list[Address] = []  # that the other gateways must know. Any thread may read this.
-        self.lans: list[FurtherLan] = []  # Any thread may read this, too.
+        self.lans: list[ExtraLan] = []  # Any thread may read this, too.
         self._has_leftovers = True  # whether a previous configuration may have left something behind
         self._answers: ReturnPathWatch | None = None
         self._ranges = {ip_network(text) for text in settings.clients}  # plus clients outside these ranges
@@ -379,7 +379,7 @@ class KernelPath:
         if not links.keys() >= {settings.device, settings.outer}:
             raise NotReadyYet(f"{settings.device} or {settings.outer} no longer exists")
         self.own_addresses = addresses_to_spare(settings, links)
-        self.lans = further_lans(settings, links.values())
+        self.lans = extra_lans(settings, links.values())
         self.places = Places.of(settings, links)
         self.watch.direct.note_links(links.values())
         link = links[settings.device]

@@ -6,7 +6,7 @@ import enum
 from typing import NamedTuple
 
 
-class Severity(enum.Enum):
+class Impact(enum.Enum):
     """What a finding means for the gateway."""
 
     REFUSES = "refuses"  # It does not start until an operator intervenes.
@@ -19,7 +19,7 @@ class Severity(enum.Enum):
 class Finding(NamedTuple):
     """A fault and its remedy. Both are sentence fragments without a final period."""
 
-    severity: Severity
+    severity: Impact
     problem: str
     remedy: str
 

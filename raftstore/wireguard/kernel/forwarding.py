@@ -33,7 +33,7 @@ _IPV6_SWITCH = "ipv6/conf/all/forwarding"
 _BLACKHOLE = ("6", "blackhole")  # as printed by different versions of `ip`
 
 
-class FurtherLan(NamedTuple):
+class ExtraLan(NamedTuple):
     """The IPv4 network of an interface other than `outer` and `inner`. IPv6 has one switch for all interfaces."""
 
     interface: str
@@ -44,13 +44,13 @@ class FurtherLan(NamedTuple):
         return bool(kernel.setting(f"ipv4/conf/{self.interface}/forwarding"))
 
 
-def further_lans(settings: WireguardTable, links: Iterable[Link]) -> list[FurtherLan]:
+def extra_lans(settings: WireguardTable, links: Iterable[Link]) -> list[ExtraLan]:
     """Return the extra LANs of a machine with these devices, if its clients use IPv4."""
     if all(ip_network(text).version == 6 for text in settings.clients):
         return []
     known = (settings.device, settings.outer, settings.inner)
     interfaces = (link for link in links if link.name not in known and _leads_to_a_network(link))
-    lans = (FurtherLan(interface.name, address.network) for interface in interfaces for address in interface.addresses)
+    lans = (ExtraLan(interface.name, address.network) for interface in interfaces for address in interface.addresses)
     return [lan for lan in lans if lan.network.version == 4 and lan.network.num_addresses > 1]
 
 

@@ -21,7 +21,7 @@ from raftstore.errors import InvalidArgument
 from raftstore.gate import Gate, GateError, use_of_hosts, use_of_range
 from raftstore.gate_order import TUNNEL, programs_before
 from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.gate_filters import DeviceFilters, gated_devices
 from raftstore.wireguard.kernel.probe_passage import ProbePassage
 
@@ -75,7 +75,7 @@ class Gating:
                 changed += self._restore_proxy_interface(self._gate, interface)
             except (GateError, InvalidArgument) as problem:
                 risk = f"{interface} has proxy_arp on, and would claim client addresses if this gateway hung: {problem}"
-                findings.append(Finding(Severity.WARNS, risk, f"or disable proxy_arp on {interface}"))
+                findings.append(Finding(Impact.WARNS, risk, f"or disable proxy_arp on {interface}"))
         self.findings = findings
         return changed
 

@@ -22,7 +22,7 @@ from raftstore.system.programs import CommandError, NotReadyYet, run
 from raftstore.system.shell import quoted
 from raftstore.wireguard.clients.keys import public_key, read_key
 from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.firewall import firewall_findings, list_firewall
 from raftstore.wireguard.kernel.routes import machine_routes
 from raftstore.wireguard.kernel.senders import SenderWatch, without_senders
@@ -31,7 +31,7 @@ from raftstore.wireguard.kernel.state import MAIN_TABLE, Link, Network
 
 __all__ = [
     "Finding",
-    "Severity",
+    "Impact",
     "check_client_ranges",
     "check_device",
     "check_filters",
@@ -54,9 +54,9 @@ ReadLinks = Callable[[], Mapping[str, Link]]  # Pass a substitute to check a fut
 def raise_if_unable(findings: Iterable[Finding]) -> None:
     """Raise CommandError if a finding keeps the gateway from starting, or NotReadyYet if all such are transient."""
     by_severity = {finding.severity: finding for finding in reversed(list(findings))}
-    if refusal := by_severity.get(Severity.REFUSES):
+    if refusal := by_severity.get(Impact.REFUSES):
         raise CommandError(str(refusal))
-    if delay := by_severity.get(Severity.WAITS):
+    if delay := by_severity.get(Impact.WAITS):
         raise NotReadyYet(str(delay))
 
 
@@ -71,7 +71,7 @@ def check_device(settings: WireguardTable, node_id: str, read_links: ReadLinks =
         remedy += f", or run `ip link del {quoted(link.name)}` if that gateway is gone for good"
     else:
         why = _why_foreign(link, settings)
-    return [Finding(Severity.REFUSES, f"the device {link.name} already exists and {why}", remedy)] if why else []
+    return [Finding(Impact.REFUSES, f"the device {link.name} already exists and {why}", remedy)] if why else []
 
 
 def _why_foreign(link: Link, settings: WireguardTable) -> str:
@@ -105,15 +105,15 @@ def check_links(settings: WireguardTable, read_links: ReadLinks = kernel.links) 
     for key, name in (("outer", settings.outer), ("inner", settings.inner)):
         if name not in links:
             remedy = f"if it does not appear, set wireguard.{key} to one of {', '.join(sorted(links))}"
-            found.append(Finding(Severity.WAITS, f"there is no network device {name}", remedy))
+            found.append(Finding(Impact.WAITS, f"there is no network device {name}", remedy))
         elif not kernel.has_link(name):
             remedy = "check its cable" if links[name].is_up else f"run `ip link set {quoted(name)} up`"
-            found.append(Finding(Severity.UNHEALTHY, f"{name} has no link", remedy))
+            found.append(Finding(Impact.UNHEALTHY, f"{name} has no link", remedy))
     found += _check_virtual_ip(settings, links.values()) + _check_outer(settings, links.values())
     addresses = (settings.address, *settings.clients, *settings.tunnel_addresses)
     if 6 not in kernel.ip_versions() and any(":" in text for text in addresses):
         remedy = "use IPv4 in wireguard.address, wireguard.clients and wireguard.tunnel_addresses"
-        found.append(Finding(Severity.REFUSES, "this kernel has no IPv6", remedy))
+        found.append(Finding(Impact.REFUSES, "this kernel has no IPv6", remedy))
     return list(dict.fromkeys(found))
 
 
@@ -123,7 +123,7 @@ def _check_virtual_ip(settings: WireguardTable, links: Iterable[Link]) -> list[F
     problem = "the virtual IP {} is also an address of {}, so only this gateway gets packets"
     remedy = "remove it there, because the gateway adds it automatically, or set wireguard.address to a free address"
     return [
-        Finding(Severity.WARNS, problem.format(settings.address, link.name), remedy)
+        Finding(Impact.WARNS, problem.format(settings.address, link.name), remedy)
         for link in holders
         if link.name != "lo" and link.kind != "dummy"
     ]
@@ -146,7 +146,7 @@ def _check_outer(settings: WireguardTable, links: Iterable[Link]) -> list[Findin
     interface, lan = next(iter(lans.items()))
     problem = f"the virtual IP {address} is in {lan} on {interface}, but wireguard.outer is {settings.outer}"
     remedy = f"set wireguard.outer to {interface} if clients arrive there, and wireguard.inner to the inside interface"
-    return [Finding(Severity.WARNS, problem, remedy)]
+    return [Finding(Impact.WARNS, problem, remedy)]
 
 
 def check_port(settings: WireguardTable, node_id: str) -> list[Finding]:
@@ -161,9 +161,9 @@ def check_port(settings: WireguardTable, node_id: str) -> list[Finding]:
                     return []
             except CommandError as problem:
                 if link.alias == ALIAS + node_id:  # `check_device` reports on other devices.
-                    return [Finding(Severity.WAITS, str(problem), f"find out why `wg show {quoted(link.name)}` fails")]
+                    return [Finding(Impact.WAITS, str(problem), f"find out why `wg show {quoted(link.name)}` fails")]
     remedy = "stop whatever `ss -ulpn` or `wg` shows on it, or set wireguard.port to a free port on all gateways"
-    return [Finding(Severity.REFUSES, f"UDP port {settings.port} is in use", remedy)]
+    return [Finding(Impact.REFUSES, f"UDP port {settings.port} is in use", remedy)]
 
 
 def listen_port(device: str) -> int:
@@ -185,11 +185,11 @@ def check_filters(settings: WireguardTable, read_links: ReadLinks = kernel.links
     needed = {settings.inner: both[1:], settings.outer: both, settings.device: both}
     links = read_links()
     obstacles = (find_obstacle(name, directions) for name, directions in needed.items() if name in links)
-    found = [Finding(Severity.REFUSES, *obstacle) for obstacle in obstacles if obstacle]
+    found = [Finding(Impact.REFUSES, *obstacle) for obstacle in obstacles if obstacle]
     for own in (address.ip for link in links.values() if link.name != settings.device for address in link.addresses):
         for clients in (text for text in settings.clients if own in ip_network(text)):
             problem = f"the range {clients} contains {own}, which is an address of this machine"
-            found.append(Finding(Severity.REFUSES, problem, "set wireguard.clients to an unused range"))
+            found.append(Finding(Impact.REFUSES, problem, "set wireguard.clients to an unused range"))
     return found
 
 
@@ -206,7 +206,7 @@ def check_forwarding(settings: WireguardTable) -> list[Finding]:
         return []
     problem = f"this machine forwards {' and '.join(versions)} between all its networks, with or without the gateway"
     remedy = 'if that is not intended, disable forwarding, or see "Firewalls" in the manual'
-    return [Finding(Severity.NOTE, problem, remedy)]
+    return [Finding(Impact.NOTE, problem, remedy)]
 
 
 def check_routes(settings: WireguardTable) -> list[Finding]:
@@ -229,7 +229,7 @@ def check_client_ranges(settings: WireguardTable) -> list[Finding]:
     """Check whether inside hosts need a route to the clients. Whether they have one cannot be seen from here."""
     problem = "the range {} is not part of the network on {}, so inside hosts need a route to it"
     return [
-        Finding(Severity.NOTE, problem.format(clients, settings.inner), route_remedy(clients))
+        Finding(Impact.NOTE, problem.format(clients, settings.inner), route_remedy(clients))
         for clients in ranges_outside(settings)
     ]
 

@@ -24,7 +24,7 @@ from raftstore.config.tables import FLOATING
 from raftstore.system import error_texts
 from raftstore.system.programs import CommandError, run, which
 from raftstore.wireguard.kernel.fallback_routes import site_addresses
-from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.state import MARK, Address, Link
 
 _FAMILIES = {4: "ip", 6: "ip6"}
@@ -41,7 +41,7 @@ def check_masquerade(settings: WireguardTable) -> list[Finding]:
     if not settings.masquerade or which("nft"):
         return []
     problem = "wireguard.masquerade needs the nft command, which is not installed"
-    return [Finding(Severity.REFUSES, problem, "run `apt install nftables`")]
+    return [Finding(Impact.REFUSES, problem, "run `apt install nftables`")]
 
 
 def restore_masquerade(

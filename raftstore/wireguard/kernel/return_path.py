@@ -17,7 +17,7 @@ from ipaddress import ip_address, ip_network
 from raftstore.config import WireguardTable
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.state import Address, Network
 
 UNANSWERED_POLLS = 3  # Clients must have sent packets in this many polls, a second apart, before the gateway warns.
@@ -74,7 +74,7 @@ class ReturnPathWatch:
         """Report the ranges whose clients get no replies from inside hosts. Any thread may call this."""
         problem = "clients in {} get no replies from inside hosts, and that range is not part of the network on {}"
         return [
-            Finding(Severity.WARNS, problem.format(clients, self._inner), inspection.route_remedy(clients))
+            Finding(Impact.WARNS, problem.format(clients, self._inner), inspection.route_remedy(clients))
             for clients, polls in self._unanswered.items()
             if polls >= UNANSWERED_POLLS
         ]

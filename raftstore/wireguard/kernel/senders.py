@@ -15,7 +15,7 @@ import struct
 from collections.abc import Iterator
 
 from raftstore.system import bpf
-from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.findings import Finding, Impact
 
 AGAIN_MS = 200  # One packet per sender is read in this interval.
 SENDERS_REMEMBERED = 16_384  # If more than this many send within `AGAIN_MS`, some are captured more often.
@@ -115,7 +115,7 @@ class SenderWatch:
 def without_senders(problem: bpf.GateError) -> Finding:
     """Return the finding for `balanced` mode when no `SenderWatch` can be created."""
     consequence = "without eBPF, a client that the network reroutes to this gateway stalls for up to 15 s"
-    return Finding(Severity.WARNS, consequence, str(problem))
+    return Finding(Impact.WARNS, consequence, str(problem))
 
 
 def _program(port: int, times: int) -> bytes:

@@ -19,7 +19,7 @@ from raftstore.config import WireguardTable
 from raftstore.system import error_texts
 from raftstore.system.programs import run
 from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.routes import KernelRoute, NextHop, machine_routes, table_routes
 from raftstore.wireguard.kernel.state import KEPT, LOCAL_TABLE, MAIN_TABLE, Network, RoutingRule
 
@@ -63,18 +63,18 @@ class SourceRoutes:
         table = self._free_table(rules)
         if table is None:
             problem = f"all routing tables from {SOURCE_TABLES[0]} to {SOURCE_TABLES[-1]} are in use"
-            return [Finding(Severity.WARNS, f"{problem}, so {self._consequence()}", "free one of them")]
+            return [Finding(Impact.WARNS, f"{problem}, so {self._consequence()}", "free one of them")]
         copies = self._copies(table)
         if not any(copy.next_hops[0].device == self._outer for copy in copies):
             problem = f"there is no IPv{self._version} route through {self._outer}, where the clients are"
-            return [Finding(Severity.WARNS, problem, f"give {self._outer} an address, or set wireguard.outer")]
+            return [Finding(Impact.WARNS, problem, f"give {self._outer} an address, or set wireguard.outer")]
         if any(map(self._is_our_rule, rules)) and (place := self._misrouted(copies)):
             question = f"ip route get {place} ipproto 17 sport {self._port}"
             remedy = f"`{question}` shows the route; remove the rule before ours in `ip -{self._version} rule`"
-            return [Finding(Severity.WARNS, f"towards {place}, {self._consequence()}", remedy)]
+            return [Finding(Impact.WARNS, f"towards {place}, {self._consequence()}", remedy)]
         if not any(copy.destination.prefixlen == 0 for copy in copies):
             problem = f"there is no IPv{self._version} default route, so clients on the Internet get no answer"
-            return [Finding(Severity.NOTE, problem, f"run `ip route add default via ROUTER dev {self._outer}`")]
+            return [Finding(Impact.NOTE, problem, f"run `ip route add default via ROUTER dev {self._outer}`")]
         return []
 
     def is_of_old_release(self) -> bool:

@@ -43,7 +43,7 @@ def adds_source_nat(command: str) -> bool:
     return bool(_NAT.search(command)) and not DELETES.search(command)
 
 
-def way_out(command: str) -> str | None:
+def output_interface(command: str) -> str | None:
     """Return the output interface that the rule is limited to, if there is exactly one."""
     devices = _condition(_OUT_INTERFACE, command).only
     return devices[0] if len(devices) == 1 else None

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from raftstore.wireguard.server_files import values
 from raftstore.wireguard.server_files.hiding import holds_key, shown, shown_value
 from raftstore.wireguard.server_files.model import COMMAND_CHARS_MAX, Command, LineError, Server
-from raftstore.wireguard.server_files.nat import Tunnel, adds_source_nat, way_out
+from raftstore.wireguard.server_files.nat import Tunnel, adds_source_nat, output_interface
 from raftstore.wireguard.server_files.peers import PEER_KEYS, Draft, note_repetition, resolve
 from raftstore.wireguard.server_files.sections import Section, guess, numbered, split_sections, title_of
 from raftstore.wireguard.server_files.values import Setting
@@ -227,7 +227,9 @@ def _read_hook(server: Server, setting: Setting, tunnel: Tunnel) -> None:
             command: _replacement(server, command[:COMMAND_CHARS_MAX], tunnel) for command in _commands(setting)
         }
         server.commands += [
-            Command(setting.line, text, True, way_out(text)) if how is _FOR_NAT else Command(setting.line, text)
+            Command(setting.line, text, True, output_interface(text))
+            if how is _FOR_NAT
+            else Command(setting.line, text)
             for text, how in replaced.items()
         ]
         advice = list(replaced.values())
@@ -250,7 +252,7 @@ def _replacement(server: Server, command: str, tunnel: Tunnel) -> str:
         server.key_file = shown(key_file[1])
     if adds_source_nat(command) and tunnel.is_left_through(command):
         server.has_nat = True
-        if server.nat_device is None and _DEVICE.fullmatch(device := way_out(command) or ""):
+        if server.nat_device is None and _DEVICE.fullmatch(device := output_interface(command) or ""):
             server.nat_device = device
         return _FOR_NAT
     return next((advice for sign, advice in _REPLACEMENTS.items() if sign.search(command)), _FOR_OTHERS)

@@ -14,7 +14,7 @@ from raftstore.system.programs import which
 from raftstore.testing.network import CLIENTS, INSIDE
 from raftstore.wireguard.firewall_watch import FirewallWatch
 from raftstore.wireguard.kernel import inspection
-from raftstore.wireguard.kernel.findings import Severity
+from raftstore.wireguard.kernel.findings import Impact
 from raftstore.wireguard.kernel.firewall.checks import findings_in
 from raftstore.wireguard.kernel.firewall.iptables import parse_table
 from raftstore.wireguard.kernel.firewall.model import Packet
@@ -67,7 +67,7 @@ def test_packets_that_go_on_passing_overrule_what_is_read(lone):
     def findings(passed):
         watch = FirewallWatch(settings, passed, gateway.path._changes)
         gateway.run(watch.inspect())
-        return [finding for finding in watch.findings if finding.severity is not Severity.NOTE]
+        return [finding for finding in watch.findings if finding.severity is not Impact.NOTE]
 
     before_the_rule = [[probe]] * 3
     assert findings(list)
@@ -152,20 +152,20 @@ def test_only_what_nftables_certainly_drops_is_reported(lone):
         found = gateway.host.inside(lambda: inspection.check_firewall(gateway.settings))
         assert len(found) == (expected is not None), chain
         assert all(expected in finding.problem for finding in found), chain
-        assert all((f.severity is Severity.UNHEALTHY) == (expected == "drops forwarded packets") for f in found), chain
+        assert all((f.severity is Impact.UNHEALTHY) == (expected == "drops forwarded packets") for f in found), chain
 
 
 @pytest.mark.parametrize(
     ("version", "rules", "severity"),
     [
-        (4, "-A FORWARD ! -i wg0 -j ACCEPT", Severity.UNHEALTHY),
-        (4, '-A FORWARD -i eth9 -m comment --comment "-j ACCEPT" -j ACCEPT', Severity.UNHEALTHY),
-        (4, "-A FORWARD -j LOG\n-A FORWARD -s 192.0.2.0/24 -d 192.0.2.0/24 -j ACCEPT", Severity.UNHEALTHY),
+        (4, "-A FORWARD ! -i wg0 -j ACCEPT", Impact.UNHEALTHY),
+        (4, '-A FORWARD -i eth9 -m comment --comment "-j ACCEPT" -j ACCEPT', Impact.UNHEALTHY),
+        (4, "-A FORWARD -j LOG\n-A FORWARD -s 192.0.2.0/24 -d 192.0.2.0/24 -j ACCEPT", Impact.UNHEALTHY),
         (4, "-A FORWARD -i wg+ -j ACCEPT\n-A FORWARD -d 10.0.0.0/8 -j ACCEPT", None),
         (4, "-A FORWARD -m set --match-set friends src -j ACCEPT", None),
-        (4, "-A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT", Severity.UNHEALTHY),
+        (4, "-A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT", Impact.UNHEALTHY),
         (4, "-A FORWARD -m conntrack --ctstate UNTRACKED -j ACCEPT", None),
-        (6, "", Severity.WARNS),
+        (6, "", Impact.WARNS),
     ],
 )
 def test_only_what_iptables_certainly_drops_is_reported(version, rules, severity):
@@ -179,7 +179,7 @@ def test_clients_may_be_meant_to_reach_only_the_internet():
     settings = WireguardTable(address="198.51.100.10", clients=("10.0.0.128/25",), networks=("0.0.0.0/0",))
     rules = ":FORWARD DROP [0:0]\n-A FORWARD -i wg0 -o eth0 -j ACCEPT\n-A FORWARD -i eth0 -o wg0 -j ACCEPT"
     [finding] = findings_in([parse_table("iptables", 4, rules)], settings, ["eth1", "eth0"])
-    assert finding.severity is Severity.NOTE
+    assert finding.severity is Impact.NOTE
 
 
 HUB = "-A FORWARD -i wg0 -o wg0 -j ACCEPT"
@@ -189,14 +189,14 @@ TUNNEL_ADDRESS = {"tunnel_addresses": ("10.8.0.1",)}
 @pytest.mark.parametrize(
     ("keys", "rules", "severity"),
     [
-        ({}, HUB, Severity.NOTE),
-        ({"networks": ("10.8.0.0/25",)}, HUB, Severity.NOTE),
-        ({"networks": ("10.0.0.0/24",)}, HUB, Severity.WARNS),
-        (TUNNEL_ADDRESS, "", Severity.NOTE),
-        ({**TUNNEL_ADDRESS, "networks": ("0.0.0.0/0",)}, "", Severity.WARNS),
-        ({"networks": ("198.51.100.10/32",)}, "", Severity.NOTE),
-        (TUNNEL_ADDRESS, "-A INPUT -i wg0 -j DROP", Severity.UNHEALTHY),
-        ({"networks": ("10.0.0.0/24",)}, "", Severity.UNHEALTHY),
+        ({}, HUB, Impact.NOTE),
+        ({"networks": ("10.8.0.0/25",)}, HUB, Impact.NOTE),
+        ({"networks": ("10.0.0.0/24",)}, HUB, Impact.WARNS),
+        (TUNNEL_ADDRESS, "", Impact.NOTE),
+        ({**TUNNEL_ADDRESS, "networks": ("0.0.0.0/0",)}, "", Impact.WARNS),
+        ({"networks": ("198.51.100.10/32",)}, "", Impact.NOTE),
+        (TUNNEL_ADDRESS, "-A INPUT -i wg0 -j DROP", Impact.UNHEALTHY),
+        ({"networks": ("10.0.0.0/24",)}, "", Impact.UNHEALTHY),
     ],
 )
 def test_clients_may_be_meant_to_reach_only_each_other_or_the_gateway(keys, rules, severity):

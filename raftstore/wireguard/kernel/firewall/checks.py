@@ -11,7 +11,7 @@ from raftstore.config import WireguardTable
 from raftstore.config.tables import FLOATING
 from raftstore.system.priority import without_reserve
 from raftstore.system.programs import CommandError, call_in_child, run, which
-from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.firewall import iptables, nftables
 from raftstore.wireguard.kernel.firewall.model import Packet, RuleTable
 from raftstore.wireguard.kernel.state import EVERYWHERE, Network, covers, ip_versions, links
@@ -92,7 +92,7 @@ def firewall_findings(
         found = call_in_child(_judge_json, listing.texts, asdict(settings), list(exits), packets)
     except CommandError as problem:
         return [_unread(problem)]
-    return [Finding(Severity(severity), problem, remedy) for severity, problem, remedy in found] + listing.unread
+    return [Finding(Impact(severity), problem, remedy) for severity, problem, remedy in found] + listing.unread
 
 
 def _judge_json(
@@ -132,7 +132,7 @@ def _own_addresses(settings: WireguardTable) -> list[Network]:
 
 def _unread(problem: Exception) -> Finding:
     remedy = 'check them by hand against "Firewalls" in the manual'
-    return Finding(Severity.NOTE, f"the firewall's rules cannot be read: {problem}", remedy)
+    return Finding(Impact.NOTE, f"the firewall's rules cannot be read: {problem}", remedy)
 
 
 def findings_in(
@@ -144,13 +144,13 @@ def findings_in(
     ranges = [ip_network(text) for text in settings.clients]
     for clients in ranges:
         forward = list(_forward_findings(tables, settings, exits, clients))
-        if all(finding.severity is Severity.NOTE for finding in forward):  # Otherwise those need fixing first.
+        if all(finding.severity is Impact.NOTE for finding in forward):  # Otherwise those need fixing first.
             found += _between_gateways_findings(tables, settings, clients)
         for finding in forward:
             # If every gateway drops only IPv6, all would be unhealthy and IPv4 would not be served either.
             is_minor = clients.version == 6 and any(other.version == 4 for other in ranges)
-            is_milder = is_minor and finding.severity is Severity.UNHEALTHY
-            found.append(finding._replace(severity=Severity.WARNS) if is_milder else finding)
+            is_milder = is_minor and finding.severity is Impact.UNHEALTHY
+            found.append(finding._replace(severity=Impact.WARNS) if is_milder else finding)
     return list(dict.fromkeys(found))
 
 
@@ -161,7 +161,7 @@ def _port_findings(
     packets = [Packet("input", settings.outer, "", EVERYWHERE[to.version], to, "udp", "new", port) for to in receivers]
     if drop := _drop(tables, packets):
         problem = f"{drop} drops client packets to UDP port {port}"
-        yield Finding(Severity.UNHEALTHY, problem, f"run {_port_rule(drop, 'udp', port, settings.outer)}; {_GUIDE}")
+        yield Finding(Impact.UNHEALTHY, problem, f"run {_port_rule(drop, 'udp', port, settings.outer)}; {_GUIDE}")
 
     # A load balancer may send its health checks to any address of the gateway, and through either device.
     port = settings.health_port
@@ -170,7 +170,7 @@ def _port_findings(
     packets = [Packet("input", device, "", net, net, "tcp", "new", port) for device in devices for net in anywhere]
     if port and (drop := _drop(tables, packets)):
         problem = f"{drop} drops the health checks for TCP port {port}"
-        yield Finding(Severity.WARNS, problem, f"run {_port_rule(drop, 'tcp', port, settings.outer)}; {_GUIDE}")
+        yield Finding(Impact.WARNS, problem, f"run {_port_rule(drop, 'tcp', port, settings.outer)}; {_GUIDE}")
 
 
 def _dns_findings(tables: Sequence[RuleTable], settings: WireguardTable) -> Iterator[Finding]:
@@ -184,7 +184,7 @@ def _dns_findings(tables: Sequence[RuleTable], settings: WireguardTable) -> Iter
             rules = (
                 _port_rule(drop, protocol, _DNS_PORT, settings.device, only_there=True) for protocol in ("udp", "tcp")
             )
-            yield Finding(Severity.WARNS, problem, f"run {' and '.join(rules)}; {_GUIDE}")
+            yield Finding(Impact.WARNS, problem, f"run {' and '.join(rules)}; {_GUIDE}")
 
 
 def _forward_findings(
@@ -204,20 +204,20 @@ def _forward_findings(
     # A connection needs its first packet to pass in one direction, and the reply in the other.
     outwards = from_clients(exits, "new") or to_clients(exits, "established")
     inwards = to_clients(exits, "new") or from_clients(exits, "established")
-    severity = Severity.WARNS
+    severity = Impact.WARNS
     if drop := inwards and outwards:
         problem = f"drops forwarded packets for {clients}"
         if from_clients([tunnel], "new", clients) and not _reach_the_gateway(tables, settings, clients):
-            severity = Severity.UNHEALTHY
+            severity = Impact.UNHEALTHY
         elif beyond := _networks_beyond(settings, clients.version):
             problem = f"blocks clients in {clients} from reaching {beyond[0]}, which is in wireguard.networks"
         else:
-            severity = Severity.NOTE  # This may be intended. We do not know the AllowedIPs of imported clients.
+            severity = Impact.NOTE  # This may be intended. We do not know the AllowedIPs of imported clients.
             problem = f"lets clients in {clients} reach only each other or the gateway"
     elif drop := from_clients([settings.inner], "new") or to_clients([settings.inner], "established"):
         problem = f"blocks clients in {clients} from connecting to hosts behind {settings.inner}"
         if str(anywhere) in settings.networks:  # The clients may be meant to reach only the Internet.
-            severity = Severity.NOTE
+            severity = Impact.NOTE
     elif not settings.masquerade and (drop := to_clients([settings.inner], "new")):  # With NAT only replies arrive.
         problem = f"lets only replies through to {clients}, so a download stalls when its client moves here"
     else:
@@ -243,11 +243,11 @@ def _between_gateways_findings(
     if across and not within:
         problem = f"{across} lets clients in {clients} reach each other only while one gateway serves both"
         remedy = f"accept packets for {clients} from {tunnel} to {inner} and from {inner} to {tunnel}, in any state"
-        yield Finding(Severity.WARNS, problem, f"{remedy}; {_GUIDE}")
+        yield Finding(Impact.WARNS, problem, f"{remedy}; {_GUIDE}")
     elif within and not across:
         problem = f"{within} isolates clients in {clients} from each other only while one gateway serves both"
         yield Finding(
-            Severity.WARNS, problem, f"drop everything from {tunnel} to {clients}, on any output interface; {_GUIDE}"
+            Impact.WARNS, problem, f"drop everything from {tunnel} to {clients}, on any output interface; {_GUIDE}"
         )
 
 
