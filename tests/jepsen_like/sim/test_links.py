@@ -59,7 +59,7 @@ class Nodes:
 @pytest.mark.parametrize("seed", range(20))
 def test_nodes_that_dial_each_other_at_once_keep_one_connection(seed: int) -> None:
     """Both ends belong to the same connection, and it stays."""
-    nodes = Nodes(seed, patience_ms=0)
+    nodes = Nodes(seed, dial_delay_ms=0)
     nodes.start()
     nodes.run(1_000)
     a, b = (nodes.links[name]._current for name in "ab")
