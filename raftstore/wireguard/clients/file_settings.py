@@ -46,7 +46,7 @@ def for_files(gateways: WireguardTable, entries: Mapping[str, bytes], **changes:
 
 
 def pack_file_settings(settings: WireguardTable) -> bytes:
-    """Return the value for the table. It has all keys, so that no file depends on one machine's cluster.conf."""
+    """Return the value for the table. It includes every key, so that no file depends on one machine's cluster.conf."""
     value = orjson.dumps({key: getattr(settings, key) for key in FILE_KEYS})
     if len(value) > TABLE_VALUE_BYTES_MAX:
         problem = f"the settings would take {len(value)} bytes, and the limit is {TABLE_VALUE_BYTES_MAX}"

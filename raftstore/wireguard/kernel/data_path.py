@@ -66,9 +66,8 @@ class KernelPath:
         self._node_id = node_id
         # whether `open` tolerates failures in parts that may already exist, or that few packets need
         self.is_lenient = False
-        self.has_announce_program = (
-            False  # If true, the network may accept the virtual IP as a source only from its holder.
-        )
+        # If true, the network may accept the virtual IP as a source only from its holder.
+        self.has_announce_program = False
         self.device: Device
         self.watch = PeerWatch(settings, self.peers)
         self.handshakes = Handshaker(settings, self.watch, self._set_peers, self.announce)
@@ -84,7 +83,7 @@ class KernelPath:
         self._gating = Gating(settings, node_id, None)
         self.membership = Membership()  # Any thread may read this.
         self.own_addresses: list[Address] = []  # that the other gateways must know. Any thread may read this.
-        self.lans: list[ExtraLan] = []  # Any thread may read this, too.
+        self.lans: list[ExtraLan] = []  # Any thread may read this.
         self._has_leftovers = True  # whether a previous configuration may have left something behind
         self._answers: ReturnPathWatch | None = None
         self._ranges = {ip_network(text) for text in settings.clients}  # plus clients outside these ranges

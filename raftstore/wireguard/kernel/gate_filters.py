@@ -1,4 +1,4 @@
-"""Finds and removes the tc filters and tcx links of a node's gate, in the network namespace of the calling thread."""
+"""Finds and removes the tc filters and tcx links of a node's gate, in the calling thread's network namespace."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class DeviceFilters(NamedTuple):
         return cls(device, ours, has_others)
 
     def why_needed(self, use: str) -> str | None:
-        """Return what could pass a client's packets without the filters of this use, or None."""
+        """Return why the filters for this use are still needed to block client packets, or None."""
         protocol, _, port = use.partition("-")
         if use == TUNNEL and (kernel.has_link(self.device) or kernel.links()[self.device].kind != "tun"):
             return f"the device {self.device} may still have clients"

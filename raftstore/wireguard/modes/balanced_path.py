@@ -30,7 +30,7 @@ EXPECT_S = 1.5 * AGAIN_MS / 1_000
 
 
 class BalancedPath(KernelPath):
-    """A data path whose device has standby peers. All methods block, as those of `KernelPath` do."""
+    """A data path whose device has standby peers. As in `KernelPath`, all methods block."""
 
     device: StandbyDevice
 

@@ -35,7 +35,7 @@ from raftstore.wireguard.probe.tap import Transit
 
 PROBED_MAX = 4  # With more gateways, each one probes only the next this many, in node id order.
 WAVERING_POLL_S = 0.2  # How often the reports are read while a probe of this gateway is about to fail.
-WAY_IN = ("handshake", "virtual_ip", "tunnel")  # the steps that a client proves by being heard
+WAY_IN = ("handshake", "virtual_ip", "tunnel")  # the steps that any packet from a client proves
 
 _TUNNEL = {4: ProbeCheck.TUNNEL_4, 6: ProbeCheck.TUNNEL_6}
 _FORWARDING = {4: ProbeCheck.FORWARDING_4, 6: ProbeCheck.FORWARDING_6}

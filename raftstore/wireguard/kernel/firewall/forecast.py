@@ -204,7 +204,7 @@ def _action(words: Sequence[str]) -> tuple[str, str]:
 
 
 def _rules(program: str, chain: str, words: Sequence[str]) -> Iterator[_Rule]:
-    """Yield one rule for each source and destination in these words."""
+    """Yield one rule for each source and destination in these arguments."""
     choices = []
     for is_negated, option, value in options_in(words):
         if option in ("-s", "-d"):

@@ -76,7 +76,7 @@ def parse_table(program: str, version: int, text: str) -> RuleTable:
 
 
 def parse_rule(words: Sequence[str], table: RuleTable) -> FilterRule | None:
-    """Return the rule with these words, or None if it has no verdict."""
+    """Parse a rule from its arguments. Return None if it has no verdict."""
     tests: list[Test] = []
     for is_negated, option, value in options_in(words):
         if option in ("-j", "-g"):

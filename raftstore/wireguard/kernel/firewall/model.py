@@ -29,7 +29,7 @@ class Packet(NamedTuple):
 
     @property
     def is_dnat(self) -> bool | None:
-        """Whether its destination was translated. In `forward` it was not, because clients use hosts' own addresses."""
+        """Whether it was DNATed. In `forward` it never was, because clients use the hosts' real addresses."""
         return None if self.may_be_redirected and self.hook == "input" else False
 
 
