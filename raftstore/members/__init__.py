@@ -1,23 +1,23 @@
 """The cluster map: who belongs to the cluster, who votes, and the settings that all nodes share.
 
-The map stands in the log, as an entry of its own kind. So all nodes agree on it, and it can change while the cluster
-serves. Each entry holds the whole map and never a difference. Raft counts votes by the newest map in its log, committed
-or not (raftstore/store/raft/journal.py). The ownership machine goes by a map when it applies it.
+The map is stored in the log, as its own kind of entry. All nodes therefore agree on it, and it can change while the
+cluster is serving. Each entry holds the whole map, never a diff. Raft counts votes by the latest map in its log,
+committed or not (raftstore/store/raft/journal.py). The ownership machine starts using a map when it applies it.
 
-**The seat.** A *store id* is the random number of one data directory, made when the directory is set up. A member has a
-seat when its role votes and the map names the store id of its directory. Only a seat counts, for a majority, a vote, an
-acknowledgement and a read. To Raft a directory is a server, and a server never forgets. So a disk that was lost is a
-server that is gone for good, and the same node with an empty disk is a new server, which has no seat yet. It cannot
-vote twice, because its votes do not count.
+**The seat.** A *store id* is a random number that identifies one data directory, generated when the directory is
+initialized. A member has a seat when its role votes and the map names the store id of its directory. Only seats count
+toward a majority, whether for a vote, an acknowledgement or a read. To Raft, a directory is a server, and a server
+never forgets. A lost disk is thus a server that is permanently gone, and the same node with an empty disk is a new
+server that has no seat yet. It cannot vote twice, because its votes do not count.
 
-Two sets of seats that differ by one have no majorities without a common member. So the map changes by one seat at a
-time, and then no two leaders can both commit. `why_not_change` has all rules.
+If two sets of seats differ by one, any majority of the first overlaps any majority of the second. The map therefore
+changes one seat at a time, so two leaders can never both commit. All the rules are in `why_not_change`.
 
-The id of a restored cluster names the former one (`lineage.py`).
+The id of a restored cluster identifies its predecessor (`lineage.py`).
 
 The map also holds the public addresses of the nodes (`public_addresses.py`) and the revoked certificates
-(`revoked_names.py`). `raftstore/store/transport/revocations.py` has the file of those, and
-`raftstore/manage/certificates/revocation.py` the procedure.
+(`revoked_names.py`). `raftstore/store/transport/revocations.py` handles the `revoked` file, and
+`raftstore/manage/certificates/revocation.py` implements the revocation procedure.
 """
 
 from __future__ import annotations
@@ -43,37 +43,37 @@ LEARNER: Final = "learner"  # owns sessions, but has no vote
 WITNESS: Final = "witness"  # has a vote, but owns no sessions
 ROLES: Final = (VOTER, LEARNER, WITNESS)
 
-# The protocol levels that this release speaks. All nodes write messages and entries at the level of the cluster map.
+# The protocol levels that this release supports. All nodes write messages and entries at the level of the cluster map.
 LEVEL_MIN: Final = 1
 LEVEL_MAX: Final = 4
 
 MEMBERS_MAX: Final = 64
 SETTINGS_MAX: Final = 64
-TEXT_MAX: Final = 512  # how long a text in the map may be
+TEXT_MAX: Final = 512  # the maximum length of a string in the map
 MAP_FORMAT: Final = 2  # the first item of a map entry. Entries with operations have 1 there (ownership/batches.py).
-_MAP_HEAD: Final = b"\x95\x02"  # how the bytes of a map entry begin
+_MAP_HEAD: Final = b"\x95\x02"  # the first bytes of a map entry
 
 Setting = int | str
 
-CLIENT_ADDRESSES: Final = "audit.client_addresses"  # the setting that can keep the clients' addresses out of the trail
+CLIENT_ADDRESSES: Final = "audit.client_addresses"  # the setting that keeps client addresses out of the audit trail
 ADDRESS_CHOICES: Final = ("record", "omit")
 ADDRESSES_LEVEL: Final = 2  # From this protocol level on, audit events have a field for the client's address.
 
 SHORT_LEASE: Final = "timing.short_lease_ms"
 SHORT_LEASE_LEVEL: Final = 3
 
-# The revocations travel among the settings, so that a map keeps its form. They are no key of cluster.conf, though, and
-# the HTTP API shows them apart. So a command line that knows nothing of them can still change the settings. The
-# same holds for the public addresses (raftstore/members/public_addresses.py).
+# Revocations are stored among the settings, so that the map's format stays the same. They are not a cluster.conf key,
+# though, and the HTTP API shows them separately, so a CLI that is unaware of them can still change the settings. The
+# same goes for the public addresses (raftstore/members/public_addresses.py).
 REVOKED: Final = "certificates.revoked"
 REVOKED_LEVEL: Final = 2
 
 
 class LaterSetting(NamedTuple):
-    """A setting that has come with a later protocol level.
+    """A setting that was introduced with a later protocol level.
 
-    A map holds it only once somebody has chosen a value, and never below its level. Nodes and command lines of an
-    earlier release refuse to change a map with a name that they do not know.
+    A map contains it only once an operator has chosen a value, and never below its level, because the nodes and CLIs of
+    earlier releases refuse to change a map with an unknown setting.
     """
 
     level: int
@@ -87,7 +87,7 @@ LATER_SETTINGS: Final = {
 
 
 def later_defaults() -> dict[str, Setting]:
-    """Return the values that count for the later settings where a map lacks them, whatever cluster.conf says."""
+    """Return the values that apply when a map lacks the later settings, regardless of cluster.conf."""
     return {name: later.default for name, later in LATER_SETTINGS.items()}
 
 
@@ -97,7 +97,7 @@ class Member(NamedTuple):
     node_id: str  #: Its id.
     address: str  #: Where the other nodes reach it, as "host:port".
     role: str = VOTER  #: "voter", "learner" or "witness".
-    weight: int = 1  #: How many of the new sessions should begin there, compared with the others.
+    weight: int = 1  #: Its share of new sessions, relative to the other members.
     store_id: int = 0  #: The data directory that has this member's seat, or 0 if it has no seat.
 
     @property
@@ -114,11 +114,11 @@ class Member(NamedTuple):
 class ClusterMap(NamedTuple):
     """Who belongs to the cluster, and the settings that all nodes share."""
 
-    version: int  #: 1 at the bootstrap, and one more with each change.
-    cluster_id: str  #: 32 hex digits that tell this cluster from any other one of the same name.
+    version: int  #: 1 at bootstrap, incremented with each change.
+    cluster_id: str  #: 32 hex digits that distinguish this cluster from others with the same name.
     level: int  #: The protocol level that all nodes speak.
-    members: tuple[Member, ...]  #: Sorted by their ids.
-    settings: tuple[tuple[str, Setting], ...]  #: Sorted by their names, such as "timing.lease_ttl_ms".
+    members: tuple[Member, ...]  #: Sorted by id.
+    settings: tuple[tuple[str, Setting], ...]  #: Sorted by name, such as "timing.lease_ttl_ms".
 
     def member(self, node_id: str) -> Member | None:
         """Return the member with this id, or None."""
@@ -139,7 +139,7 @@ class ClusterMap(NamedTuple):
 
     @property
     def weights(self) -> dict[str, int]:
-        """How many of the new sessions should begin at each node, compared with the others."""
+        """Each node's share of new sessions, relative to the others."""
         return {member.node_id: member.weight * member.owns for member in self.members}
 
     @property
@@ -148,20 +148,20 @@ class ClusterMap(NamedTuple):
         return read_revoked_names(str(dict(self.settings).get(REVOKED, ""))) or NOBODY
 
     def with_revoked(self, revoked: Mapping[str, int]) -> ClusterMap:
-        """Return the next map, with these revocations in place of the present ones."""
+        """Return the next map, with these revocations replacing the current ones."""
         return self.with_settings({REVOKED: pack_revoked(revoked)})
 
     @property
     def public_addresses(self) -> Mapping[str, str]:
-        """The public address of each node that has one. A sticky node's map has those of all nodes in its file."""
+        """The public address of each node that has one. A sticky node's map covers all nodes in its cluster.conf."""
         return _public_addresses_in(self.settings)
 
     def public_address(self, node_id: str) -> str | None:
-        """Return where the clients of the VPN reach a node, as "host:port" or "[IPv6]:port", or None if nobody said."""
+        """Return where VPN clients reach a node, as "host:port" or "[IPv6]:port", or None if that is not set."""
         return self.public_addresses.get(node_id)
 
     def with_public_addresses(self, addresses: Mapping[str, str]) -> ClusterMap:
-        """Return the next map, with these public addresses in place of the present ones. They need protocol level 3."""
+        """Return the next map, with these public addresses replacing the current ones. Requires protocol level 3."""
         return addressed(self, addresses)._replace(version=self.version + 1)
 
     def with_member(self, member: Member) -> ClusterMap:
@@ -176,7 +176,7 @@ class ClusterMap(NamedTuple):
         return self._replace(members=others).with_public_addresses(addresses)
 
     def as_asked(self) -> ClusterMap:
-        """Return the map without its version and its seats. What is left is what operators have asked for."""
+        """Return the map without its version and its seats, which leaves what operators have requested."""
         return self._replace(version=0, members=tuple(member._replace(store_id=0) for member in self.members))
 
     def with_settings(self, changed: dict[str, Setting]) -> ClusterMap:
@@ -185,13 +185,13 @@ class ClusterMap(NamedTuple):
         return self._replace(version=self.version + 1, settings=settings)
 
 
-@lru_cache(maxsize=8)  # A node asks for each refusal that names an owner.
+@lru_cache(maxsize=8)  # Called for each refusal that names an owner.
 def _public_addresses_in(settings: tuple[tuple[str, Setting], ...]) -> Mapping[str, str]:
     return read_public_addresses(settings) or {}
 
 
 def addressed(cluster_map: ClusterMap, addresses: Mapping[str, str]) -> ClusterMap:
-    """Return the same version of a map with these public addresses. One that never had any gets no setting for none."""
+    """Return the same version of a map with these public addresses. A map that never had any gets no empty setting."""
     if not addresses and not pieces_in(cluster_map.settings):
         return cluster_map
     others = {name: value for name, value in cluster_map.settings if not name.startswith(PIECE)}
@@ -204,9 +204,9 @@ def plain_settings(cluster_map: ClusterMap) -> dict[str, Setting]:
 
 
 def keeping_unspecified(wanted: ClusterMap, previous: ClusterMap) -> ClusterMap:
-    """Return `wanted` with the revocations and the public addresses of `previous`, unless it says itself what they are.
+    """Return `wanted` with the revocations and public addresses of `previous`, unless it specifies its own.
 
-    The command line of an earlier release says nothing of them. A member that it removes loses its public address.
+    The CLI of an earlier release specifies neither. A member that it removes loses its public address.
     """
     kept = {name: value for name, value in previous.settings if name == REVOKED and name not in dict(wanted.settings)}
     if pieces_in(previous.settings) and not pieces_in(wanted.settings):
@@ -219,10 +219,11 @@ def keeping_unspecified(wanted: ClusterMap, previous: ClusterMap) -> ClusterMap:
 
 
 def why_level_too_low(applied: ClusterMap | None, level: int, feature: str) -> Unavailable | None:
-    """Return the refusal of a feature that needs a protocol level which the cluster does not use yet, or None.
+    """Return a refusal if the feature needs a higher protocol level than the cluster uses, or None.
 
-    `applied` is the map that this node has applied. The level never goes back, so a feature that is allowed once stays
-    so. `Core.submit` asks this for every operation. Any other feature of a later level asks before it does anything.
+    `applied` is the map that this node has applied. The level never decreases, so once a feature is allowed, it stays
+    allowed. `Core.submit` calls this for every operation. Any other feature of a later level must call it before doing
+    anything.
     """
     now = LEVEL_MIN if applied is None else applied.level
     if level <= now:
@@ -235,14 +236,14 @@ def why_level_too_low(applied: ClusterMap | None, level: int, feature: str) -> U
 
 
 def why_no_public_addresses(cluster_map: ClusterMap) -> Unavailable | None:
-    """Return the refusal of a public address if the protocol level of this map is too low for one, or None."""
+    """Return a refusal if this map's protocol level is too low for public addresses, or None."""
     return why_level_too_low(cluster_map, PUBLIC_ADDRESSES_LEVEL, "a public address")
 
 
 def map_as_dict(cluster_map: ClusterMap) -> dict[str, object]:
-    """Return a map in plain JSON types, for people and for the HTTP API. Store ids are hexadecimal digits.
+    """Return a map as plain JSON types, for display and for the HTTP API. Store ids are hexadecimal.
 
-    The key "revoked" is there from the first revocation on, and "public_addresses" from the first such address on.
+    The key "revoked" appears after the first revocation, and "public_addresses" after the first public address is set.
     """
     members = [{**member._asdict(), "store_id": f"{member.store_id:016x}"} for member in cluster_map.members]
     shown = {**cluster_map._asdict(), "members": members, "settings": plain_settings(cluster_map)}
@@ -254,7 +255,7 @@ def map_as_dict(cluster_map: ClusterMap) -> dict[str, object]:
 
 
 def map_from_dict(shown: Any) -> ClusterMap | None:
-    """Return the map that `map_as_dict` has shown, or None if this is none. Never raises."""
+    """Parse the output of `map_as_dict`. Returns None if it is not a valid map. Never raises."""
     try:
         members = [
             [*({**member, "store_id": int(member["store_id"], 16)}[f] for f in Member._fields)]
@@ -279,45 +280,45 @@ def map_from_dict(shown: Any) -> ClusterMap | None:
 
 
 def settings_in_force(cluster_map: ClusterMap) -> dict[str, Setting]:
-    """Return the settings of a map by their names, with the defaults of the later ones that its level has."""
+    """Return a map's settings by name, including the defaults of the later settings that its level supports."""
     defaults = {name: later.default for name, later in LATER_SETTINGS.items() if later.level <= cluster_map.level}
     return dict(sorted({**defaults, **plain_settings(cluster_map)}.items()))
 
 
 def known_at(level: int, settings: Mapping[str, Setting]) -> dict[str, Setting]:
-    """Return those of the settings that a map of this protocol level may hold."""
+    """Return only the settings that a map of this protocol level may hold."""
     too_new = {name for name, later in LATER_SETTINGS.items() if later.level > level}
     return {name: value for name, value in settings.items() if name not in too_new}
 
 
 class KnownMap(NamedTuple):
-    """What a node tells others about its cluster when they connect."""
+    """What a node reports about its cluster to peers when they connect."""
 
     cluster_id: str = ""  # "" while the node belongs to no cluster
     version: int = 0  # of the newest map that it has applied, or 0
     members: frozenset[str] = frozenset()  # the ids in that map, and in the newest one of its log
     level: int = LEVEL_MIN  # the protocol level that the cluster speaks
-    newest: int = 0  # the version of the newest map in its log, which may never come true
+    newest: int = 0  # the version of the newest map in its log, which may never be committed
     has_led: bool = False  # whether the node knows that its cluster has had a leader
 
 
 class Hello(NamedTuple):
-    """What a node says about itself to another one, as the first message on their connection."""
+    """How a node introduces itself to a peer, in the first message on their connection."""
 
     cluster: str
     node_id: str
     incarnation: int  # the random number of its process
     store_id: int  # the random number of its data directory, never 0
-    cluster_id: str  # This and the next two are from its `KnownMap`.
+    cluster_id: str  # This field and the next two come from its `KnownMap`.
     map_version: int
     level: int
-    level_min: int  # the protocol levels that its release speaks
+    level_min: int  # the protocol levels that its release supports
     level_max: int
-    generation: int  # The dialing node numbers its connections. The other one repeats the number.
+    generation: int  # The dialing node numbers its connections, and the accepting node echoes the number.
 
 
 def difference(before: ClusterMap | None, after: ClusterMap) -> str:
-    """Return in words what a change of the cluster map has changed, for the audit trail and the log."""
+    """Describe a change of the cluster map, for the audit trail and the log."""
     if before is None:
         return f"cluster {after.cluster_id} begins with {', '.join(after.node_ids)}"
     changes = [f"{gone} is removed" for gone in before.node_ids if after.member(gone) is None]
@@ -344,14 +345,14 @@ class MapEntry(NamedTuple):
     """What a map entry of the log holds."""
 
     stamp_ms: int  # cluster time
-    wall_ms: int  # the leader's wall clock, for people
-    asked_by: str  # who wanted the change, for people
+    wall_ms: int  # the leader's wall clock, informational only
+    asked_by: str  # who requested the change, informational only
     cluster_map: ClusterMap
 
 
 def pack_map_entry(entry: MapEntry) -> bytes:
-    """Return the payload of a log entry with a map. A long `asked_by` is cut off, because nobody could read it."""
-    import msgpack  # Here and below, because commands import this module too and have no use for that library.
+    """Return the payload of a map entry. A long `asked_by` is truncated, or the entry would be unreadable."""
+    import msgpack  # Imported lazily, because the CLI imports this module too and does not need msgpack.
 
     asked_by = entry.asked_by[:TEXT_MAX]
     packed: bytes = msgpack.packb([MAP_FORMAT, entry.stamp_ms, entry.wall_ms, asked_by, entry.cluster_map])
@@ -359,7 +360,7 @@ def pack_map_entry(entry: MapEntry) -> bytes:
 
 
 def read_map_entry(payload: bytes) -> MapEntry | None:
-    """Return what a log entry holds, or None if it is no map entry or a damaged one. Never raises."""
+    """Decode a log entry. Returns None if it is not a map entry or is damaged. Never raises."""
     if payload[:2] != _MAP_HEAD:
         return None
     import msgpack
@@ -375,7 +376,7 @@ def read_map_entry(payload: bytes) -> MapEntry | None:
 
 
 def read_map(fields: object) -> ClusterMap | None:
-    """Return the map that msgpack has decoded to these fields, or None if they are none. Never raises."""
+    """Return the map for these decoded msgpack fields, or None if they are not a valid map. Never raises."""
     if type(fields) is not list or len(fields) != len(ClusterMap._fields):
         return None
     version, cluster_id, level, members, settings = fields
@@ -394,7 +395,7 @@ def read_map(fields: object) -> ClusterMap | None:
 
 
 def _is_readable(cluster_map: ClusterMap) -> bool:
-    """Whether nodes will find this very map when they read it from the log. They stop if they cannot read a map."""
+    """Whether this map survives a round trip through the log. Nodes stop if they cannot read a map."""
     import msgpack
 
     try:
@@ -429,20 +430,20 @@ def _is_setting(pair: object) -> bool:
 
 
 class LeaderView(NamedTuple):
-    """What a leader knows when somebody asks it for a new map."""
+    """What a leader knows when it is asked for a new map."""
 
     node_id: str  # of the leader
     is_ready: bool  # whether an entry of its own term is committed
     is_settled: bool  # whether its newest map is committed
     caught_up: Collection[tuple[str, int]]  # (node, store id) of all directories that are connected and up to date
-    levels: Mapping[str, tuple[int, int]]  # the lowest and highest level that each connected node speaks now
+    levels: Mapping[str, tuple[int, int]]  # the range of levels that each connected node currently supports
 
 
 def next_seat_change(now: ClusterMap, caught_up: Collection[tuple[str, int]]) -> ClusterMap | None:
-    """Return the next map if the leader should take or give a seat now, or None.
+    """Return the next map if the leader should revoke or assign a seat now, or None.
 
-    These are the only changes that nobody has to ask for. Together they replace a disk that was lost. `caught_up` is
-    explained at `LeaderView`.
+    These are the only changes that the leader makes unprompted. Together they replace a lost disk. See `LeaderView` for
+    `caught_up`.
     """
     directories = dict(caught_up)
     for member in now.members:
@@ -450,25 +451,25 @@ def next_seat_change(now: ClusterMap, caught_up: Collection[tuple[str, int]]) ->
         if not member.votes or directory in (0, member.store_id):
             continue
         if member.store_id:
-            # The member runs on another directory than the map names. That one may still come back, for example if a
-            # volume was mounted late, and it has forgotten nothing. So it keeps its seat until the new one has caught
-            # up.
+            # The member is running on a different directory from the one that the map names. The old directory may
+            # still come back, for example if a volume was mounted late, and it has forgotten nothing. It therefore
+            # keeps its seat until the new one has caught up.
             return now.with_member(member._replace(store_id=0))
         others = len(now.seats.items() & directories.items())
         if 2 * others > len(now.seats) + 1 or len(now.seats) == 1:
-            # The other seats are a majority without the new one. So if it dies at once, the cluster goes on.
+            # The other seats form a majority without the new one, so the cluster survives if it dies right away.
             return now.with_member(member._replace(store_id=directory))
     return None
 
 
 def why_not_change(now: ClusterMap, wanted: ClusterMap, leader: LeaderView) -> str | None:
-    """Return why the leader must not replace the map `now` by `wanted`, or None if it may.
+    """Return why the leader must not replace the map `now` with `wanted`, or None if it may.
 
-    The caller has checked that the settings fit together.
+    The caller has checked that the settings are consistent.
     """
     if not leader.is_ready or not leader.is_settled:
-        # Without an entry of its own term, a leader could bring in a change that contradicts one of an earlier leader.
-        # And with two changes under way, two sets of seats could differ by two.
+        # Without a committed entry of its own term, a leader could introduce a change that conflicts with an earlier
+        # leader's. And with two changes in flight, two sets of seats could differ by two.
         return "the change before this one is not committed yet; try again in a moment"
     if not _is_readable(wanted):
         return "this is no valid cluster map, so no node could read it; check the roles, the addresses and the numbers"
@@ -496,7 +497,7 @@ def why_not_change(now: ClusterMap, wanted: ClusterMap, leader: LeaderView) -> s
     if pieces_in(wanted.settings) and (too_low := why_no_public_addresses(wanted)):
         return too_low.detail
     for node_id in wanted.node_ids if wanted.level > now.level else ():
-        # A node may have gone back to an older release. So only what its present connection has said counts.
+        # A node may have been downgraded, so only what it reported on its current connection counts.
         if node_id not in leader.levels:
             return f"{node_id} is not connected, so nobody knows which release it runs; start it, or remove it"
         if not leader.levels[node_id][0] <= wanted.level <= leader.levels[node_id][1]:

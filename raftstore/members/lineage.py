@@ -1,17 +1,17 @@
-"""The id of a restored cluster names the clusters that it replaces.
+"""The id of a restored cluster identifies the clusters that it replaces.
 
-`recover` and `snapshot restore` make a *successor*. Its id has ten random hex digits, and then the first twenty of the
-former id. So it also names the cluster before that one, unless its ending says that it was converted
+`recover` and `snapshot restore` create a *successor*. Its id consists of ten random hex digits followed by the first
+twenty of the previous id. It thus also identifies the cluster before that one, unless its suffix marks it as converted
 (raftstore/store/converted.py).
 
-The id is the one thing that every member knows, at every protocol level, and that every hello and every backup holds.
-Two clusters get the same ten digits with a chance of one in 2^40.
+The id is the one thing that every member knows, at every protocol level, and that every hello and every backup
+contains. The chance that two clusters get the same ten digits is one in 2^40.
 """
 
 from __future__ import annotations
 
-OWN_DIGITS = 10  # of a cluster id. They stand for the cluster in the ids of its successors.
-# So many clusters an id names besides its own. Nodes of an earlier one are refused, but do not stop.
+OWN_DIGITS = 10  # The leading digits of a cluster id, which represent the cluster in the ids of its successors.
+# How many predecessors an id identifies. Nodes of an even earlier cluster are refused, but do not stop.
 PREDECESSORS_MAX = 2
 
 
@@ -22,7 +22,7 @@ def successor_id(previous_id: str, random_id: str) -> str:
 
 
 def is_successor(cluster_id: str, *, of: str) -> bool:
-    """Return whether the first cluster was restored from the cluster `of`, or from a successor of that one."""
+    """Return whether the first cluster was restored from the cluster `of`, or from a successor of it."""
     starts = range(OWN_DIGITS, (PREDECESSORS_MAX + 1) * OWN_DIGITS, OWN_DIGITS)
     named = [cluster_id[start : start + OWN_DIGITS] for start in starts]
     return bool(of) and cluster_id != of and of[:OWN_DIGITS] in named

@@ -1,9 +1,9 @@
-"""The public addresses of nodes, where the clients of a VPN reach them, as they stand in the cluster map.
+"""How the cluster map stores the nodes' public addresses, which is where VPN clients reach them.
 
-They travel among the settings, so that a map and its members keep their form. They are one text, such as
-"vpn-1=198.51.100.1:443 vpn-2=[2001:db8::2]:443", cut into numbered pieces. A release that knows nothing of them takes a
-map with a longer setting, or with too many settings, for garbage and skips it. It must be able to read the map's
-protocol level, so that it stops instead.
+They are stored among the settings, so that the format of a map and its members stays the same. They form one string,
+such as "vpn-1=198.51.100.1:443 vpn-2=[2001:db8::2]:443", split into numbered pieces. A release that is unaware of them
+treats a map with a longer setting, or with too many settings, as garbage and skips it. It must be able to read the
+map's protocol level, so that it stops instead.
 """
 
 from __future__ import annotations
@@ -14,28 +14,28 @@ from types import MappingProxyType
 from typing import Final
 
 PUBLIC_ADDRESSES_LEVEL: Final = 3
-# A longer address is refused, so that those of all members leave most of the settings free.
+# Longer addresses are refused, so that the addresses of all members leave most of the settings free.
 PUBLIC_ADDRESS_CHARS_MAX: Final = 128
-PIECE: Final = "public_addresses."  # The name of a piece is this and its number.
+PIECE: Final = "public_addresses."  # A piece is named by this prefix and its number.
 PIECE_CHARS: Final = 512  # the longest setting that every release reads
 
 _ENTRY = re.compile(rf"([a-z0-9-]{{1,32}})=([][A-Za-z0-9._:-]{{1,{PUBLIC_ADDRESS_CHARS_MAX}}})")
 
 
 def pack_public_addresses(addresses: Mapping[str, str]) -> dict[str, str]:
-    """Return the settings that hold these addresses. One empty piece says that there are none."""
+    """Return the settings that hold these addresses. One empty piece means that there are none."""
     text = " ".join(f"{node_id}={address}" for node_id, address in sorted(addresses.items()))
     starts = range(0, max(len(text), 1), PIECE_CHARS)
     return {f"{PIECE}{number:02}": text[start : start + PIECE_CHARS] for number, start in enumerate(starts)}
 
 
 def pieces_in(settings: Iterable[tuple[str, object]]) -> dict[str, object]:
-    """Return those of a map's settings that hold public addresses."""
+    """Return the settings that hold public addresses."""
     return {name: value for name, value in settings if name.startswith(PIECE)}
 
 
 def read_public_addresses(settings: Iterable[tuple[str, object]]) -> Mapping[str, str] | None:
-    """Return the addresses among sorted settings, or None if `pack_public_addresses` would not write these pieces."""
+    """Return the addresses in sorted settings, or None if `pack_public_addresses` would not write these pieces."""
     pieces = pieces_in(settings)
     entries = [_ENTRY.fullmatch(entry) for entry in "".join(map(str, pieces.values())).split()]
     addresses = {entry[1]: entry[2] for entry in entries if entry is not None}
@@ -44,7 +44,7 @@ def read_public_addresses(settings: Iterable[tuple[str, object]]) -> Mapping[str
 
 
 def address_changes_in_words(previous: Mapping[str, str], addresses: Mapping[str, str]) -> list[str]:
-    """Say for the audit trail which public addresses have changed."""
+    """Describe the changes to the public addresses, for the audit trail."""
     changed = [node_id for node_id, address in addresses.items() if previous.get(node_id) != address]
     return [
         *(f"public_address of {node_id} is {addresses[node_id]}" for node_id in changed),

@@ -1,4 +1,4 @@
-"""Puts into words what an event says about the address of a client. `ownership/addresses.py` defines that."""
+"""Describes the client address that an event records. The field is defined in `ownership/addresses.py`."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ _PLAIN = re.compile(r"[A-Za-z0-9_.:%\[\]-]+")
 
 
 def quoted(remote: object) -> str:
-    """Return an address for people. Programs can name any text as one, and it must not pass for words of ours."""
+    """Format an address for display. Programs can pass any string, which must not be mistaken for our own text."""
     return remote if isinstance(remote, str) and _PLAIN.fullmatch(remote) else json.dumps(remote)
 
 
 def about_address(last: Line) -> str:
-    """Return a sentence, without its full stop, about the client's address after this change of its session.
+    """Return a sentence, without the final period, about the client's address after this change to its session.
 
-    It says "last known", because a gateway that takes a session over keeps the address before it hears the client.
+    It says "last known", because a gateway that takes a session over keeps the old address until it hears from the
+    client.
     """
     if last["to_state"] != "ATTACHED":
         why = "the session had no binding"

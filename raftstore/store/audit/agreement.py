@@ -1,7 +1,8 @@
-"""Tells which of several nodes agree about the trail, and at which event another one begins to differ.
+"""Determines which nodes agree on the audit trail, and at which event the others diverge.
 
-Nodes are at different events at any moment, have deleted different files, and may have gaps. So two trails are compared
-only where both have something. To be behind is no difference, and to have nothing in common is no agreement.
+At any moment, nodes are at different events, have deleted different files, and may have gaps. Two trails are therefore
+compared only where they overlap. Lagging behind does not count as a difference, and having no overlap does not count as
+agreement.
 """
 
 from __future__ import annotations
@@ -14,19 +15,19 @@ from raftstore.store.audit.lines import GAP_EVENT, Line
 from raftstore.store.audit.read import event_in, lines_of, open_lines, read_layout
 from raftstore.store.audit.verify import VerifyReport, meet
 
-Pair = frozenset[int]  # the places of two trails in the list. Copied trails may bear the same name.
+Pair = frozenset[int]  # the positions of two trails in the list. Copied trails may have the same name.
 
 
 class TrailAgreement(NamedTuple):
     """How the trails of several nodes relate to each other."""
 
-    groups: list[list[str]]  # nodes whose trails are whole, and tell the same about all events that they share
+    groups: list[list[str]]  # nodes whose trails are intact and agree on all events that they share
     differences: list[str]  # sentences that name the nodes and the first event
-    apart: list[str]  # a sentence for each two trails that share nothing, not even with a third one
+    apart: list[str]  # a sentence for each pair of trails with no overlap, not even through a third trail
 
 
 def agreement_of(reports: Sequence[VerifyReport]) -> TrailAgreement:
-    """Compare each verified trail with each other one."""
+    """Compare the verified trails pairwise."""
     same: set[Pair] = set()
     apart: dict[Pair, str] = {}
     differ_at: dict[Pair, int] = {}
@@ -50,7 +51,7 @@ def agreement_of(reports: Sequence[VerifyReport]) -> TrailAgreement:
 
 
 def _groups(count: int, same: set[Pair]) -> list[list[int]]:
-    """For each trail that agrees with another, a group around it in which all agree."""
+    """Return, for each trail that agrees with another, a group around it in which all trails agree."""
     groups = []
     for first in range(count):
         group = [first]
@@ -67,7 +68,7 @@ def _have_third(pair: Pair, count: int, same: set[Pair]) -> bool:
 
 
 def _in_words(names: Sequence[str], differ_at: dict[Pair, int], same: set[Pair]) -> list[str]:
-    """Single out a node if it differs from several that agree. Between two nodes, nobody can tell which is right."""
+    """Single out a node that differs from several that agree. With only two nodes, either one could be right."""
     sentences = []
     left = dict(differ_at)
     for odd, name in enumerate(names):
@@ -81,7 +82,7 @@ def _in_words(names: Sequence[str], differ_at: dict[Pair, int], same: set[Pair])
 
 
 def _first_unequal(one: VerifyReport, other: VerifyReport) -> int | None:
-    """The first event that both trails have in different forms. The columns of two releases need not be the same."""
+    """Return the first event that differs between two trails. Different releases may write different columns."""
     theirs = _events(other)
     their = next(theirs, None)
     for event in _events(one):

@@ -1,6 +1,7 @@
-"""Tells a file that is no exact copy of an audit file from a damaged one.
+"""Distinguishes an inexact copy of an audit file from a damaged one.
 
-Neither proves anything, so both fail a verification. But one needs another copy, and the other an investigation.
+Neither proves anything, so both fail verification. But the first calls for a new copy, and the second for an
+investigation.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ _UNDO_CONVERSION = r"perl -pi -e 's/^\xEF\xBB\xBF//; s/\r+$//'"  # The options o
 
 
 def why_no_audit_file(path: Path, head: bytes) -> str | None:
-    """Return what else the file with these first bytes is, or None if it is an audit file, whole or damaged."""
+    """Return what kind of file starts with these bytes, or None if it is an audit file, intact or damaged."""
     kind = kind_of(head)
     has_audit_name = first_of(path) >= 0
     if kind is None or (kind is TEXT and has_audit_name):  # That is what a damaged header looks like.

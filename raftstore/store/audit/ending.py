@@ -1,4 +1,4 @@
-"""Tells where the last whole batch of an audit file ends, and what follows it. This only reads."""
+"""Finds where the last complete batch of an audit file ends, and classifies what follows it. Never writes."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ from raftstore.store.audit.read import lines_of, open_lines
 from raftstore.system.disk import Disk
 
 _HEADER_BEGINNINGS = [b'{"audit":%d,' % version for version in VERSIONS]
-_TORN = re.compile(rb"([\[{][^\0-\x1f]*)?\0*")  # the beginning of a line, and blocks that never reached the disk
+_TORN = re.compile(rb"([\[{][^\0-\x1f]*)?\0*")  # the start of a line, followed by blocks that never reached the disk
 
 
 class Rest(Enum):
-    """What follows the last whole batch."""
+    """What follows the last complete batch."""
 
     NOTHING = auto()
-    UNFINISHED = auto()  # the beginning of a header or of a batch, which a crash has interrupted
+    UNFINISHED = auto()  # the start of a header or batch that a crash interrupted
     HOLED = auto()  # lines with zeros in between. A power loss leaves that, but so does a disk that loses a block.
     DAMAGED = auto()  # anything else
 
 
 class Ending(NamedTuple):
-    """The end of one file. `offset` is where its last whole batch ends, and `position` where that leaves the trail."""
+    """The end of one file. `offset` is where its last complete batch ends, and `position` is the trail's there."""
 
     layout: Layout | None  # None without an intact header
-    position: Position | None  # None without a whole batch
+    position: Position | None  # None without a complete batch
     offset: int
     size: int
     rest: Rest
 
 
 def read_ending(path: Path, disk: Disk) -> Ending:
-    """Read a whole file. Raises OSError, and FormatError if it has a format that this release does not know."""
+    """Read a whole file. Raises OSError, or FormatError if this release does not support its format."""
     with open_lines(path, disk) as file:
         size = file.seek(0, os.SEEK_END)
         file.seek(0)
@@ -53,7 +53,7 @@ def read_ending(path: Path, disk: Disk) -> Ending:
 def _without_header(first_line: bytes, size: int) -> Rest:
     if size == 0:
         return Rest.NOTHING
-    written = first_line.rstrip(b"\0")  # A file may have its length before its last blocks have reached the disk.
+    written = first_line.rstrip(b"\0")  # A file's length may be updated before its last blocks reach the disk.
     if b"\0" in written or (written != first_line and len(first_line) < size):
         return Rest.HOLED
     begins_right = any(beginning.startswith(written[: len(beginning)]) for beginning in _HEADER_BEGINNINGS)
@@ -62,7 +62,7 @@ def _without_header(first_line: bytes, size: int) -> Rest:
 
 
 def _last_batch(file: BinaryIO, offset: int, layout: Layout) -> tuple[int, Position | None]:
-    """The offset after the last whole batch, and where it leaves the trail. The latter is None if there is no batch.
+    """Return the offset after the last complete batch, and the trail's position there (None without a batch).
 
     `offset` is where the lines after the header begin. Blocks that never reached the disk read as zeros. No line holds
     a zero byte, so everything from the first one on is left out.
@@ -73,7 +73,7 @@ def _last_batch(file: BinaryIO, offset: int, layout: Layout) -> tuple[int, Posit
         if b"\0" in line:
             break
         offset += len(line)
-        if not line.endswith(TIME_ENDS):  # Other lines of a batch end with their time, and this check is fast.
+        if not line.endswith(TIME_ENDS):  # All other lines of a batch end with their time, and this check is fast.
             fields = parse_line(line, layout)
             if found := fields and position_of(fields):
                 end = offset
@@ -82,7 +82,7 @@ def _last_batch(file: BinaryIO, offset: int, layout: Layout) -> tuple[int, Posit
 
 
 def _rest(file: BinaryIO, layout: Layout) -> Rest:
-    """Judge the lines from the present place to the end of the file."""
+    """Classify the lines from the current offset to the end of the file."""
     rest = Rest.NOTHING
     for line in lines_of(file):
         if b"\0" in line.rstrip(b"\0"):

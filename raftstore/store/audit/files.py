@@ -1,15 +1,16 @@
-"""The audit files on disk: append whole batches, know how much is durable, and repair what a failure leaves.
+"""The audit files on disk: appends complete batches, tracks how much is durable, and repairs after a failure.
 
-A file holds a header and whole batches, and is named after its first event: `audit-<number>.jsonl`. Only the newest
-file is ever written, and it is durable before the next one begins. So after a crash only the newest file can end in a
-torn line or an unfinished batch. Nobody was told that this end is durable, so `open` cuts it off. It never
-destroys bytes that it does not understand: a file of another format is refused, and damaged lines are kept beside.
+A file holds a header and complete batches, and is named after its first event: `audit-<number>.jsonl`. Only the newest
+file is ever written, and it is durable before the next one is created. After a crash, only the newest file can
+therefore end in a torn line or an unfinished batch. That tail was never reported as durable, so `open` truncates it. It
+never destroys bytes that it does not understand: a file in another format is refused, and damaged lines are saved in a
+separate file.
 
-After a failed write, the file is cut back to its durable length. After a failed sync it is cut back too, and the same
-lines go into a new file, because nobody knows which bytes the system has given up. No event is ever durable twice, so
-no line is there twice.
+After a failed write, the file is truncated to its durable length. After a failed sync it is truncated too, and the same
+lines go into a new file, because there is no way to know which bytes the kernel has discarded. No event ever becomes
+durable twice, so no line is duplicated.
 
-The trail does the queueing, the retries and the reports. Only one thread at a time may use this. Errors are OSError
+Queueing, retries and reporting are up to the trail. Only one thread at a time may use this module. Errors are OSError
 unless a docstring says otherwise.
 """
 
@@ -32,7 +33,7 @@ from raftstore.store.audit.read import OS_DISK, list_files, open_lines
 from raftstore.store.ownership.events import GENESIS_HEAD
 from raftstore.system.disk import Disk, File, replace_file
 
-BLOCK_BYTES = 1 << 20  # Files are written again and archived in blocks of this size.
+BLOCK_BYTES = 1 << 20  # Files are rewritten and archived in blocks of this size.
 
 NOT_CONVERTED = (
     "this audit file is of data format 1, but the data directory of the node was not converted from that format; put "
@@ -47,35 +48,35 @@ class _Repair(Enum):
     """What the newest file needs before it, or its successor, may be written."""
 
     NOTHING = 0
-    CUT = 1  # A write failed. Cut the file back to its durable length, and go on in it.
-    CUT_AND_LEAVE = 2  # A sync failed. Cut the file back to its durable length, and begin a new one.
+    CUT = 1  # A write failed. Truncate the file to its durable length, and keep appending to it.
+    CUT_AND_LEAVE = 2  # A sync failed. Truncate the file to its durable length, and start a new one.
 
 
 class AuditFileWriter:
-    """The files of one node. What `store` was given is durable when it returns. If it raises, nothing of it counts."""
+    """The audit files of one node. When `store` returns, its data is durable. If it raises, none of the data counts."""
 
     def __init__(
         self, directory: Path, *, cluster: str, node_id: str, bounds: AuditTable, disk: Disk, layout: Layout = LEVEL_1
     ) -> None:
         self.directory = directory
-        self._layout = layout  # of the newest file, or of a new one that begins with a gap
+        self._layout = layout  # of the newest file, or of a new one that starts with a gap
         self._cluster = cluster
         self._node_id = node_id
         self._bounds = bounds
         self._disk = disk
-        self._path: Path | None = None  # the newest file, or None if the next batch begins a new one
+        self._path: Path | None = None  # the newest file, or None if the next batch starts a new one
         self._file: File | None = None
         self._durable_bytes = 0
         self._repair = _Repair.NOTHING
 
     def open(self, *, may_follow_format_1: bool = False) -> tuple[Position, list[Trouble]]:
-        """Find where the trail goes on, and cut off what a crash left unfinished.
+        """Find where the trail continues, and truncate whatever a crash left unfinished.
 
         Raises StorageError if the directory cannot be used, or belongs to another cluster or node. Raises FormatError,
         and changes nothing, if a file has an unknown format.
 
-        Only a converted node goes on behind events of data format 1, because only its log knows them. Any other node
-        would count from 1 again, and the trail would take its events for some that it has already.
+        Only a converted node may continue after events of data format 1, because only its log accounts for them. Any
+        other node would count from 1 again, and the trail would mistake its events for ones that it already has.
         """
         try:
             self._disk.makedirs(str(self.directory))
@@ -86,7 +87,7 @@ class AuditFileWriter:
             raise StorageError(f"{self.directory}: the audit directory cannot be used: {error}") from error
 
     def store(self, stretches: Sequence[Stretch], prev_head: bytes) -> int:
-        """Make at least one of `stretches` durable, and as many more as fit the same file. Returns how many.
+        """Make at least one of `stretches` durable, and as many more as fit in the same file. Returns how many.
 
         `prev_head` is the chain head before the first of them. After an OSError, call this again with the same ones.
         """
@@ -108,7 +109,7 @@ class AuditFileWriter:
         return count
 
     def close(self) -> None:
-        """Close the newest file. Never raises, because everything that counts is durable already."""
+        """Close the newest file. Never raises, because everything that counts is already durable."""
         if self._file is not None:
             with contextlib.suppress(OSError):
                 self._file.close()
@@ -118,7 +119,7 @@ class AuditFileWriter:
     # -- writing
 
     def _layout_of(self, stretch: Stretch) -> Layout:
-        """The events of a batch have one layout, because the protocol level is one. A gap fits into any file."""
+        """Return a batch's layout. Its events share one protocol level, and so one layout. A gap fits any file."""
         return layout_of_batch(stretch.events, self._layout) if stretch.events else self._layout
 
     def _fitting(self, stretches: Sequence[Stretch], used_bytes: int) -> int:
@@ -150,11 +151,11 @@ class AuditFileWriter:
         self._durable_bytes += len(data)
 
     def _repair_after_failure(self) -> None:
-        """Undo what a failed `store` has left. Afterwards the files hold what is durable, and nothing else."""
+        """Undo the effects of a failed `store`. Afterwards the files hold exactly what is durable."""
         if self._repair is _Repair.NOTHING or self._path is None:
             return
-        if self._durable_bytes == 0:  # the file never became durable, so it begins anew under the same name
-            with contextlib.suppress(FileNotFoundError):  # somebody may have removed it to make room on the disk
+        if self._durable_bytes == 0:  # the file never became durable, so it is recreated under the same name
+            with contextlib.suppress(FileNotFoundError):  # it may have been deleted to free disk space
                 self._disk.unlink(str(self._path))
             self.close()
         else:
@@ -164,13 +165,13 @@ class AuditFileWriter:
                     stale.close()
             self._file = self._disk.open(str(self._path))
             self._file.truncate(self._durable_bytes)
-            self._file.datasync()  # else a crash could bring back the lines that are written again
+            self._file.datasync()  # otherwise a crash could bring back the lines that are about to be rewritten
             if self._repair is _Repair.CUT_AND_LEAVE:
                 self.close()
         self._repair = _Repair.NOTHING
 
     def _remove_oldest(self) -> None:
-        with contextlib.suppress(OSError):  # the next new file tries again
+        with contextlib.suppress(OSError):  # retried when the next file is created
             for path in self._paths()[: -self._bounds.files_max]:
                 self._disk.unlink(str(path))
 
@@ -180,7 +181,7 @@ class AuditFileWriter:
         return list_files(self.directory, self._disk)
 
     def _check_header(self, path: Path) -> None:
-        """Raise StorageError if a file belongs to somebody else, or has a format that this release does not know."""
+        """Raise StorageError if a file belongs to another node, or has a format that this release does not support."""
         with open_lines(path, self._disk) as file:
             header = file.readline(LINE_BYTES_MAX)
         fields = parse_line(header)
@@ -206,13 +207,13 @@ class AuditFileWriter:
             if ending.layout is not None and (ending.layout is DATA_FORMAT_1) == (self._layout is DATA_FORMAT_1):
                 self._layout = ending.layout
             else:
-                self.close()  # After a conversion, not even a gap goes into a file of the former release.
+                self.close()  # After a conversion, not even a gap goes into a file of the previous release.
             return ending.position, troubles
         self._disk.sync_dir(str(self.directory))
         return Position(0, 0, GENESIS_HEAD), troubles
 
     def _set_aside_or_remove(self, path: Path, ending: Ending) -> list[Trouble]:
-        """Make room for a file without a whole batch. It is deleted only if all of it is understood."""
+        """Get rid of a file without a complete batch. It is deleted only if all of its content is understood."""
         if ending.rest in (Rest.NOTHING, Rest.UNFINISHED):
             self._disk.unlink(str(path))
             return self._keep_rest(path, ending)
@@ -221,7 +222,7 @@ class AuditFileWriter:
         return [(_TROUBLES[ending.rest], f"{path}: no batch in this file can be read; kept as {aside.name}")]
 
     def _keep_rest(self, path: Path, ending: Ending) -> list[Trouble]:
-        """Say what is about to be cut off. What is not understood goes into a file of its own first."""
+        """Report what is about to be truncated. Anything that is not understood is first copied to its own file."""
         if ending.rest is Rest.NOTHING:
             return []
         detail = f"{path}: {ending.size - ending.offset} bytes after offset {ending.offset} were cut"
@@ -239,16 +240,16 @@ class AuditFileWriter:
         return [(_TROUBLES[ending.rest], detail)]
 
     def _free_name(self, path: Path) -> Path:
-        """Return a name for what is kept of a damaged file, which does not replace what was kept earlier."""
+        """Return an unused name for the saved part of a damaged file, so that earlier ones are not overwritten."""
         endings = (".damaged" if count == 1 else f".damaged-{count}" for count in itertools.count(1))
         names = (path.with_name(path.name + ending) for ending in endings)
         return next(name for name in names if not self._disk.exists(str(name)))
 
     def _resume(self, path: Path, size: int) -> None:
-        """Go on in `path`, once everything in it is durable.
+        """Resume appending to `path`, after making all of its content durable.
 
-        If a sync of the former process failed, the system still shows the bytes, but has given up writing them to the
-        disk. Another sync would succeed without writing them either. Therefore everything is written again.
+        If a sync failed in the previous process, the kernel still returns the bytes, but has given up on writing them
+        to disk. Another sync would succeed without writing them either. The whole file is therefore rewritten.
         """
         self._file = self._disk.open(str(path))
         self._path = path
@@ -261,10 +262,10 @@ class AuditFileWriter:
 
 
 def archive_files(source: Path, archive: Path) -> int:
-    """Compress the files of a node into the directory `archive`, and remove them. Returns how many there were.
+    """Compress a node's files into the directory `archive` and remove the originals. Returns their number.
 
-    The two newest stay, because a node that crashes may go on in either. After an interruption, call this again. Raises
-    OSError if the archive cannot be used, or holds other content under the same name.
+    The two newest stay, because a node may resume in either after a crash. After an interruption, call this again.
+    Raises OSError if the archive cannot be used, or holds different content under the same name.
     """
     OS_DISK.makedirs(str(archive))
     paths = list_files(source)[:-2]
@@ -286,6 +287,6 @@ def _blocks(path: Path) -> Iterator[bytes]:
 
 
 def _compressed(path: Path) -> Iterator[bytes]:
-    compressor = zlib.compressobj(6, wbits=16 + zlib.MAX_WBITS)  # which means gzip
+    compressor = zlib.compressobj(6, wbits=16 + zlib.MAX_WBITS)  # selects the gzip format
     yield from map(compressor.compress, _blocks(path))
     yield compressor.flush()

@@ -1,4 +1,4 @@
-"""Signed chain heads. Whoever keeps one elsewhere can prove later that nobody has rewritten the trail."""
+"""Signed chain heads. One that is stored elsewhere proves later that the trail was not rewritten."""
 
 from __future__ import annotations
 
@@ -26,27 +26,27 @@ from raftstore.system.text_files import expanded, read_lines, with_plain_spaces
 HEADS_BYTES_MAX = 256 * 1024 * 1024  # A larger file of signed heads is refused, and has to be split.
 HEADS_LINES_MAX = 250_000  # So is one with more lines.
 HEAD_CHARS_MAX = 100_000  # A longer line of that file is refused.
-HEAD_DEPTH_MAX = 8  # So is one with more levels of JSON.
+HEAD_DEPTH_MAX = 8  # So is one with more deeply nested JSON.
 
 # The signature covers these fields in this order.
 _FIELDS = {"cluster": str, "node": str, "number": int, "head": str, "time": str, "certificate": str}
-_COMMENTS = ("#", "//", "```")  # The last stands around heads that were kept in a ticket or a wiki.
+_COMMENTS = ("#", "//", "```")  # The last one surrounds heads that were kept in a ticket or a wiki.
 _STRING_OR_BRACKET = re.compile(r'"(?:[^"\\]+|\\.)*+"?|[][{}]')
 
 
 class VerifiedHead(TypedDict):
-    """A line that `sign_head` has made, without its signature."""
+    """A line produced by `sign_head`, without its signature."""
 
     cluster: str
     node: str
     number: int  # of the last event that the head covers
     head: str
     time: str
-    certificate: str  # that of the node, and those of its intermediate authorities
+    certificate: str  # the node's certificate, followed by any intermediate CAs
 
 
 def sign_head(report: VerifyReport, node: NodeConfig) -> str:
-    """Return the chain head at the end of a node's trail as a line of JSON, signed with the key of the node."""
+    """Return the chain head at the end of a node's trail as a line of JSON, signed with the node's key."""
     shown = own_certificates(node.cert)
     key = signing_key(key_block_in(node.key, node.cert))
     head = {"cluster": report.cluster, "node": report.node, "number": report.last, "head": report.head.hex()}
@@ -59,7 +59,7 @@ def sign_head(report: VerifyReport, node: NodeConfig) -> str:
 
 
 def signed_head(line: str, authorities: Sequence[x509.Certificate]) -> VerifiedHead | None:
-    """Return the head in a line, or None unless the node that it names has signed it, with a certificate of these."""
+    """Return the head in a line, or None unless the node that it names signed it with a certificate from these CAs."""
     if len(line) > HEAD_CHARS_MAX:
         return None
     try:
@@ -72,7 +72,7 @@ def signed_head(line: str, authorities: Sequence[x509.Certificate]) -> VerifiedH
 def read_heads(path: Path, *ca_paths: Path) -> list[VerifiedHead]:
     """Return the heads in a file. Raises StorageError if a line was not signed by the node that it names.
 
-    One of the authorities in `ca_paths` must vouch for its certificate, which may have expired since.
+    Its certificate must chain to one of the CAs in `ca_paths`, but may have expired since.
     """
     authorities = [ca for ca_path in ca_paths for ca in certificates_in(ca_path)]
     signers = _Signers(authorities, " or ".join(map(str, ca_paths)))
@@ -89,7 +89,7 @@ def read_heads(path: Path, *ca_paths: Path) -> list[VerifiedHead]:
 def contradictions(heads: Sequence[VerifiedHead], reports: Sequence[VerifyReport], are_separate: bool) -> list[str]:
     """Return a sentence for each signed head that the trails do not confirm.
 
-    If nodes have separate trails, only that of the node which has signed counts.
+    If nodes have separate trails, only the signer's trail counts.
     """
     wanted = {head["number"] for head in heads}
     found = {r.node: {s.number: s.head.hex() for s in stops(r.paths, r.disk) if s.number in wanted} for r in reports}
@@ -104,7 +104,7 @@ def contradictions(heads: Sequence[VerifiedHead], reports: Sequence[VerifyReport
 
 
 class _Signers:
-    """Verifies heads. Thousands of them have the same certificate, so each one is checked and kept only once."""
+    """Verifies heads. Thousands of them share a certificate, so each certificate is checked and stored only once."""
 
     def __init__(self, authorities: Sequence[x509.Certificate], source: str) -> None:
         self._authorities = authorities
@@ -146,7 +146,7 @@ def _unsigned(place: str, cause: str) -> StorageError:
 
 
 def _lines_of(path: Path) -> Iterator[tuple[str, str]]:
-    """Yield the place and the text of each line."""
+    """Yield the location and the text of each line."""
     advice = "Split it, and verify against each part"
     if expanded(path).stat().st_size > HEADS_BYTES_MAX:
         raise StorageError(f"{path}: a file of heads may have {HEADS_BYTES_MAX:,} bytes. {advice}.")
@@ -176,7 +176,7 @@ def _objects_in(line: str, place: str) -> Iterator[dict[str, Any]]:
 
 
 def _is_too_deep(text: str) -> bool:
-    """Whether the first JSON value in the text is. The parser would run out of stack."""
+    """Whether the first JSON value in the text is nested so deeply that the parser could overflow the stack."""
     depth = 0
     for token in _STRING_OR_BRACKET.finditer(text):
         depth += (token[0] in "[{") - (token[0] in "]}")

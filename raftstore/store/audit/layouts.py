@@ -1,4 +1,4 @@
-"""The columns that the events in an audit file have. The header of each file names them, and readers go by that.
+"""The columns of the events in an audit file. Each file's header names them, and readers follow the header.
 
     layout         version in the header
     DATA_FORMAT_1  2    It lacks `asked_by` and `remote`, and some kinds and operations have other names.
@@ -8,8 +8,9 @@
                         would call those damaged. A node writes this from its first such event on.
     LEVEL_4        5    The same for the operations of protocol level 4.
 
-The hash chain covers an event as its writer had it. So older events stay as they are for ever, and one chain leads from
-them to the present ones. All events of a file have one layout. An event of another one begins a new file.
+The hash chain covers an event exactly as it was written. Older events therefore never change, and a single chain leads
+from them to the current ones. All events in a file have the same layout. An event with a different layout starts a new
+file.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _LEVELS = {number: op.level for number, op in BY_NUMBER.items()}
 
 
 class Layout:
-    """The fields of an event, and the names that stand in a file for the numbers of kinds and operations."""
+    """The fields of an event, and the names that represent the numbers of kinds and operations in a file."""
 
     def __init__(
         self, version: int, fields: tuple[str, ...], event_names: tuple[str, ...], op_names: Mapping[int, str]
@@ -44,7 +45,7 @@ class Layout:
         self._op_codes: dict[str | None, int] = {None: 0, **{name: code for code, name in op_names.items()}}
 
     def row_of(self, event: Event) -> tuple[object, ...]:
-        """Return the columns of an event up to its time, with names in the place of numbers."""
+        """Return the columns of an event up to its time, with names instead of numbers."""
         values = dict(zip(self.fields, event, strict=True))
         values["event"] = self._event_names[values["event"]]
         values["op"] = self._op_names.get(values["op"])
@@ -54,9 +55,9 @@ class Layout:
         return (*values.values(), time_of(values["wall_ms"]))
 
     def event_of(self, shown: Mapping[str, Any]) -> Event | None:
-        """Return the event that a line shows, in the form that the hash chain covers, or None if it shows none.
+        """Return the event in a line, in the form that the hash chain covers, or None if the line is not an event.
 
-        A wrong number or text still makes an event. Only the hash chain can tell that.
+        A wrong number or string still yields an event. Only the hash chain can detect that.
         """
         try:
             values = {name: shown[name] for name in self.fields}
@@ -76,7 +77,7 @@ LEVEL_3 = Layout(4, FIELDS, EVENT_NAMES, OP_NAMES)
 LEVEL_2 = Layout(3, FIELDS, EVENT_NAMES, OP_NAMES)
 LEVEL_1 = Layout(2, FIELDS[:REMOTE_AT], EVENT_NAMES, OP_NAMES)
 
-# These are written out, because they must not follow any change of the present ones.
+# These are spelled out, because they must not change along with the current ones.
 DATA_FORMAT_1 = Layout(
     2,
     (
@@ -99,14 +100,14 @@ DATA_FORMAT_1 = Layout(
 
 LAYOUTS = (LEVEL_4, LEVEL_3, LEVEL_2, LEVEL_1, DATA_FORMAT_1)
 VERSIONS = sorted({layout.version for layout in LAYOUTS})
-BY_FIELD_COUNT = {len(layout.fields): layout for layout in LAYOUTS}  # the oldest layout with so many fields
+BY_FIELD_COUNT = {len(layout.fields): layout for layout in LAYOUTS}  # the oldest layout with that many fields
 
 
 def layout_of_batch(events: Sequence[Event], current: Layout) -> Layout:
-    """Return the layout of the file for a batch, if the newest file has the layout `current`.
+    """Return the layout of the file for a batch, given that the newest file has the layout `current`.
 
-    From protocol level 2 on, events have the same fields. So only the first event that needs a later layout begins it.
-    It then stays, because otherwise each change between two layouts would begin a file.
+    From protocol level 2 on, all events have the same fields, so a later layout starts only with the first event that
+    needs it. It is then kept, because otherwise every switch between two layouts would start a new file.
     """
     layout = BY_FIELD_COUNT.get(len(events[0]), current)
     if layout is not LEVEL_2:
@@ -123,5 +124,5 @@ def _level_of(event: Event) -> int:
 
 
 def layout_of_shown(shown: Mapping[str, Any]) -> Layout:
-    """Return the newest layout whose last field an event has."""
+    """Return the newest layout whose last field is present in the event."""
     return next((layout for layout in LAYOUTS if layout.fields[-1] in shown), DATA_FORMAT_1)

@@ -3,12 +3,12 @@
 Each line is compact JSON, of one of three kinds:
 
 - A **header** is the first line of every file. It is an object, and names the columns of the events.
-- An **event** is an array with one value for each column. `layouts.py` knows the columns of each release.
-- A **gap** is an object. It stands for events that have happened, but that this node never saw one by one.
+- An **event** is an array with one value for each column. `layouts.py` defines the columns of each release.
+- A **gap** is an object. It represents events that happened, but that this node never saw individually.
 
 The events of one log entry are a *batch*, and the last line of a batch also holds the chain head. No chain head covers
-headers and gaps, so these hold a CRC-32 instead. The same content always gives the same bytes. So a reader can write a
-line again from its content and compare, and thereby find any damage.
+headers and gaps, so these hold a CRC-32 instead. The same content always produces the same bytes, so a reader can
+detect any damage by re-encoding a line and comparing the result.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from raftstore.store.ownership.events import GENESIS_HEAD, Event, rows_of
 
 Line = dict[str, Any]
 
-LINE_BYTES_MAX = 1 << 20  # A longer line is damaged. It is never read as a whole.
-BRACKETS_MAX = 64  # With more in a header or a gap, the file counts as damaged.
-RENDER_SLICE_EVENTS = 256  # After so many events the writer pauses, so that other threads can work.
+LINE_BYTES_MAX = 1 << 20  # A longer line is damaged. It is never read in full.
+BRACKETS_MAX = 64  # A header or gap with more brackets counts as damaged.
+RENDER_SLICE_EVENTS = 256  # The writer pauses after this many events, so that other threads can run.
 GAP_EVENT = "AuditGap"
 
 FILE_NAME = re.compile(r"audit-([0-9]{16,19})\.jsonl(\.gz)?")
@@ -45,12 +45,12 @@ class Stretch(NamedTuple):
     last: int
     log_index: int
     head: bytes
-    events: list[Event] | None  # None stands for events that are left out.
-    data: bytes = b""  # Whole lines, once they are made. The last one has the chain head.
+    events: list[Event] | None  # None for events that were dropped.
+    data: bytes = b""  # Complete lines, once rendered. The last one has the chain head.
 
 
 class Position(NamedTuple):
-    """How far a trail has come: the number and the log index of its last event, and the chain head after it."""
+    """The end of a trail: the number and the log index of its last event, and the chain head after it."""
 
     number: int
     log_index: int
@@ -62,19 +62,19 @@ def file_name(first: int) -> str:
 
 
 def first_of(path: Path) -> int:
-    """The number of the first event in a file, which its name tells. -1 if this is not the name of an audit file."""
+    """Return the number of a file's first event, taken from its name, or -1 if that is not an audit file name."""
     match = FILE_NAME.fullmatch(path.name)
     return int(match.group(1)) if match else -1
 
 
 def header_line(cluster: str, node: str, first: int, prev_head: bytes, layout: Layout) -> bytes:
-    """The first line of a file: `prev_head` is the chain head before event `first`."""
+    """Return the first line of a file. `prev_head` is the chain head before event `first`."""
     whose = {"audit": layout.version, "cluster": cluster, "node": node}
     return _seal({**whose, "first": first, "prev_head": prev_head.hex(), "columns": layout.columns})
 
 
 def layout_of(path: Path, header: bytes) -> Layout | None:
-    """The layout that the first line of a file names, or None if that line is damaged or not complete.
+    """Return the layout that a file's first line names, or None if that line is damaged or incomplete.
 
     Raises FormatError if the file has a version or columns that this release does not know.
     """
@@ -84,7 +84,7 @@ def layout_of(path: Path, header: bytes) -> Layout | None:
         return None
     advice = "it was left as it is; use the release of raftstore that wrote it, or move the file to another directory"
     if version not in VERSIONS:
-        # Another version may have another checksum. If ours fits but for the version, then just that is damaged.
+        # Another version may use another checksum. If ours matches apart from the version, only that is damaged.
         for known in VERSIONS:
             as_written = {**fields, "audit": known}
             if is_sealed(_encode(as_written).encode("ascii") + b"\n", as_written):
@@ -102,7 +102,7 @@ def layout_of(path: Path, header: bytes) -> Layout | None:
 
 
 def gap_line(first: int, last: int, index: int, head: bytes) -> bytes:
-    """The line that says that events `first` to `last` are missing here, and which chain head follows them."""
+    """Return the line that marks events `first` to `last` as missing, and gives the chain head after them."""
     return _seal({"event": GAP_EVENT, "from": first, "to": last, "index": index, "head": head.hex()})
 
 
@@ -112,16 +112,16 @@ def is_sealed(line: bytes, fields: Line) -> bool:
 
 
 def event_line(event: Event, head: bytes | None, layout: Layout) -> bytes:
-    """The line of an event. The last event of a batch also has the chain head."""
+    """Return the line for an event. The last event of a batch also has the chain head."""
     row = layout.row_of(event)
     return orjson.dumps(row if head is None else (*row, head.hex())) + b"\n"
 
 
 def batch_lines(events: Sequence[Event], head: bytes, pause: Callable[[], None] | None = None) -> bytes:
-    """The lines of a batch. `pause` is called after each RENDER_SLICE_EVENTS events.
+    """Return the lines of a batch. `pause` is called after every RENDER_SLICE_EVENTS events.
 
-    The bytes are those of `event_line`, but this function is several times as fast. That matters, because it runs for
-    every event and takes the interpreter from the event loop.
+    The output is the same as that of `event_line`, but this function is several times faster. That matters, because it
+    runs for every event and competes with the event loop for the GIL.
     """
     lines = bytearray()
     for begin in range(0, len(events), RENDER_SLICE_EVENTS):
@@ -130,16 +130,16 @@ def batch_lines(events: Sequence[Event], head: bytes, pause: Callable[[], None] 
         rows = rows_of(events[begin : begin + RENDER_SLICE_EVENTS])
         if begin + RENDER_SLICE_EVENTS >= len(events):
             rows[-1] = (*rows[-1], head.hex())
-        for row in rows:  # Each result of orjson has much spare room. A list of them would cost many fresh pages.
+        for row in rows:  # orjson over-allocates each result, so a list of them would touch many fresh pages.
             lines += orjson.dumps(row)
             lines += b"\n"
     return bytes(lines)
 
 
 def parse_line(line: bytes, layout: Layout | None = None) -> Line | None:
-    """The fields of a line by name, or None if it is not complete or no line of an audit file.
+    """Return the fields of a line by name, or None if it is incomplete or not an audit line.
 
-    Without a `layout`, the number of an event's values tells its columns.
+    Without a `layout`, the columns are inferred from the number of values.
     """
     if not line.endswith(b"\n"):
         return None
@@ -148,18 +148,18 @@ def parse_line(line: bytes, layout: Layout | None = None) -> Line | None:
     except ValueError:
         return None
     if isinstance(fields, list):
-        # A line of a shorter layout has as many values with its head as a longer one has without. Their ends differ.
+        # A shorter layout with a head has as many values as a longer one without. The line endings differ.
         count = len(fields) - (1 if line.endswith(TIME_ENDS) else 2)  # without the time and the head
         found = BY_FIELD_COUNT.get(count)
         if found is None or (layout is not None and len(layout.fields) != count):
             return None
         return dict(zip(found.columns, fields, strict=False))
-    # Headers and gaps are nearly flat. A deeper object could exhaust the stack when it is written again.
+    # Headers and gaps are nearly flat. A deeper object could exhaust the stack when it is re-encoded.
     return fields if isinstance(fields, dict) and line.count(b"[") + line.count(b"{") <= BRACKETS_MAX else None
 
 
 def position_of(fields: Line) -> Position | None:
-    """How far the trail has come after a line that ends a batch or is a gap. None for any other line."""
+    """Return the trail's position after a gap or the last line of a batch, or None for any other line."""
     number = fields.get("to") if fields.get("event") == GAP_EVENT else fields.get("number")
     index = fields.get("index")
     head = head_of(fields, "head")
@@ -169,7 +169,7 @@ def position_of(fields: Line) -> Position | None:
 
 
 def head_of(fields: Line, key: str) -> bytes | None:
-    """The chain head in this field, or None if there is none or if it has another form than was written."""
+    """Return the chain head in this field, or None if it is missing or not in the form in which it is written."""
     text = fields.get(key)
     if not isinstance(text, str) or len(text) != 2 * len(GENESIS_HEAD):
         return None

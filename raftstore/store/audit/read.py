@@ -1,8 +1,8 @@
-"""Reads a node's own audit files while its writer goes on.
+"""Reads a node's own audit files while they are being written.
 
-Readers see only what is durable, so a failure never takes back a line that somebody has seen. A follower asks again and
-again for the last few lines of a large file. Therefore its place is found by bisecting. Nothing is checked here,
-because that is the verifier's work.
+Readers see only what is durable, so a failure never retracts a line that a reader has seen. A follower polls for the
+last few lines of a large file, so its position is found by binary search. Nothing is checked here, because that is the
+verifier's job.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from raftstore.store.audit.lines import GAP_EVENT, LINE_BYTES_MAX, Line, first_o
 from raftstore.system.disk import Disk, OsDisk, ReadOnlyFile, SequentialReader
 from raftstore.system.file_kinds import GZIP, HEAD_BYTES, TAR, TEXT, kind_of
 
-BISECT_BYTES_MIN = 1 << 14  # a stretch this short is read line by line
-PIECE_BYTES = 256 << 10  # The API serves a file in pieces of this size. Callers count on it.
+BISECT_BYTES_MIN = 1 << 14  # a range this short is read line by line
+PIECE_BYTES = 256 << 10  # The API serves a file in pieces of this size. Callers rely on it.
 OS_DISK = OsDisk()
 _PACKED_OR_DAMAGED = (GZIP, TAR, TEXT, None)  # the kinds that are read as gzip if the name ends in .gz
 _NESTED = frozenset({list, dict})  # No event has such a value.
@@ -34,7 +34,7 @@ class Source(Protocol):
     """Where audit files come from: a `Disk`, or the API of a node."""
 
     def open(self, path: str, *, read_only: bool) -> ReadOnlyFile:
-        """Open a file that exists."""
+        """Open an existing file."""
 
 
 class Trail(NamedTuple):
@@ -42,27 +42,27 @@ class Trail(NamedTuple):
 
     paths: Sequence[Path]
     disk: Source = OS_DISK
-    node: str = ""  # whose files these must be. If it is empty, their headers tell.
+    node: str = ""  # the node that these files must belong to. If empty, their headers decide.
 
     def between(self, first: int, last: int) -> Trail:
-        """Return those of the files that can hold the events with these numbers."""
+        """Return only the files that may hold the events with these numbers."""
         begin = max(0, bisect_right(self.paths, first, key=first_of) - 1)
         return self._replace(paths=self.paths[begin : bisect_right(self.paths, last, key=first_of)])
 
 
 def list_files(directory: Path, disk: Disk = OS_DISK, *, ending: str | tuple[str, ...] = ".jsonl") -> list[Path]:
-    """The audit files of a directory, oldest first. Archived ones end in ".gz". Raises OSError."""
+    """Return the audit files in a directory, oldest first. Archived ones end in ".gz". Raises OSError."""
     paths = (directory / name for name in disk.listdir(str(directory)) if name.endswith(ending))
     return sorted((path for path in paths if first_of(path) >= 0), key=first_of)
 
 
 def with_archived(files: Sequence[Path], archived: Sequence[Path]) -> list[Path]:
-    """The files of a node, behind the older ones of its archive. The rest there is no part of its trail."""
+    """Return a node's files, preceded by the older ones in its archive. Other archived files are not in its trail."""
     return [*(path for path in archived if not files or first_of(path) < first_of(files[0])), *files]
 
 
 def open_lines(path: Path, disk: Source = OS_DISK) -> io.BufferedReader:
-    """Open a file for reading line by line. An archived one is unpacked, unless a download has done that already."""
+    """Open a file for reading line by line. An archived file is decompressed, unless a download already did that."""
     with ExitStack() as undo:
         file = disk.open(str(path), read_only=True)
         raw = undo.enter_context(SequentialReader(file))
@@ -72,13 +72,13 @@ def open_lines(path: Path, disk: Source = OS_DISK) -> io.BufferedReader:
 
 
 class DamagedFileError(OSError):
-    """An audit file is so damaged that it cannot be read to its end."""
+    """An audit file is too damaged to be read to the end."""
 
 
 class _Archived(io.RawIOBase):
     """The content of an archived file. If that is damaged, reading raises DamagedFileError.
 
-    This is no subclass of `GzipFile`, because it depends on the release of Python which of its methods a reader calls.
+    This does not subclass `GzipFile`, because which of its methods a reader calls depends on the Python version.
     """
 
     def __init__(self, path: Path, packed: SequentialReader) -> None:
@@ -102,7 +102,7 @@ class _Archived(io.RawIOBase):
 
 
 def lines_of(file: BinaryIO) -> Iterator[bytes]:
-    """The lines of a file. A line that is too long, because it is damaged, comes in pieces."""
+    """Yield the lines of a file. An overlong line, which must be damaged, is yielded in pieces."""
     while line := file.readline(LINE_BYTES_MAX):
         yield line
 
@@ -110,16 +110,16 @@ def lines_of(file: BinaryIO) -> Iterator[bytes]:
 def read_layout(path: Path, file: BinaryIO) -> Layout | None:
     """Read the header of a file that was just opened, and return the layout of its events.
 
-    None means that the header is damaged. Then the lines count that fit any layout. Raises FormatError for an unknown
-    format.
+    None means that the header is damaged, in which case any line that fits some layout is accepted. Raises FormatError
+    for an unknown format.
     """
     return layout_of(path, file.readline(LINE_BYTES_MAX))
 
 
 def read_events(directory: Path, after: int, up_to: int, disk: Disk = OS_DISK) -> Iterator[Line]:
-    """The events and gaps with numbers above `after`, but not above `up_to`, in order.
+    """Yield the events and gaps with numbers above `after` and up to `up_to`, in order.
 
-    Events whose files were removed for their age show as one gap. Raises OSError if the disk fails, and FormatError.
+    Events whose files were rotated out appear as one gap. Raises OSError if the disk fails, or FormatError.
     """
     files = list_files(directory, disk) if after < up_to else []
     starts = [at for at, path in enumerate(files) if first_of(path) <= after + 1]
@@ -129,7 +129,7 @@ def read_events(directory: Path, after: int, up_to: int, disk: Disk = OS_DISK) -
             after = first_of(path) - 1
         try:
             file = open_lines(path, disk)
-        except FileNotFoundError:  # removed for its age since the listing; the next file says what is missing
+        except FileNotFoundError:  # rotated out since the listing; the next file reveals what is missing
             continue
         with file:
             for fields in _events_after(file, after, read_layout(path, file)):
@@ -151,7 +151,7 @@ def _events_after(file: BinaryIO, after: int, layout: Layout | None) -> Iterator
     while high - low > BISECT_BYTES_MIN:
         middle = (low + high) // 2
         file.seek(middle)
-        file.readline(LINE_BYTES_MAX)  # the rest of a line that begins before the middle
+        file.readline(LINE_BYTES_MAX)  # the rest of a line that starts before the middle
         begins = file.tell()
         fields = event_in(file.readline(LINE_BYTES_MAX), layout)
         if fields is not None and fields["number"] <= after:
@@ -166,7 +166,7 @@ def _events_after(file: BinaryIO, after: int, layout: Layout | None) -> Iterator
 
 
 def event_in(line: bytes, layout: Layout | None) -> Line | None:
-    """An event or gap with its `number`; None for a header, and for a line that is not whole."""
+    """Return an event or gap with its `number`, or None for a header or an incomplete line."""
     fields = parse_line(line, layout)
     if fields is None or "event" not in fields or not _NESTED.isdisjoint(map(type, fields.values())):
         return None

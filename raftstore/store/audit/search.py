@@ -1,8 +1,8 @@
-"""Finds the events of one session in audit files, and tells who owned it at a moment.
+"""Finds the events of one session in audit files, and determines who owned it at a given time.
 
-A search begins with the newest file. It looks for the id of the session in large blocks, and parses only the lines that
-hold it. So it takes less than a second in a trail of a million events. The search checks nothing. `why_unproven`
-tells whether the verifier bears out an answer. `events_since` reads in the other direction, and streams.
+A search starts with the newest file. It scans large blocks for the session id and parses only the lines that contain
+it, so it takes less than a second on a trail of a million events. The search verifies nothing. `why_unproven` checks
+whether the verifier confirms an answer. `events_since` reads in the other direction, and streams its results.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from raftstore.store.audit.read import OS_DISK, Source, Trail, event_in, lines_o
 from raftstore.store.audit.verify import BATCH_BYTES_MAX, GAPS_MAX, VerifyReport
 
 BLOCK_BYTES = 1 << 16
-BEGINNING_LINES = 1000  # A file without an event among so many lines has no time, and is always searched.
-# The memory for the lines of one session in one file. Beyond it the search ends, and names the file.
+BEGINNING_LINES = 1000  # A file with no event in this many lines has no start time, and is always searched.
+# The memory limit for one session's lines in one file. Beyond it the search fails, and names the file.
 FOUND_BYTES_MAX = 256 << 20
-FOUND_OVERHEAD_BYTES = 128  # what a line that was found needs beside its own bytes
+FOUND_OVERHEAD_BYTES = 128  # the memory that a matching line needs besides its own bytes
 # No other event sets the owner of a session. The last one exists only in data format 1, where sticky sessions moved.
 OWNER_EVENTS = ("SessionCreated", "Revived", "OwnerChanged", "SessionAdmitted")
 
 
 def search(paths: Sequence[Path], session_id: str, disk: Source = OS_DISK) -> Iterator[Line]:
-    """Yield the events of a session and the gaps in the files of one node. The newest come first.
+    """Yield the events of a session and the gaps in one node's files, newest first.
 
     The `head` of each event is the chain head after its batch. The `wall_ms` of a gap is the time of the last event
-    before it. The first gap begins where the files end, and has no `to`.
+    before it. The first gap starts where the files end, and has no `to`.
     """
     following = None  # the number of the first event in the next file
     for path in reversed(paths):
@@ -64,15 +64,15 @@ def search(paths: Sequence[Path], session_id: str, disk: Source = OS_DISK) -> It
 def events_since(
     paths: Sequence[Path], session_id: str | None = None, since_ms: int | None = None, disk: Source = OS_DISK
 ) -> Iterator[Line]:
-    """Yield the events of a session, or of all, and the gaps since a time. The oldest come first.
+    """Yield the events of one or all sessions, and the gaps, since a given time, oldest first.
 
-    They look like those of `search`, and the last is the gap that begins where the files end. At most one batch is in
+    They look like those of `search`, and the last is the gap that starts where the files end. At most one batch is in
     memory, however many events there are.
     """
     if since_ms is None:
         yield from _forward(paths, session_id, disk)
         return
-    gaps: list[Line] = []  # Only the next event tells whether they end before the time.
+    gaps: list[Line] = []  # Only the next event shows whether they end before that time.
     for event in _forward(_from(paths, since_ms, disk), session_id, disk):
         if event["event"] == GAP_EVENT and len(gaps) < GAPS_MAX:
             gaps.append(event)
@@ -88,7 +88,7 @@ def _forward(paths: Sequence[Path], session_id: str | None, disk: Source) -> Ite
     for path in paths:
         try:
             file = open_lines(path, disk)
-        except FileNotFoundError:  # It was removed or archived while a slow reader was busy. A gap says so.
+        except FileNotFoundError:  # It was removed or archived while a slow reader was busy. A gap reports that.
             continue
         with file:
             if last["number"] + 1 < first_of(path):
@@ -126,16 +126,16 @@ class _Scan:
                 if needle in line or line.startswith(b"{") or (lacks_head and not line.endswith(TIME_ENDS)):
                     yield line, self._before
                     lacks_head = line.endswith(TIME_ENDS)
-                if line.endswith(b"\n"):  # A crash or a running writer can leave half a line at the end.
+                if line.endswith(b"\n"):  # A crash or a running writer can leave a partial line at the end.
                     self._before = line
 
     def last_event(self) -> Line:
-        """Return the event or gap with which the file ends, after the iteration."""
+        """Return the last event or gap of the file. Call this after iterating."""
         return event_in(self._before, self.layout) or {"number": first_of(self._path) - 1}
 
 
 def _batches(lines: Iterable[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
-    """Group the lines up to each chain head. A damaged batch that has no end comes in parts."""
+    """Group the lines up to each chain head. A damaged batch with no end is yielded in parts."""
     batch = []
     batch_bytes = 0
     for line, before in lines:
@@ -179,12 +179,12 @@ def _gap(first: object, last: int | None, before: Line) -> Line:
 
 
 class OwnerFound(NamedTuple):
-    """What the files of one node say about the owner of a session at a moment."""
+    """What one node's files say about the owner of a session at a given time."""
 
-    last: Line | None  #: The newest event of the session up to the moment.
-    since: Line | None  #: The event that had made its owner the owner.
-    later: Line | None  #: The next event that set an owner, if it came soon.
-    gaps: list[Line]  #: What is missing between `last` and the moment.
+    last: Line | None  #: The session's newest event up to that time.
+    since: Line | None  #: The event that gave the session its owner.
+    later: Line | None  #: The next event that set an owner, if it followed soon.
+    gaps: list[Line]  #: What is missing between `last` and that time.
 
 
 def owner_at(paths: Sequence[Path], session_id: str, at_ms: int, disk: Source = OS_DISK) -> OwnerFound:
@@ -194,13 +194,13 @@ def owner_at(paths: Sequence[Path], session_id: str, at_ms: int, disk: Source = 
     for event in search(_up_to(paths, at_ms, disk), session_id, disk):
         if event["wall_ms"] > at_ms:
             later = event if event["event"] in OWNER_EVENTS else later
-            if last is None:  # A gap at the beginning of a file has no time. Now it is known to be after the moment.
+            if last is None:  # A gap at the start of a file has no time. It is now known to be after `at_ms`.
                 gaps = [gap for gap in gaps if gap["wall_ms"]]
         elif event["event"] == GAP_EVENT:
-            gaps += [] if last or len(gaps) > GAPS_MAX else [event]  # With so many, the verifier refuses the answer.
+            gaps += [] if last or len(gaps) > GAPS_MAX else [event]  # With more, the verifier rejects the answer.
         elif event["event"] != "Refused":
             last = last or event
-            if event["epoch"] != last["epoch"]:  # The event that began this epoch is missing.
+            if event["epoch"] != last["epoch"]:  # The event that started this epoch is missing.
                 break
             if event["event"] in OWNER_EVENTS:
                 return OwnerFound(last, event, later, gaps)
@@ -208,9 +208,9 @@ def owner_at(paths: Sequence[Path], session_id: str, at_ms: int, disk: Source = 
 
 
 def relied_on(trail: Trail, found: OwnerFound, at_ms: int) -> Trail:
-    """Return the files that could change what `owner_at` has found, from the oldest event of the answer on.
+    """Return the files that could affect the result of `owner_at`, from the oldest event in that result onward.
 
-    The first file after the moment is among them, because an event that was given a later time could hide there.
+    This includes the first file after `at_ms`, because an event whose time was moved forward could be hidden there.
     """
     oldest = found.since or found.last
     searched = trail._replace(paths=_up_to(trail.paths, at_ms, trail.disk))
@@ -218,9 +218,9 @@ def relied_on(trail: Trail, found: OwnerFound, at_ms: int) -> Trail:
 
 
 def why_unproven(report: VerifyReport, found: OwnerFound, at_ms: int) -> str | None:
-    """Return why the hash chain does not bear out what `owner_at` has found, or None if it does.
+    """Return why the hash chain does not confirm the result of `owner_at`, or None if it does.
 
-    `report` is about the files that `relied_on` has named. So this also finds an event that was changed or removed to
+    `report` covers the files that `relied_on` returned, so this also detects an event that was changed or removed to
     hide it from the search.
     """
     if report.problems:
@@ -234,7 +234,7 @@ def why_unproven(report: VerifyReport, found: OwnerFound, at_ms: int) -> str | N
 
 
 def _up_to(paths: Sequence[Path], at_ms: int, disk: Source) -> Sequence[Path]:
-    """The files up to the moment, and the one after it, which may tell what became of the owner."""
+    """Return the files up to `at_ms` and the next one, which may show what became of the owner."""
     end = len(paths)
     while end > 1 and _begins_ms(paths[end - 1], disk) > at_ms:
         end -= 1
@@ -242,7 +242,7 @@ def _up_to(paths: Sequence[Path], at_ms: int, disk: Source) -> Sequence[Path]:
 
 
 def _from(paths: Sequence[Path], since_ms: int, disk: Source) -> Sequence[Path]:
-    """The newest file that begins before the moment, and all after it. A file without a time does not count."""
+    """Return the newest file that starts before `since_ms`, and all later ones. Files without a time do not count."""
     begin = max(0, len(paths) - 1)
     while begin > 0 and not 0 < _begins_ms(paths[begin], disk) < since_ms:
         begin -= 1
@@ -250,7 +250,7 @@ def _from(paths: Sequence[Path], since_ms: int, disk: Source) -> Sequence[Path]:
 
 
 def _begins_ms(path: Path, disk: Source) -> int:
-    """The time of the first event in a file."""
+    """Return the time of the first event in a file."""
     with open_lines(path, disk) as file:
         layout = read_layout(path, file)
         events = (event_in(line, layout) for line in islice(lines_of(file), BEGINNING_LINES))

@@ -1,17 +1,17 @@
-"""The audit trail of one node: every event of the replicated log as a JSON line, none missing and none twice.
+"""The audit trail of one node: every event of the replicated log, exactly once, as a line of JSON.
 
 The trail is derived from the log. The ownership machine numbers its events when it applies an entry. After a crash the
-node applies the log again, and the trail takes those events that its files do not hold yet. The files hold whole
-batches, so the trail goes on behind the last line with a chain head.
+node replays the log, and the trail takes only the events that its files do not hold yet. The files hold complete
+batches, so the trail resumes after the last line with a chain head.
 
-The event loop only queues events. One writer thread turns them into lines, writes them and syncs the file, many at a
-time. The node wakes the writer twice a second (`write_soon`) and not for every event, because waking a thread and
-syncing a file takes longer than a transition. So a disk that fails, hangs or is full delays the trail, and never a
-transition. Events that the bounded queue cannot hold are left out. The trail then names the gap and the chain head
-behind it, so that even a hole is explained.
+The event loop only queues events. One writer thread renders them, writes them and syncs the file, many at a time. The
+node wakes the writer twice a second (`write_soon`) rather than for every event, because waking a thread and syncing a
+file takes longer than a transition. A disk that fails, hangs or is full therefore delays the trail, but never a
+transition. Events that do not fit in the bounded queue are dropped. The trail then records the gap and the chain head
+after it, so that even a hole is accounted for.
 
-Whoever cuts the log must first wait until the events in it are durable here (`wait_durable`). Otherwise a crash leaves
-a gap. `docs/trouble.md` explains the troubles that the trail reports. Their names begin with AUDIT_.
+Before compacting the log, the caller must wait until its events are durable here (`wait_durable`). Otherwise a crash
+leaves a gap. `docs/trouble.md` explains the problems that the trail reports. Their names start with AUDIT_.
 """
 
 from __future__ import annotations
@@ -32,27 +32,27 @@ from raftstore.system.disk import Disk
 from raftstore.system.threads import NodeThread
 from raftstore.system.wording import counted
 
-GROUP_EVENTS_MAX = 8192  # how many events the writer turns into lines at a time, and keeps until they are on disk
-GROUP_EVENTS = 2048  # When so many are queued, the writer begins without waiting for `write_soon`.
+GROUP_EVENTS_MAX = 8192  # how many events the writer renders at a time, and keeps until they are on disk
+GROUP_EVENTS = 2048  # Once this many are queued, the writer starts without waiting for `write_soon`.
 SLOW_WRITE_S = 1.0  # a group that takes longer is reported
 
 
 class Pace(NamedTuple):
     """How long the writer pauses, in seconds."""
 
-    slice_s: float = 0.0001  # after each RENDER_SLICE_EVENTS events, so that the event loop gets the interpreter
-    retry_first_s: float = 0.2  # after the first failure of the disk. The pause doubles with each further failure.
+    slice_s: float = 0.0001  # after every RENDER_SLICE_EVENTS events, so that the event loop gets the GIL
+    retry_first_s: float = 0.2  # after the first disk failure. The pause doubles with each further failure.
     retry_last_s: float = 5.0  # the longest pause after a failure
 
 
 class AuditTrail:
     """Writes the audit trail of one node. The event loop appends events. Any thread may call `read` and `wait_durable`.
 
-    `on_trouble(kind, detail)` hears what an operator should know. The event loop and the writer's thread call it,
-    perhaps at the same moment. It must be quick and must not raise.
+    `on_trouble(kind, detail)` receives what an operator should know about. Both the event loop and the writer thread
+    call it, possibly concurrently. It must be quick and must not raise.
 
-    Anybody may read these attributes. `last_number` is the newest event that was queued, and `durable_number` the
-    newest one on disk. Everything up to the log index `durable_index` is on disk. `backlog` counts the queued events.
+    These attributes are public. `last_number` is the newest event that was queued, and `durable_number` the newest one
+    on disk. Everything up to the log index `durable_index` is on disk. `backlog` counts the queued events.
     """
 
     def __init__(
@@ -82,9 +82,9 @@ class AuditTrail:
         self._queue: deque[Stretch] = deque()
         self._last_index = 0  # the newest log entry, even if it had no events
         self._last_head = GENESIS_HEAD
-        self._leaving_out = False  # The backlog was full. New events are left out until it is half empty.
-        self._is_woken = False  # whether the writer has been told to take what is queued
-        self._closing = True  # also before `open`
+        self._leaving_out = False  # The backlog was full. New events are dropped until it is half empty.
+        self._is_woken = False  # whether the writer has been signaled to take what is queued
+        self._closing = True  # also true before `open`
         # Only the writer uses these.
         self._rendered: list[Stretch] = []  # lines that are not durable yet
         self._durable_head = GENESIS_HEAD
@@ -95,11 +95,11 @@ class AuditTrail:
     # -- what the node calls
 
     def open(self, *, start_writer: bool = True, is_converted: bool = False) -> None:
-        """Find where the files end, cut off what a crash left unfinished, and start the writer. Waits for the disk.
+        """Find where the files end, truncate what a crash left unfinished, and start the writer. Blocks on disk I/O.
 
         Raises StorageError if the directory cannot be used, or belongs to another node. Without `start_writer` nothing
-        is written until somebody calls `turn`. Tests and the simulator do that. `is_converted` says that
-        `raftstore upgrade` has made the node's data directory, so that the trail may end with events of data format 1.
+        is written until `turn` is called, as tests and the simulator do. `is_converted` means that `raftstore upgrade`
+        created the node's data directory, so the trail may end with events of data format 1.
         """
         position, troubles = self._files.open(may_follow_format_1=is_converted)
         self.last_number = self.durable_number = position.number
@@ -114,8 +114,8 @@ class AuditTrail:
     def append(self, index: int, first_number: int, events: list[Event], head: bytes) -> None:
         """Queue the events of one applied log entry. They are numbered from `first_number`, and `head` follows them.
 
-        Never waits for the disk and never raises. After a start the node applies entries again, and events that the
-        trail has already are ignored. Call this for entries without events too, because they move `durable_index`.
+        Never waits for the disk and never raises. After a restart the node replays entries, and events that the trail
+        already has are ignored. Call this for entries without events too, because they advance `durable_index`.
         """
         last = first_number + len(events) - 1
         troubles: list[Trouble] = []
@@ -138,36 +138,36 @@ class AuditTrail:
             self._report(troubles)
 
     def skip_to(self, number: int, index: int, head: bytes) -> None:
-        """Go on after event `number` and log index `index`, because the node has installed a snapshot of that moment.
+        """Continue after event `number` and log index `index`, because the node has installed a snapshot taken there.
 
-        The trail names the events that it never saw as a gap. Never waits for the disk and never raises.
+        The trail records the events that it never saw as a gap. Never waits for the disk and never raises.
         """
         self.append(index, number + 1, [], head)
 
     def write_soon(self) -> None:
-        """Let the writer begin with what is queued. Any thread may call this."""
+        """Wake the writer so that it writes what is queued. Any thread may call this."""
         with self._changed:
             self._wake()
 
     def wait_durable(self, number: int, timeout_s: float) -> bool:
-        """Wait until event `number` is on disk, or named as a gap there. Returns False if the time runs out before."""
+        """Wait until event `number` is on disk, or recorded there as part of a gap. Returns False on timeout."""
         with self._changed:
             self._wake()
             self._changed.wait_for(lambda: self.durable_number >= number or self._closing, timeout_s)
             return self.durable_number >= number
 
     def read(self, after: int) -> Iterator[Line]:
-        """Iterate over the events on disk with numbers above `after`. This waits for the disk. Any thread may call it.
+        """Iterate over the events on disk with numbers above `after`. Blocks on disk I/O. Any thread may call this.
 
-        Where events are missing, there is one `{"event": "AuditGap", "from", "to", "number"}` for them, also if their
-        file was deleted because of its age. `number` is that of the last missing event, so that a reader can go on.
+        Missing events appear as one `{"event": "AuditGap", "from", "to", "number"}`, including events whose file was
+        rotated out. `number` is that of the last missing event, so that a reader can continue from it.
         """
         return read_events(self._directory, after, self.durable_number, self._disk)
 
     def close(self, timeout_s: float) -> None:
         """Write what is queued, and stop. Gives up if the disk fails or after `timeout_s` seconds.
 
-        Events that are not on disk then come again from the log at the next start.
+        Any events that are not on disk by then are replayed from the log at the next start.
         """
         with self._changed:
             self._closing = True
@@ -201,7 +201,7 @@ class AuditTrail:
 
     def _leave_out(self, index: int, last: int, head: bytes) -> None:
         first = self.last_number + 1
-        if self._queue and self._queue[-1].events is None:  # Let the last gap grow, however long the trouble lasts.
+        if self._queue and self._queue[-1].events is None:  # Extend the last gap, however long the problem lasts.
             first = self._queue.pop().first
         self._queue.append(Stretch(first, last, index, head, None))
         self._advance(index, last, head)
@@ -227,8 +227,8 @@ class AuditTrail:
     def turn(self) -> float | None:
         """Write one group of events. Returns how many seconds to wait before the next call.
 
-        None means to wait until somebody wakes the writer. The writer's thread calls this, or whoever has opened the
-        trail without one.
+        None means to wait until the writer is woken. The writer thread calls this, or the caller of `open` if there is
+        no thread.
         """
         if not self._rendered:
             self._rendered = [self._render(item) for item in self._take()]
@@ -250,7 +250,7 @@ class AuditTrail:
                 self._sleep(wait_s)
                 wait_s = self.turn()
             self._finish()
-        except Exception as error:  # There is a bug or no memory. The node must hear of it, and goes on.
+        except Exception as error:  # A bug, or out of memory. The node must be notified, and keeps running.
             self._on_trouble("AUDIT_WRITER_DIED", f"no audit events are written until a restart: {error!r}")
 
     def _finish(self) -> None:
@@ -286,11 +286,11 @@ class AuditTrail:
         if item.events is not None:
             try:
                 data = batch_lines(item.events, item.head, self._pause_briefly)
-            except (ValueError, TypeError, LookupError) as error:  # A bug here must not end the trail.
+            except (ValueError, TypeError, LookupError) as error:  # A bug here must not stop the trail.
                 detail = f"events {item.first} to {item.last} (log index {item.log_index}): {error!r}"
                 self._on_trouble("AUDIT_UNREADABLE_EVENT", detail)
             self._rendered_since_pause += len(item.events)
-            if self._rendered_since_pause >= RENDER_SLICE_EVENTS:  # Many small batches take long, too.
+            if self._rendered_since_pause >= RENDER_SLICE_EVENTS:  # Many small batches add up, too.
                 self._pause_briefly()
         if data is None:
             data = gap_line(item.first, item.last, item.log_index, item.head)

@@ -1,11 +1,11 @@
-"""Proves from the audit files alone that they are complete and unchanged, and that several nodes tell the same.
+"""Proves from the audit files alone that they are complete and unchanged, and that several nodes agree.
 
-`verify_files` checks the files of one node. It writes each line again from its content and compares the bytes, checks
-that no number is missing, and computes the hash chain again. `compare` reads the files of several nodes side by side
-and checks that their chain heads are equal. Both read line by line, so they need little memory.
+`verify_files` checks the files of one node. It re-encodes each line and compares the bytes, checks that no number is
+missing, and recomputes the hash chain. `compare` reads the files of several nodes side by side and checks that their
+chain heads are equal. Both read line by line, so they need little memory.
 
-The newest file may end in an unfinished line or batch, because a crash or a running writer leaves that. Anywhere else
-it is damage.
+The newest file may end in an unfinished line or batch, because a crash or a running writer can leave one. Anywhere
+else, that counts as damage.
 
 The files cannot prove that nothing is missing at their very end. To check that, compare `last` and `head` of the report
 with the node's status or with other nodes.
@@ -40,10 +40,10 @@ from raftstore.store.ownership.events import Event, chain_next, pack_events
 from raftstore.system.file_kinds import HEAD_BYTES
 from raftstore.system.wording import counted
 
-PROBLEMS_MAX = 200  # Further problems are not listed, because they would tell nothing new.
-UNREAD_LISTED_MAX = 100  # the same for files that are no audit files. It leaves room for real damage in the list.
-# With so many problems in one file the verification of its trail ends, because a small archive can unpack to billions
-# of lines.
+PROBLEMS_MAX = 200  # Further problems are not listed, because they would add nothing new.
+UNREAD_LISTED_MAX = 100  # the same for files that are not audit files. This leaves room in the list for real damage.
+# Verification of a trail is aborted after this many problems in one file, because a small archive can decompress to
+# billions of lines.
 DAMAGE_MAX = 1_000_000
 GAPS_MAX = 1000
 BATCH_BYTES_MAX = 32 << 20  # A longer batch is damaged. It must not fill the memory.
@@ -51,7 +51,7 @@ BATCH_BYTES_MAX = 32 << 20  # A longer batch is damaged. It must not fill the me
 
 @dataclass
 class VerifyReport:
-    """What the files of one node hold. They are in order if `problems` is empty, but lack the events in `gaps`."""
+    """What one node's files contain. They are intact if `problems` is empty, but lack the events in `gaps`."""
 
     paths: Sequence[Path]
     node: str = ""
@@ -74,7 +74,7 @@ class VerifyReport:
 
 
 def verify_files(paths: Sequence[Path], disk: Source = OS_DISK) -> VerifyReport:
-    """Check the files of one node. The oldest ones may be missing.
+    """Verify the files of one node. The oldest ones may be missing.
 
     Raises OSError if a file cannot be read, and FormatError if one has a format that this release does not know.
     """
@@ -85,7 +85,7 @@ def verify_files(paths: Sequence[Path], disk: Source = OS_DISK) -> VerifyReport:
 
 
 def verify_trail(trail: Trail) -> VerifyReport:
-    """Check the files as `verify_files` does, and that they are those of the trail's node."""
+    """Verify the files as `verify_files` does, and check that they belong to the trail's node."""
     report = verify_files(trail.paths, trail.disk)
     if trail.node and report.node not in ("", trail.node):
         report.problems.append(f"these are the files of {report.node!r}")
@@ -95,16 +95,16 @@ def verify_trail(trail: Trail) -> VerifyReport:
 
 @dataclass
 class _Walk(VerifyReport):
-    """Reads the lines of one node in their order, and fills the report."""
+    """Reads one node's lines in order, and fills in the report."""
 
     layout: Layout | None = None  # of the file that is being read, unless its header is damaged
     place: str = ""  # the file and the line that are being read
     batch: list[Event] = field(default_factory=list)  # the events since the last chain head
     batch_bytes: int = 0  # the length of their lines
-    batch_is_whole: bool = True  # If a line of it is damaged, its chain head cannot be checked.
-    damage: int = 0  # how many problems the file has that is being read
+    batch_is_whole: bool = True  # If one of its lines is damaged, its chain head cannot be checked.
+    damage: int = 0  # the number of problems in the current file
     next_number: int = 0  # the number that the next event must have, or 0 if that is not known yet
-    follows_unread: bool = False  # The previous file was not read, so nobody knows where it ends.
+    follows_unread: bool = False  # The previous file was not read, so its end is unknown.
 
     def file(self, path: Path, *, is_newest: bool) -> None:
         with open_lines(path, self.disk) as lines:
@@ -223,7 +223,7 @@ class _Walk(VerifyReport):
         self.batch_is_whole = True
 
     def missing(self, first: int, last: int) -> None:
-        if first == self.first:  # The trail begins behind this gap, as if older files had been removed.
+        if first == self.first:  # The trail starts after this gap, as if older files had been removed.
             self.first = last + 1
         elif len(self.gaps) < GAPS_MAX:
             self.gaps.append((first, last))
@@ -243,7 +243,7 @@ class _Walk(VerifyReport):
             self.head = b""  # The chain can be checked again from the next chain head on.
 
     def end_of_batch(self, number: int, index: int, head: bytes) -> None:
-        """Check the chain head of a batch. The next batch is checked against this head, so each damage is told once."""
+        """Check a batch's chain head. The next batch is checked against this head, so damage is reported only once."""
         if self.batch_is_whole and self.head and chain_next(self.head, index, pack_events(self.batch)) != head:
             self.problem("the chain head does not follow from the previous one and the events")
         self.last = number
@@ -277,7 +277,7 @@ class _Walk(VerifyReport):
 
 
 def unfilled(report: VerifyReport, others: Sequence[VerifyReport]) -> list[str]:
-    """Return a sentence for each gap in a trail, unless one of the others has all the events that are missing there."""
+    """Return a sentence for each gap in a trail, unless one of the others has all the missing events."""
     return [
         f"events {first} to {last} are missing, and no other trail here has them all"
         for first, last in report.gaps
@@ -299,7 +299,7 @@ class Stop(NamedTuple):
 
 
 def compare(reports: Sequence[VerifyReport]) -> list[str]:
-    """Return what differs between the trails of several nodes. The list is empty if they tell the same.
+    """Return the differences between the trails of several nodes. The list is empty if they agree.
 
     It has one line for each pair of nodes that differ, with their first difference. If two nodes have no events in
     common, the line says that they cannot be compared.
@@ -309,7 +309,7 @@ def compare(reports: Sequence[VerifyReport]) -> list[str]:
 
 
 class Meeting(NamedTuple):
-    """What two trails have in common. They tell the same if `problem` is empty."""
+    """The result of comparing two trails. They agree if `problem` is empty."""
 
     problem: str = ""
     differ_after: int | None = None  # the first event after which their chain heads differ
@@ -317,7 +317,7 @@ class Meeting(NamedTuple):
 
 
 def meet(one: VerifyReport, other: VerifyReport) -> Meeting:
-    """Compare the chain heads of two trails wherever both have one. A head behind a gap in both does not suffice."""
+    """Compare the chain heads of two trails wherever both have one. A head after a gap in both is not enough."""
     if one.cluster and other.cluster and one.cluster != other.cluster:
         return Meeting(f"{one.node} is of cluster {one.cluster}, {other.node} of {other.cluster}")
     left = stops(one.paths, one.disk)

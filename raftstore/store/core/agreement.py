@@ -1,24 +1,24 @@
-"""Finds replicas whose state is wrong, because the memory, the disk or the code of their node has failed.
+"""Detects replicas whose state is wrong because of a fault in their node's memory, disk or code.
 
-All replicas apply the same entries, so after each entry their states must be equal. After some entries each node takes
-a checksum of its whole state (`state_sum`) and tells it to the others. These are the same entries on all nodes, see
-`Replica.apply`. **The majority of the seats decides who is wrong, and never the leader alone.** A node whose state
-differs from that of a majority stops for good, whether it leads or not.
+All replicas apply the same entries, so their states must be equal after each entry. After certain entries, each node
+computes a checksum of its whole state (`state_sum`) and broadcasts it. All nodes pick the same entries (see
+`Replica.apply`). **A majority of the seats decides who is wrong, never the leader alone.** A node whose state differs
+from that of a majority stops permanently, whether or not it is the leader.
 
-**Copies have one voice together.** A node that was far behind has got its state as a snapshot from the leader. If that
-state is wrong, so is the copy, and the two must not outvote a node that is right. So each state names its *origin*, the
-data directory whose node has computed it. When a majority of the origins agrees with a copy, or when all seats are of
-one mind, the copy counts as computed here.
+**Copies share one vote.** A node that was far behind received its state as a snapshot from the leader. If that state is
+wrong, so is the copy, and the two must not outvote a node that is right. Each state therefore names its *origin*, the
+data directory whose node computed it. Once a majority of the origins agrees with a copy, or all seats are unanimous,
+the copy counts as computed locally.
 
-**Without an agreement a node does not act.** It needs one after each start, so a node whose disk holds a wrong state
-never gets a lease. It also needs a new one when it hears of a different state. If no majority can form then, all leases
-end soon, and nobody owns a session. None of this takes long in a healthy cluster, because each join is one of the
-entries after which nodes compare their states, and a node that lacks an agreement joins again.
+**A node does not act without agreement.** It needs agreement after each start, so a node whose disk holds a wrong state
+never gets a lease. It needs agreement again when it learns of a different state. If no majority can form then, all
+leases soon expire, and no node owns a session. None of this takes long in a healthy cluster, because nodes compare
+their states after every join, and a node that lacks agreement joins again.
 
-**A difference ends with its data directory.** Where no majority can decide, an operator does, and gives the wrong node
-an empty directory. When that node is heard from there, its former state no longer counts against this one. That makes
-no second owner: a node has one directory at a time, and this node still needs a majority of the seats to agree with it
-after the entry at which they differed.
+**A disagreement ends with its data directory.** Where no majority can decide, an operator does, and gives the faulty
+node an empty directory. Once that node reports from the new directory, its old state no longer counts against this
+node. This cannot create a second owner: a node has one directory at a time, and this node still needs a majority of the
+seats to agree with it after the entry at which they differed.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from raftstore.store.ownership.snapshot import state_sum
 if TYPE_CHECKING:
     from raftstore.store.core.core import Core
 
-SUMS_KEPT = 64  # for so many entries the sums of all nodes are remembered, so that slow nodes can still be compared
+SUMS_KEPT = 64  # The checksums of all nodes are kept for this many entries, so that slow nodes can still be compared.
 
 
 class StateSum(NamedTuple):
-    """What a node tells about its state after an entry."""
+    """What a node reports about its state after an entry."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
     total: int
@@ -50,13 +50,13 @@ class Agreement:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._sums: dict[int, dict[str, tuple[int, StateSum]]] = {}  # by entry and node: its data directory, its sum
+        self._sums: dict[int, dict[str, tuple[int, StateSum]]] = {}  # by entry and node: store id and checksum
         self._agreed = 0  # the newest entry after which a majority had the state of this node
-        self._needed = 0  # After this entry or a later one a majority must have it, so that this node may act.
-        self._differing: set[str] = set()  # seats with other states, while no majority has decided who is wrong
-        self._directories: dict[str, int] = {}  # the store id from which each node has told its last sum
-        self.agreeing: set[tuple[str, int]] = set()  # (node, store id) of all that agreed with this node last
-        self.newest: StateSum | None = None  # the last one of this node
+        self._needed = 0  # This node may act only once a majority agrees at this entry or a later one.
+        self._differing: set[str] = set()  # seats with a different state, until a majority decides who is wrong
+        self._directories: dict[str, int] = {}  # the store id from which each node sent its last checksum
+        self.agreeing: set[tuple[str, int]] = set()  # (node, store id) of the nodes in the latest agreement
+        self.newest: StateSum | None = None  # this node's latest checksum
 
     @property
     def is_reached(self) -> bool:
@@ -64,20 +64,20 @@ class Agreement:
         return self._agreed >= self._needed and not self._differing
 
     def loaded(self, machine: StateMachine) -> None:
-        """Take note that this node goes on from a state that came from a snapshot."""
+        """Record that this node continues from a state that was loaded from a snapshot."""
         self._machine = machine
         machine.origin = machine.origin or self._core.store_id
         self._needed = machine.index + 1
 
     def compare(self) -> None:
-        """Take the sum of the present state, and tell it to all. Raises ReplicaDiverged if the state is wrong."""
+        """Checksum the current state and broadcast the result. Raises ReplicaDiverged if the state is wrong."""
         machine = self._machine
         self.newest = StateSum(machine.index, state_sum(machine), machine.origin)
         self.note(self._core.node_id, self._core.store_id, self.newest)
         self._core.exchange.broadcast_sum(self.newest)
 
     def note(self, node_id: str, store_id: int, its_sum: StateSum) -> None:
-        """Take a sum of a node. Raises ReplicaDiverged if the state of this node is wrong."""
+        """Record a node's checksum. Raises ReplicaDiverged if this node's state is wrong."""
         index = its_sum.index
         reported = self._sums.setdefault(index, {})
         reported[node_id] = store_id, its_sum
@@ -107,7 +107,7 @@ class Agreement:
             self.agreeing = {(node, store) for node, (store, vote) in reported.items() if vote.total == own}
 
     def _note_differing(self, index: int, differing: Set[str], heard: Set[str]) -> None:
-        """Who has once differed does so until a newer sum says something else, even if it is down by now."""
+        """Track who differs. A node keeps counting as different until a newer checksum matches, even if it is down."""
         seats = self._core.raft.seats
         still = self._differing - heard if index >= self._needed else self._differing
         now = {node for node in still | differing if seats.get(node) == self._directories[node]}

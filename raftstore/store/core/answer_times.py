@@ -1,6 +1,6 @@
-"""Refuses timeouts that are too short for the network and the disks that the cluster has.
+"""Rejects timeouts that are too short for the cluster's network and disks.
 
-`cluster.conf` can only check that the values fit each other. The leader also knows how long the others take to answer.
+`cluster.conf` can only check that the values are consistent. The leader also knows how long the others take to respond.
 The logged lease is at least twice the longest election timeout, so it needs no rule of its own.
 """
 
@@ -11,15 +11,15 @@ from math import ceil
 
 from raftstore.config.tables import TimingTable
 
-TIMEOUT_ANSWERS_MIN = 5  # An election takes two answers, and the new leader's first entry a third one.
-SPREAD_ANSWERS_MIN = 2  # A candidate needs this head start, or a second one splits the votes.
-SHORT_LEASE_ANSWERS_MIN = 5  # A promise should arrive before the next pulse leaves.
+TIMEOUT_ANSWERS_MIN = 5  # An election takes two round trips, and the new leader's first entry takes a third.
+SPREAD_ANSWERS_MIN = 2  # A candidate needs this head start, or a second one splits the vote.
+SHORT_LEASE_ANSWERS_MIN = 5  # A promise should arrive before the next lease heartbeat is sent.
 
 
 def why_too_short(now: TimingTable, wanted: TimingTable, answer_ns: Mapping[str, int]) -> str | None:
-    """Return why the timeouts must not change like this, or None. `answer_ns` has a time for each voter.
+    """Return why the timeouts must not change like this, or None. `answer_ns` has each voter's response time.
 
-    Only what gets shorter is judged. So a cluster whose network has become slow can always be given more time.
+    Only reductions are checked, so a cluster whose network has become slow can always be given longer timeouts.
     """
     if not answer_ns:
         return None

@@ -1,21 +1,21 @@
-"""Puts the parts of a node together that decide something. They need no sockets, threads or files.
+"""Wires together the parts of a node that make decisions. They need no sockets, threads or files.
 
-`Core` owns the Raft node, the replica of the ownership machine, the lease, and the operations on their way. It runs on
-one event loop. Four things reach it: messages of other nodes, the news that something is on disk, operations of
-callers, and time. Each of them only notes what has happened and asks for a step. When everything that arrived together
-has been noted, one step does the work for all of it (`_run_step`):
+`Core` owns the Raft node, the replica of the ownership machine, the lease, and the operations in flight. It runs on one
+event loop and has four inputs: messages from other nodes, notifications that data is durable, callers' operations, and
+time. Each input only records what happened and requests a step. Once all inputs that arrived together are recorded, a
+single step does the work for all of them (`_run_step`):
 
-1. Do the house-keeping, if it is time: renew the lease, look for sessions that are due.
-2. If this node leads, write the operations that wait into the log.
-3. Let Raft work. It applies committed entries, which answers callers.
-4. Send the operations and reads of this node's callers to the leader.
-5. Send every message whose promise is already on disk. The others leave when the disk has it (`on_durable`).
-6. Answer the callers that have waited long enough, and set the timer for the next step.
+1. Do the housekeeping if it is due: renew the lease, and look for overdue sessions.
+2. If this node is the leader, append the pending operations to the log.
+3. Step Raft. It applies committed entries, which answers callers.
+4. Forward the operations and reads of this node's callers to the leader.
+5. Send every message whose promise is already on disk. The others are sent once it is (`on_durable`).
+6. Answer the callers that have timed out, and set the timer for the next step.
 
-If anything fails in a way that nobody expected, the node stops for good and owns nothing from then on. After a bug, no
-decision of this process can be trusted.
+On any unexpected failure, the node stops permanently and owns nothing from then on. After a bug, none of this process's
+decisions can be trusted.
 
-The simulator and the tests run this very class with their own clock, connections and disk.
+The simulator and the tests run this same class with their own clock, connections and disk.
 """
 
 from __future__ import annotations
@@ -57,20 +57,20 @@ from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.node")
 
-TICK_NS = 100_000_000  # the longest time between two rounds of house-keeping
-# House-keeping may come so much too early if a step runs anyway. Waking the process up costs more than the work.
+TICK_NS = 100_000_000  # the maximum time between two rounds of housekeeping
+# Housekeeping may run this much early if a step is running anyway. Waking the process costs more than the work.
 TICK_EARLY_NS = 55_000_000
-TIMEOUT_GRACE_MS = 150  # A caller waits so long after the deadline, because the entry that decides may still arrive.
-STAYS_MS = 5_000  # so long a session stays at a new owner if only the place of its client speaks for another one
+TIMEOUT_GRACE_MS = 150  # A caller waits this long past the deadline, because the deciding entry may still arrive.
+STAYS_MS = 5_000  # how long a session stays at a new owner if only its client's location favors another one
 INCARNATION_BITS = 62
-FIRST_MAP_VERSION_MAX = 2  # of the map with which a cluster begins
+FIRST_MAP_VERSION_MAX = 2  # of a cluster's first map
 
 
 class ReleaseTooOld(Exception):  # noqa: N818 - names what happened
-    """The next entries of the log are written for a release that knows another protocol level or entry format."""
+    """The next log entries use a protocol level or entry format that this release does not support."""
 
 
-# Reasons to stop that explain themselves, so that nobody needs a traceback.
+# Fatal errors that are self-explanatory, and so need no traceback.
 FATAL: Final[dict[type[Exception], str]] = {
     InvariantViolation: "INVARIANT_VIOLATION",
     ReplicaDiverged: "STATE_DIVERGENCE",
@@ -80,7 +80,7 @@ FATAL: Final[dict[type[Exception], str]] = {
 
 
 class Core:
-    """Everything that one node decides.
+    """All the decision logic of one node.
 
     Only the node's event loop uses it, with four exceptions. Any thread may call `owned.owns` and `may_read_now`, and
     may read `known_refusal` and `last_tick_ns`.
@@ -104,11 +104,11 @@ class Core:
     ) -> None:
         self.file_config = config  # what cluster.conf says
         self.config = config  # the same with the settings of the newest cluster map in the log
-        self.is_witness = False  # whether that map lets this node only vote, and own no sessions
-        # The nodes that begin a cluster together. In the sticky strategy each node decides alone.
+        self.is_witness = False  # whether that map makes this node a witness, which votes but owns no sessions
+        # The nodes that bootstrap a cluster together. With the sticky strategy, each node decides alone.
         self.founders = (node_id,) if config.is_sticky else config.node_ids
         self.store_id = store_id
-        # The lowest and highest protocol level that this node speaks, and each other one that is connected.
+        # The lowest and highest protocol level supported by this node and by each connected peer.
         self.levels = {node_id: (LEVEL_MIN, LEVEL_MAX)}
         self.rng = rng
         self.node_id = node_id
@@ -117,7 +117,7 @@ class Core:
         self.journal = journal
         self.observer = observer
         self.stopped: str | None = None  # why this node has stopped serving, or None while it serves
-        self.is_stopping = False  # whether callers' operations are refused because the node is about to leave
+        self.is_stopping = False  # whether callers' operations are refused because the node is shutting down
         self.why_storage_refuses: Callable[[], str | None] = lambda: None
         self.mark_replaced: Callable[[str], None] = lambda text: None  # keeps this node from starting again
         self._loop = loop
@@ -150,18 +150,18 @@ class Core:
         self.membership = Membership(self)
         self.removed_by = self.membership.removed_by
         self._followed: ClusterMap | None = None  # the cluster map whose members the links connect to
-        self._announced_cluster_id = self.known_map().cluster_id  # what this node says in its hellos
+        self._announced_cluster_id = self.known_map().cluster_id  # what this node announces in its hellos
         self._step_asked = False
         self._timer = StepTimer(loop, clock, self._step)
         self._tick_due_ns = clock.now_ns()
-        self._takes_ops = False  # whether `why_not_taken` has found since the last step that operations are taken
+        self._takes_ops = False  # whether `why_not_taken` has accepted an operation since the last step
         self.known_refusal: tuple[Reason, str] | None = None  # why every operation is refused until the next step
-        self._seen = deque([(clock.now_ns(), 0)])  # when this node had applied how much, in the last STAYS_MS
-        self.last_tick_ns = clock.now_ns()  # when the event loop last did the house-keeping
+        self._seen = deque([(clock.now_ns(), 0)])  # (time, applied index) samples from the last STAYS_MS
+        self.last_tick_ns = clock.now_ns()  # when the event loop last did the housekeeping
 
     # --- inputs ----------------------------------------------------------------------------------------------
     def start(self) -> None:
-        """Begin to work. A sticky node begins its cluster of one by itself, because nobody else can be part of it."""
+        """Start working. A sticky node bootstraps its single-node cluster itself, because no other node can join."""
         if self.config.is_sticky and not self.raft.cluster_id:
             self.membership.bootstrap("the node itself")
         if self.journal.map is not None:
@@ -169,7 +169,7 @@ class Core:
         self.ask_step()
 
     def peer_connected(self, peer_id: str, hello: Hello) -> None:
-        """Take note of a new connection, and of what the other node has said about itself."""
+        """Handle a new connection, and record what the peer reported about itself."""
         self.known_refusal = None  # This connection may be the one that was missing for a majority.
         self.levels[peer_id] = hello.level_min, hello.level_max
         self.exchange.link_up(peer_id, hello.incarnation)
@@ -178,7 +178,7 @@ class Core:
         self.ask_step()
 
     def peer_disconnected(self, peer_id: str, _reason: str) -> None:
-        """Take note that the connection to a member has ended."""
+        """Handle a peer disconnect."""
         self._takes_ops = False
         self.levels.pop(peer_id, None)
         self.exchange.link_down(peer_id)
@@ -187,9 +187,9 @@ class Core:
         self.ask_step()
 
     def receive(self, peer_id: str, payload: bytes) -> None:
-        """Take one message of a member. Call `end_of_inputs` after the last message of those that arrived together.
+        """Handle one message from a member. Call `end_of_inputs` after the last of those that arrived together.
 
-        If the bytes are no valid message, the connection is closed.
+        If the bytes are not a valid message, the connection is closed.
         """
         self._guard(self._take_message, peer_id, payload)
 
@@ -202,33 +202,34 @@ class Core:
             else:
                 self.raft.receive(peer_id, raft_messages.decode(payload))
                 if not self.raft.has_work(peer_id) and self.clock.now_ns() < self._tick_due_ns - TICK_EARLY_NS:
-                    return  # No step is needed. The answer to the message leaves with `end_of_inputs`.
+                    return  # No step is needed. `end_of_inputs` sends the response.
         except MalformedMessage as problem:
             self.observer.report("MALFORMED_MESSAGE", f"{peer_id}: {problem}")
             self._links.drop(peer_id)
         self._step_asked = True
 
     def on_durable(self, job: int) -> None:
-        """Take note that everything up to this job is on disk. This releases the messages that promise it."""
+        """Record that everything up to this job is on disk. This releases the messages that were waiting for it."""
         self.raft.on_durable(job)
         self.outbox.on_durable(job)
         self._links.flush()
         if not self._announced_cluster_id:
-            # Greet all others anew as soon as this node belongs to a cluster, because its former hellos named none.
+            # Reconnect to all peers as soon as this node belongs to a cluster, because its earlier hellos named none.
             self._announced_cluster_id = self.known_map().cluster_id
             if self._announced_cluster_id:
                 self._links.greet_again()
-        if self.raft.last_applied < self.raft.commit_index:  # A majority lacked only this node's own disk.
+        if self.raft.last_applied < self.raft.commit_index:  # Only this node's own disk was missing for a majority.
             self.ask_step()
             self.end_of_inputs()
 
     # --- the cluster map -----------------------------------------------------------------------------------------
     def known_map(self) -> KnownMap:
-        """Return what this node says about its cluster to others.
+        """Return what this node reports about its cluster to peers.
 
-        It names the cluster only when the first map is on its disk, because others rely on it from then on. A newer map
-        in its log may never come true, so that one refuses nobody. But it may have taken back somebody whom the applied
-        one lacks. If those were refused after a restart, a majority might never find together again.
+        It names the cluster only once the first map is on its disk, because peers rely on it from then on. A newer map
+        in its log may never be committed, so that map is never a reason to refuse a node. But it may have re-added a
+        member that the applied map lacks. If such members were refused after a restart, a majority might never form
+        again.
         """
         newest = self.journal.map
         applied = self.replica.machine.cluster_map
@@ -241,14 +242,14 @@ class Core:
     def _has_led(self, newest: ClusterMap) -> bool:
         """Return whether the log holds something that only a leader of this cluster can have written.
 
-        Until then it ends with the first map, which `recover` gives the version 2 (raftstore/store/founding.py).
+        Until then it ends with the first map, which `recover` gives version 2 (raftstore/store/founding.py).
         """
         journal = self.journal
         ends_with_map = journal.base_index < journal.map_index == journal.last_index
         return not (ends_with_map and newest.version <= FIRST_MAP_VERSION_MAX)
 
     def _use_settings(self, cluster_map: ClusterMap | None) -> RaftTiming:
-        """Go by the settings of the newest cluster map in the log, in place of those in cluster.conf."""
+        """Use the settings of the newest cluster map in the log instead of those in cluster.conf."""
         member = None if cluster_map is None else cluster_map.member(self.node_id)
         self.is_witness = member is not None and not member.owns
         if cluster_map is not None:
@@ -256,10 +257,10 @@ class Core:
         return raft_timing(self.config, self.file_config)
 
     def _follow_members(self, cluster_map: ClusterMap) -> None:
-        """Connect to exactly the members of this map, unless a newer one is followed already.
+        """Connect to exactly the members of this map, unless a newer map is already being followed.
 
-        Each member is tried at its address in the map first, and then at the one in cluster.conf. So a site whose
-        addresses have all changed comes up with an edited file.
+        Each member is tried at its address in the map first, and then at the one in cluster.conf. A site whose
+        addresses have all changed can thus be brought up by editing the file.
         """
         if self._followed is not None and self._followed.version > cluster_map.version:
             return
@@ -273,15 +274,15 @@ class Core:
 
     # --- the step ------------------------------------------------------------------------------------------------
     def ask_step(self) -> None:
-        """Run one step soon, after the inputs that are being delivered now."""
+        """Schedule one step, to run after the inputs that are currently being delivered."""
         if not self._step_asked and self.stopped is None:
             self._step_asked = True
             self._loop.call_soon(self.end_of_inputs)
 
     def end_of_inputs(self) -> None:
-        """Take note that all inputs of a group have been delivered, and run the step that they asked for.
+        """Mark the end of a group of inputs, and run the step that they requested.
 
-        Running it now saves one turn of the event loop.
+        Running it now saves one iteration of the event loop.
         """
         if self._step_asked:
             self._step()
@@ -289,7 +290,7 @@ class Core:
             self._guard(self._send_out)
 
     def speak(self, work: Callable[[], None]) -> None:
-        """Do something that sends messages outside of a step. If the node has stopped, it says nothing any more."""
+        """Run `work` outside a step and send its messages. Does nothing once the node has stopped."""
         self._guard(work)
         self._guard(self._send_out)
 
@@ -300,12 +301,12 @@ class Core:
         self._guard(self._run_step)
 
     def _guard(self, work: Callable[..., None], *args: object) -> None:
-        """Do a part of the node's work, unless it has stopped. If the work fails, the node stops for good."""
+        """Run `work` unless the node has stopped. If it raises, the node stops permanently."""
         if self.stopped is not None:
             return
         try:
             work(*args)
-        except Exception as problem:  # After a bug nothing here can be trusted, so the node must not go on.
+        except Exception as problem:  # After a bug nothing here can be trusted, so the node must stop.
             known = [name for kind, name in FATAL.items() if isinstance(problem, kind)]
             self.fail(known[0] if known else "INTERNAL_ERROR", str(problem) or repr(problem))
             if not known:
@@ -326,7 +327,7 @@ class Core:
         self.exchange.follow_leader(now)
         if self.short_lease.early_ends.withdrawals:
             self.short_lease.early_ends.propose()
-        if self._propose():  # Applying entries has made room for new ones, or `follow_leader` has queued some again.
+        if self._propose():  # Applying entries has made room for new ones, or `follow_leader` has requeued some.
             self.raft.step()
         self.exchange.forward()
         self.exchange.ask_reads()
@@ -335,7 +336,7 @@ class Core:
         self._set_timer(now)
 
     def _propose(self) -> bool:
-        """Write the operations that wait into the log, if this node leads. Returns whether there is a new entry."""
+        """Append the pending operations to the log if this node is the leader. Returns whether an entry was added."""
         waits = self.proposals.unsent_count > 0 or self.leader.forwarded or not self.cluster_clock.is_live
         return waits and self.leader.propose()
 
@@ -344,15 +345,15 @@ class Core:
         self._links.flush()
 
     def _before_applying(self) -> None:
-        """Stop if this release cannot read the next entries. Otherwise send what is ready, because they take a while.
+        """Stop if this release cannot read the next entries. Otherwise send what is ready, since applying is slow.
 
-        So the disk and the other nodes can work at the same time. The others may then hear of a commit before this node
-        has applied the entry. A read here would not show it yet, so this leader must not answer reads alone until it
+        This lets the disk and the other nodes work in parallel. The others may then learn of a commit before this node
+        has applied the entry. A local read would not reflect it yet, so this leader must not serve lease reads until it
         has.
         """
         self._check_next_entries()
         if self.outbox.has_work:
-            self.raft.read_lease_until_ns = 0  # The next step takes the lease again when the entry is applied.
+            self.raft.read_lease_until_ns = 0  # The next step reacquires the lease once the entry is applied.
             self._send_out()
 
     def _check_next_entries(self) -> None:
@@ -377,7 +378,7 @@ class Core:
 
     def _set_timer(self, now: int) -> None:
         due = min(self.raft.next_deadline_ns(), self._tick_due_ns)
-        # The other times are None if nothing waits for them.
+        # The other times are None if nothing is pending.
         if self.lease.is_frequent:
             due = min(due, self.lease.next_renewal_ns() or due)
         if self.leader.gathers_until_ns > now:
@@ -385,8 +386,8 @@ class Core:
         self._timer.set(min(due, self.proposals.next_timeout_ns() or due, self.exchange.resend_at_ns or due))
 
     def _tick(self, now: int) -> None:
-        # The application must hear at once when the lease ends, and the cluster when that of another node does. So the
-        # next round comes at that time at the latest.
+        # The application must be notified immediately when this node's lease expires, and the cluster when another
+        # node's does. The next tick therefore comes no later than that.
         lapses = [self.owned.lease_until_ns, *self.leader.lapses_ns(now)]
         self._tick_due_ns = min([now + TICK_NS, *(lapse for lapse in lapses if lapse > now)])
         self.last_tick_ns = now
@@ -408,35 +409,36 @@ class Core:
             self.replica.finish(ticket, Answer(True, Reason.REQUEST_EXPIRED), now, waits=False)
 
     def _time_out_callers(self, now: int) -> None:
-        """Answer the callers that have waited long enough."""
+        """Answer the callers that have timed out."""
         for ticket, answer in self.proposals.timed_out(now, self.replica.machine.clock_ms):
             self.replica.finish(ticket, answer, now)
 
     # --- callers -------------------------------------------------------------------------------------------------
     def why_refused(self) -> Unavailable | None:
-        """Return why this node takes no operation right now, or None. What it refuses has no effect, now or later."""
+        """Return why this node accepts no operations right now, or None. A refused operation never has any effect."""
         return why_refused(self)
 
     def why_not_taken(self) -> Unavailable | None:
-        """Return why one more operation would be refused, or None. Ask this before each operation.
+        """Return why one more operation would be refused, or None. Call this before each operation.
 
-        It is quick, because it looks at all the reasons only once between two steps.
+        It is fast, because it runs the full set of checks only once between two steps.
         """
         if self._takes_ops and not self.proposals.is_full:
             return None
         refusal = self.why_refused()
         self._takes_ops = refusal is None
         if refusal is not None and refusal.reason is Reason.NO_QUORUM:
-            # Only a message of another node can end this, and a step follows each such message. Until then callers'
-            # threads can refuse by themselves, so that they do not fill the event loop with vain attempts.
+            # Only a message from another node can change this, and a step follows each such message. Until then,
+            # callers' threads can refuse operations themselves, so that they do not flood the event loop with futile
+            # attempts.
             self.known_refusal = (refusal.reason, refusal.detail)
         return refusal
 
     def submit(self, ticket: Ticket) -> int:
-        """Propose an operation and return its number. The ticket gets the answer, once.
+        """Propose an operation and return its sequence number. The ticket is answered exactly once.
 
-        Ask `why_not_taken` before you submit an operation of a caller. The node's own operations, such as the renewal
-        of its lease, need no such question.
+        Call `why_not_taken` before submitting a caller's operation. The node's own operations, such as lease renewals,
+        skip that check.
 
         An operation of a protocol level that the cluster does not use yet is refused here, and gets the number 0.
         """
@@ -450,8 +452,8 @@ class Core:
         now = self.clock.now_ns()
         request.gives_up = request.gives_up and not self.replica.will_refuse(request)
         if request.gives_up and request.session_id is not None:
-            # This node must stop acting before anybody can learn of the operation, because another node may act as soon
-            # as it is committed.
+            # This node must stop acting before any other node can learn of the operation, because another node may act
+            # as soon as it is committed.
             ticket.epoch = self.owned.epoch_held(request.session_id)
             self.owned.begin_giving_up(request.session_id)
         elif request.op is ops.move_in_bulk:
@@ -468,13 +470,13 @@ class Core:
         return ticket.seq
 
     def may_read_now(self) -> bool:
-        """Return whether a local read is linearizable now, without asking others. Any thread may call this."""
+        """Return whether a local read is linearizable now, without contacting peers. Any thread may call this."""
         return self.stopped is None and self.agreement.is_reached and self.raft.holds_read_lease()
 
     def read(self, waiter: Waiter) -> Unavailable | None:
-        """Call `waiter(True)` when this replica can be read, or `waiter(False)` if the leader did not confirm that.
+        """Call `waiter(True)` when this replica can be read, or `waiter(False)` if the leader did not confirm the read.
 
-        If there is nobody to ask, this returns the reason, and `waiter` is never called.
+        If there is no leader to ask, this returns the reason, and `waiter` is never called.
         """
         refusal = why_unread(self)
         if refusal is None:
@@ -483,7 +485,7 @@ class Core:
         return refusal
 
     def stays_ms(self, record: SessionRecord) -> int:
-        """Return how many of its first STAYS_MS the session still has at its owner. It is 0 if it came before."""
+        """Return how much of its first STAYS_MS at its owner the session has left, or 0 if it arrived earlier."""
         for seen_ns, index in self._seen:
             if index >= record.owned_since:
                 return max(0, STAYS_MS - (self.clock.now_ns() - seen_ns) // 1_000_000)
@@ -491,7 +493,7 @@ class Core:
 
     # --- the end -------------------------------------------------------------------------------------------------
     def superseded(self) -> None:
-        """Stop for good, because a newer process has joined as this node."""
+        """Stop permanently, because a newer process has joined as this node."""
         self.fail(
             "NODE_FENCED",
             f"another process has joined as {self.node_id}, and only one may run under this id; find it, and make sure "
@@ -499,14 +501,14 @@ class Core:
         )
 
     def forgotten(self) -> None:
-        """Stop for good, because this node was removed, and the cluster has forgotten what this process has asked."""
+        """Stop permanently, because this node was removed and the cluster has forgotten this process's operations."""
         self.fail("NODE_REMOVED", f"{self.node_id} was removed from the cluster; if it is a member again, restart it")
 
     def replaced_by(self, peer_id: str) -> None:
-        """Stop for good, also after a restart, because that node belongs to a successor of this cluster that has led.
+        """Stop permanently, even across restarts, because the peer belongs to a successor that has had a leader.
 
-        Both clusters would give out the same sessions. To stop grants nothing, so it is safe at any moment. The node
-        says no goodbye, so its former peers cannot take its sessions over before its lease has ended.
+        Both clusters would hand out the same sessions. Stopping grants nothing, so it is safe at any time. The node
+        does not propose `leave`, so its old peers cannot take over its sessions before its lease has expired.
         """
         news = f"{peer_id} belongs to a cluster that `raftstore recover` or `snapshot restore` has made from this one"
         directory = str(self.file_config.node(self.node_id).data_dir)
@@ -515,15 +517,16 @@ class Core:
         self.fail(replaced_mark.CLUSTER_REPLACED, detail)
 
     def upgrade_needed(self, detail: str) -> None:
-        """Stop for good if this node belongs to no cluster, because the one that it has met cannot take it.
+        """Stop permanently if this node belongs to no cluster, because the cluster that it found cannot accept it.
 
-        A node that belongs to a cluster goes on. One forgotten node of an old release must not stop that cluster.
+        A node that belongs to a cluster keeps running, because one forgotten node of an old release must not stop that
+        cluster.
         """
         if not self.raft.cluster_id:
             self.fail("UPGRADE_NEEDED", detail)
 
     def fail(self, reason: str, detail: str) -> None:
-        """Stop serving for good. From now on this node owns nothing, promises nothing and answers nobody."""
+        """Stop serving permanently. From now on this node owns nothing, promises nothing and responds to nothing."""
         if self.stopped is not None:
             return
         self.observer.fenced(self.owned.fence(), reason)
@@ -531,20 +534,20 @@ class Core:
         self.observer.failed_for_good(reason, detail)
 
     def forget_after_fork(self) -> None:
-        """Do nothing any more, because this is a copy in a forked child. It owns nothing, and nobody is told."""
+        """Disable this copy of the node in a forked child. It owns nothing, and no callbacks run."""
         self.owned.forget_after_fork()
         self.stopped = "the node runs in the process from which this one was forked, so ask it there"
         self._takes_ops = False
         self.known_refusal = None
 
     def stop_taking(self) -> None:
-        """Refuse callers' operations from now on, because the node is about to leave."""
+        """Refuse callers' operations from now on, because the node is shutting down."""
         self.is_stopping = True
         self._takes_ops = False
         self.known_refusal = None
 
     def close(self, why: str) -> None:
-        """Run no more steps, own nothing, and answer every caller that still waits.
+        """Run no more steps, own nothing, and answer every caller that is still waiting.
 
         An operation that was never sent has no effect. For the others the outcome is unknown.
         """
@@ -559,7 +562,7 @@ class Core:
 
 
 def addresses_of(peer_id: str, *texts: str) -> tuple[Address, ...]:
-    """Return the addresses of a peer, each of them once. A text that is no address is logged and left out."""
+    """Return a peer's addresses without duplicates. Invalid addresses are logged and skipped."""
     found: dict[Address, None] = {}
     for text in texts:
         try:

@@ -1,20 +1,22 @@
-"""What a node does while it leads: it writes everybody's operations into the log, and keeps the machine in order.
+"""The leader's duties: it appends all nodes' operations to the log, and keeps the state machine tidy.
 
-Each node sends its operations in packed groups. The leader joins the groups that wait into one batch, which becomes one
-entry of the log. It does not open the groups, except to check their outline. Only a few entries may be on their way at
-a time, and operations gather in the meantime. So a busy cluster writes large entries, and a lone operation leaves at
-once. Only frequent renewals wait for each other a moment, so that an idle cluster writes one entry for all.
+Each node sends its operations in packed groups. The leader joins the pending groups into one batch, which becomes one
+log entry. It does not unpack the groups, except to check their structure. Only a few entries may be in flight at a
+time, and operations accumulate in the meantime. A busy cluster therefore writes large entries, while a lone operation
+is proposed immediately. Only frequent renewals briefly wait for each other, so that an idle cluster writes one entry
+for all of them.
 
-The leader stamps each entry with cluster time. This is the only way in which cluster time moves on, and all replicas
-decide by this stamp instead of their own clocks.
+The leader stamps each entry with cluster time. This is the only way that cluster time advances, and all replicas decide
+by this stamp instead of their own clocks.
 
-A leader may not know the cluster time, because its process has not applied an entry of its own lifetime yet. That is so
-after a stop of the whole cluster. It then begins with a **resume batch**. When the machine applies it, every lease that
-had not ended starts again in full. So a process that lived through the stop cannot lose its sessions while it still
-acts for them, although nobody has counted the time. See docs/never-two.md.
+A leader may not know the cluster time, because its process has not yet applied an entry that was created during its own
+lifetime. That is the case after the whole cluster was down. It then starts with a **resume batch**. When the machine
+applies it, every unexpired lease restarts at its full length. A process that survived the outage thus cannot lose its
+sessions while it is still acting for them, even though no clock measured the outage. See docs/never-two.md.
 
-The leader also proposes what no caller asks for: a sweep of sessions that are due. When the lease of a node ends, it
-proposes a sweep even if no session is due. That entry brings its time to all nodes, and by it they notice the loss.
+The leader also proposes an operation that no caller asks for: a sweep of overdue sessions. When a node's lease expires,
+it proposes a sweep even if no session is due. That entry carries its timestamp to all nodes, which is how they notice
+the loss.
 """
 
 from __future__ import annotations
@@ -31,17 +33,17 @@ from raftstore.store.ownership.nodes import removable
 from raftstore.store.ownership.records import acts_until_ms, is_lost
 from raftstore.store.raft.seams import LEADER
 
-ENTRIES_IN_FLIGHT_MAX = 4  # With so many entries on their way, operations gather for the next one.
-FORWARDED_GROUPS_MAX = 64  # how many groups of other nodes may wait here. Further ones must be sent again later.
+ENTRIES_IN_FLIGHT_MAX = 4  # With this many entries in flight, operations accumulate for the next one.
+FORWARDED_GROUPS_MAX = 64  # how many groups from other nodes may be queued here. Further ones must be resent later.
 RENEWALS_GATHER_MS = 10  # how long frequent renewals wait for those of the other nodes
-FORGET_AFTER_MS = 10_000  # A follower looks so far back at what was due. If it begins to lead, it knows all the rest.
-GROUP_HEADER_BYTES = 128  # the most that a group takes besides its operations, or a batch besides its groups
+FORGET_AFTER_MS = 10_000  # A follower drops what was due longer ago than this. If it is elected, it knows the rest.
+GROUP_HEADER_BYTES = 128  # the maximum overhead of a group beyond its operations, or of a batch beyond its groups
 
 
 class LeaderDuties:
-    """Makes batches of operations, resumes cluster time, and sweeps.
+    """Batches operations, resumes cluster time, and sweeps.
 
-    Every node has one, and it does nothing while the node does not lead. Only the node's event loop uses it.
+    Every node has one, but it does nothing unless the node is the leader. Only the node's event loop uses it.
     """
 
     def __init__(self, core: AnyCore) -> None:
@@ -50,18 +52,18 @@ class LeaderDuties:
         self._cluster_clock = core.cluster_clock
         self._raft = core.raft
         self._replica = core.replica
-        self.forwarded: deque[tuple[bytes, int, str]] = deque()  # a group, how many operations it has, who sent it
+        self.forwarded: deque[tuple[bytes, int, str]] = deque()  # (group, number of operations, sender)
         self._resume_term = 0  # the term in which this node has proposed a resume batch
-        self._sweep: Ticket | None = None  # the last one. The next may begin when it is answered.
-        self.gathers_until_ns = 0  # when renewals stop waiting for others, or 0 if none wait
+        self._sweep: Ticket | None = None  # the latest sweep. The next may start once it is answered.
+        self.gathers_until_ns = 0  # when renewals stop waiting for others, or 0 if none are waiting
         self.batches = 0
         self.batched_ops = 0
 
     # --- ops of other nodes --------------------------------------------------------------------------------
     def accept_forwarded(self, group: bytes, node_id: str, incarnation: int) -> bool:
-        """Take a group of operations that another node has sent. Returns False if the sender must try again later.
+        """Accept a group of operations from another node. Returns False if the sender must retry later.
 
-        Only the outline and the sender are checked here. Every replica checks the operations when it applies them.
+        Only the structure and the sender are checked here. Every replica checks the operations when it applies them.
         """
         if (
             not self._raft.is_leader_ready
@@ -78,10 +80,10 @@ class LeaderDuties:
 
     # --- batches ---------------------------------------------------------------------------------------------
     def propose(self) -> bool:
-        """Propose what waits, unless too many entries are on their way. Returns whether there is a new entry."""
+        """Propose what is pending, unless too many entries are in flight. Returns whether an entry was added."""
         raft = self._raft
         if raft.role != LEADER:
-            self.forwarded.clear()  # Their senders will hear of the new leader and send them again.
+            self.forwarded.clear()  # Their senders will learn of the new leader and resend them.
             return False
         if not raft.takes_proposals:
             return False
@@ -99,14 +101,14 @@ class LeaderDuties:
             if index is None:
                 break
             for sender in senders:
-                raft.want_commit(sender, index)  # Its callers wait, so it must hear of the commit at once.
+                raft.want_commit(sender, index)  # Its callers are waiting, so it must learn of the commit promptly.
             self.batches += 1
             self.batched_ops += ops
             proposed = True
         return proposed
 
     def _awaits_renewals(self) -> bool:
-        """Return whether nothing but frequent renewals waits, and more of them are about to come."""
+        """Return whether only frequent renewals are pending, and more of them are expected shortly."""
         core = self._core
         machine = self._replica.machine
         waiting = len(self.forwarded) + core.proposals.unsent_count
@@ -121,7 +123,7 @@ class LeaderDuties:
         return waiting < holders and now_ns < self.gathers_until_ns
 
     def stamp_ms(self) -> int:
-        """Return the cluster time for the next entry. It never goes back."""
+        """Return the cluster time for the next entry. It never goes backward."""
         return max(self._replica.machine.clock_ms, self._cluster_clock.now_ms())
 
     def _gather(self) -> tuple[list[bytes], int, list[str]]:
@@ -135,7 +137,7 @@ class LeaderDuties:
         room -= len(own)
         while self.forwarded and (total < ops_max or not senders):
             group, ops, sender = self.forwarded[0]
-            if len(group) > limits.entry_bytes_max:  # The limit was lowered since, so the group must be divided.
+            if len(group) > limits.entry_bytes_max:  # The limit has since been lowered, so the group must be split.
                 self.forwarded.popleft()
                 self._core.exchange.send(sender, {"type": "forward_refused"})
                 continue
@@ -151,10 +153,10 @@ class LeaderDuties:
         return groups, total, senders
 
     def _resume(self) -> bool:
-        """Propose the resume batch, with which cluster time goes on. Returns whether that was done now.
+        """Propose the resume batch, which restarts cluster time. Returns whether this call proposed it.
 
-        If a voter of this leader has lived through the time without a leader, it knows the cluster time and has told it
-        with its vote. Otherwise the whole cluster had stopped, and the wall clock says how far cluster time jumps.
+        If one of this leader's voters stayed up through the leaderless period, it knows the cluster time and sent it
+        with its vote. Otherwise the whole cluster was down, and the wall clock determines how far cluster time jumps.
         """
         raft = self._raft
         machine = self._replica.machine
@@ -174,7 +176,7 @@ class LeaderDuties:
                 f"{machine.clock_ms} ms, so that cannot be true; it was ignored; check the memory of the other nodes",
             )
             voter_time_ms = 0
-        # The jump covers all the time since the last entry. What this node's own clock has counted since is part of it.
+        # The jump covers all the time since the last entry, including what this node's own clock has counted.
         stamp_ms = machine.clock_ms if jump_ms else max(self.stamp_ms(), voter_time_ms)
         batch = join_batch(stamp_ms, self._clock.wall_ms(), jump_ms, [])
         if raft.propose(batch) is None:
@@ -182,19 +184,19 @@ class LeaderDuties:
         self._resume_term = raft.term
         return True
 
-    # --- house-keeping -----------------------------------------------------------------------------------------
+    # --- housekeeping ------------------------------------------------------------------------------------------
     def lapses_ns(self, now_ns: int) -> list[int]:
-        """Return when the leases of all nodes end, by this node's clock. Only a leader has to act at these times."""
+        """Return when each node's lease expires, by this node's clock. Only a leader has to act at these times."""
         now_ms = self._cluster_clock.at_ms(now_ns)
         nodes = self._replica.machine.nodes.values() if self._raft.is_leader_ready else ()
         return [now_ns + (acts_until_ms(node) - now_ms) * 1_000_000 for node in nodes]
 
     def tick(self) -> None:
-        """Propose a sweep if sessions are due, if a lease has ended, or if a removed node can be forgotten."""
+        """Propose a sweep if sessions are due, if a lease has expired, or if a removed node can be forgotten."""
         raft = self._raft
         replica = self._replica
         if not raft.is_leader_ready or not replica.is_joined or not self._cluster_clock.is_live:
-            # The index of a follower must forget, too, or it would keep the id of every session that there ever was.
+            # A follower's index must be pruned too, or it would keep the id of every session that ever existed.
             replica.due.due(replica.machine.clock_ms - FORGET_AFTER_MS, ops.SWEEP_MAX)
             return
         if self._sweep is None or self._sweep.answer is not None:

@@ -1,21 +1,21 @@
-"""Decides when a leader hands the leadership over by itself, and to whom.
+"""Decides when a leader transfers leadership automatically, and to which node.
 
 A node renews its lease only over its direct connection to the leader. So if the link between two gateways fails, the
-one that leads keeps its lease, and the other one loses it. In the mode `floating` these rules make sure that the
-survivor is the gateway that should serve. The *holder* is the owner of the virtual IP.
+leader keeps its lease and the other gateway loses its own. In `floating` mode, these rules make sure that the survivor
+is the gateway that should serve. The *holder* is the owner of the virtual IP.
 
-1. **Step aside.** A witness, or a node that withholds its lease, hands over at once, because only a node that has
+1. **Step aside.** A witness, or a node that withholds its lease, hands over immediately, because only a node that has
    joined can end expired sessions and leases. This is the only rule in a cluster without a virtual IP.
-2. **Follow.** The leader hands over to the holder once a move has finished. If the leadership has left a holder, an
-   operator or a failure has caused that, so it returns only after a pause.
+2. **Follow.** The leader hands over to the holder once a move has finished. If leadership has moved away from a holder,
+   an operator or a failure caused that, so it returns only after a delay.
 3. **Rescue.** If the leader has withdrawn from the holder's short lease and no majority follows, the holder is alive
-   behind a broken link. The leader hands over to a voter that still hears it. A witness then passes the leadership on
+   behind a broken link. The leader hands over to a voter that can still reach it. A witness then passes leadership on
    to the holder.
-4. **Yield.** A leader that is fitter than the holder neither follows nor rescues it. A holder that leads hands over if
-   it cannot reach a fitter gateway, which could otherwise never get a lease.
+4. **Yield.** A leader that is fitter than the holder neither follows nor rescues it. A holder that is the leader hands
+   over if it cannot reach a fitter gateway, which could otherwise never get a lease.
 
 These rules only start ordinary leadership transfers, and Raft is safe under any leader. They neither grant nor end a
-lease, so they cannot make two owners. They use no message of their own, so they work beside earlier releases.
+lease, so they cannot create two owners. They add no messages, so they work alongside earlier releases.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftstore.node")
 
 SECOND_NS = 1_000_000_000
-SETTLE_NS = 3 * SECOND_NS  # how long the holder must have owned all sessions before the leadership follows it
+SETTLE_NS = 3 * SECOND_NS  # how long the holder must have owned all sessions before leadership follows it
 REST_NS = 30 * SECOND_NS  # the same after a change of leader, or while other nodes still own sessions
 WITNESS_WAIT_NS = 3 * SECOND_NS  # how long a witness keeps leading while the node that it prefers catches up
 BACKOFF_MIN_NS = 10 * SECOND_NS
@@ -43,7 +43,7 @@ BACKOFF_MAX_NS = 320 * SECOND_NS
 
 
 class TransferBackoff:
-    """Doubles the pause after each attempt. It starts over when no attempt was needed for the longest pause."""
+    """Doubles the delay after each attempt, and resets it once no attempt was needed for the maximum delay."""
 
     def __init__(self, now_ns: int) -> None:
         self.due_ns = now_ns
@@ -71,7 +71,7 @@ class Leadership:
         self._follow_at_ns = now_ns
         self._follow_backoff = TransferBackoff(now_ns)
         self._yield_backoff = TransferBackoff(now_ns)
-        self._withdrawn_since_ns: int | None = None  # since when this node has withdrawn from the holder's lease
+        self._withdrawn_since_ns: int | None = None  # when this node withdrew from the holder's lease
         self._rescue_due_ns = now_ns
 
     def tick(self, now_ns: int) -> None:
@@ -127,13 +127,13 @@ class Leadership:
         return machine.nodes.get(address.owner)
 
     def _note_move(self, now_ns: int, *, is_new_holder: bool) -> None:
-        """Wait for the move to settle. A new holder also ends the pause after a change of leader."""
+        """Wait for the move to settle. A new holder also ends the delay after a change of leader."""
         settled_ns = now_ns + SETTLE_NS
         self._follow_at_ns = settled_ns if is_new_holder else max(self._follow_at_ns, settled_ns)
 
     # --- the rules ---------------------------------------------------------------------------------------------
     def _targets_for_witness(self, cluster_map: ClusterMap, holder: NodeRecord | None, now_ns: int) -> list[str]:
-        """Return who should lead in place of this witness, the best first. It is nobody while the best catches up.
+        """Return the transfer targets for this witness, best first. The list is empty while the best one catches up.
 
         The previous leader comes last, because it has either failed or wanted to hand over.
         """
@@ -164,7 +164,7 @@ class Leadership:
             self._follow_backoff.note_attempt(now_ns)
 
     def _rescue(self, cluster_map: ClusterMap, holder: NodeRecord, now_ns: int) -> None:
-        """Hand over to a voter that hears the holder. The holder's logged lease bounds the attempts."""
+        """Hand over to a voter that can reach the holder. The holder's logged lease bounds the attempts."""
         core = self._core
         timing = core.raft.timing
         if self._withdrawn_since_ns is None or now_ns < self._rescue_due_ns:
@@ -211,7 +211,7 @@ class Leadership:
         return next((target for target in targets if self._core.raft.transfer_leadership(target)), None)
 
     def _caught_up(self) -> set[str]:
-        """Return the nodes that could take over at once. Nothing commits during a transfer, so no other is asked."""
+        """Return the nodes that could take over right away. Nothing commits during a transfer, so only they qualify."""
         return {node_id for node_id, _ in self._core.raft.caught_up()}
 
     def _ready_owners(self, cluster_map: ClusterMap) -> list[str]:
@@ -219,7 +219,7 @@ class Leadership:
         return [owner for owner in _voting_owners(cluster_map) if owner in caught_up]
 
     def _lease_left_ms(self, node_id: str) -> int:
-        """Return for how long the node's logged lease still runs, or 0."""
+        """Return the time remaining on the node's logged lease, or 0."""
         core = self._core
         return may_act_ms(core.replica.machine.nodes.get(node_id), core.cluster_clock.now_ms())
 

@@ -1,39 +1,39 @@
-"""Knows for which sessions this node may act, and until when. "Never two owners" rests on this file.
+"""Tracks which sessions this node may act for, and until when. "Never two owners" depends on this file.
 
-Before each packet the application asks `Owned.owns`, which answers from memory. The answer is yes only if two things
-are true. The session is on this node's list, and this node's lease still runs by this node's own clock. A session gets
-onto the list only when this process has asked for the binding, its own replica has applied the binding, and the caller
-is told in that moment. If the caller had given up by then, the application must confirm the binding first (see
-replica.py). Every doubt removes the session from the list. It comes back only while the state shows that very binding,
-and the application is told again (`Replica.end_giving_up`, and raftstore/store/node/comeback.py).
+Before each packet, the application calls `Owned.owns`, which answers from memory. The answer is yes only if the session
+is on this node's list and this node's lease is still valid by its own clock. A session is added to the list only when
+this process requested the binding, its own replica has applied the binding, and the caller is notified at that same
+moment. If the caller has given up by then, the application must confirm the binding first (see replica.py). Any doubt
+removes the session from the list. It is added back only while the state still shows that same binding, and the
+application is notified again (`Replica.end_giving_up`, and raftstore/store/node/comeback.py).
 
-While the answer is yes, nobody else can own the session. Somebody else could get it in three ways:
+While the answer is yes, no one else can own the session. There are three ways for someone else to get it:
 
 - **Another node gets it by a transfer.** Only the owner can freeze a session for a transfer. This node takes the
-  session off its list before it proposes the freeze, so no clock matters.
-- **Another node takes it over.** The machine allows that only after this node's lease has ended, and this node has
-  stopped by then, because both measure the same lease differently. This node counts from before it sent the renewal,
-  and subtracts the largest possible clock drift. The machine counts from the time of the log entry that holds the
-  renewal, which is later, and adds the drift.
-- **A new process of this node binds it.** The machine refuses that until the lease of the older process has ended,
+  session off its list before it proposes the freeze, so clocks play no role.
+- **Another node takes it over.** The machine allows that only after this node's lease has expired. This node has
+  stopped by then, because the two measure the same lease differently. This node counts from before it sent the renewal,
+  and subtracts the maximum clock drift. The machine counts from the timestamp of the log entry that holds the renewal,
+  which is later, and adds the drift.
+- **A new process of this node binds it.** The machine refuses that until the older process's lease has expired,
   measured in the same way.
 
-A lease that has ended can be renewed, and others may have taken sessions over in the meantime. These sessions do not
-come back to the list. The renewal counts here only when this replica applies it. By then the replica has applied every
-takeover that stands before it in the log, and each of them has removed its session from the list. Later takeovers must
-wait until the new lease has ended.
+An expired lease can be renewed, and other nodes may have taken sessions over in the meantime. Those sessions do not
+return to the list. The renewal takes effect here only when this replica applies it. By then the replica has applied
+every takeover that precedes it in the log, and each of them has removed its session from the list. Later takeovers must
+wait until the new lease has expired.
 
-With `timing.short_lease_ms` the node also stops when its short lease ends, and the machine can then end the logged
+With `timing.short_lease_ms` the node also stops when its short lease expires, and the machine can then end the logged
 lease early. short_lease.py explains why this node has stopped by then.
 
-**No silent gap.** A session for which `owns` may have said no leaves the list before the answer can become yes again,
-and the application is told. That holds when the lease or the event loop comes back (`LeaseKeeper._extend`), and when a
-renewal of the time to live arrives late (`Owned.renew`).
+**No silent gap.** A session for which `owns` may have returned False leaves the list before the answer can become True
+again, and the application is notified. This holds when the lease or the event loop recovers (`LeaseKeeper._extend`),
+and when a TTL renewal arrives late (`Owned.renew`).
 
-A process that leaves stops acting first and says so afterwards. Then nobody has to wait for its lease.
+A process that leaves stops acting first and announces it afterwards, so no node has to wait for its lease.
 
-`LeaseKeeper` gets the lease and renews it. `ClusterClock` estimates cluster time, in which the machine measures leases
-and times to live.
+`LeaseKeeper` acquires and renews the lease. `ClusterClock` estimates cluster time, in which the machine measures leases
+and TTLs.
 """
 
 from __future__ import annotations
@@ -50,52 +50,52 @@ from raftstore.types import Reason
 if TYPE_CHECKING:
     from raftstore.store.core.core import Core
 
-# Compiled code accepts nothing but a `Core` for an argument of that type. Tests of single parts have something smaller.
+# Compiled code accepts only a real `Core` for an argument of that type, but unit tests pass a smaller stand-in.
 AnyCore: TypeAlias = "Core | Any"
 
 EPOCH_BITS: Final = 64  # more than any epoch has
 EPOCH_MASK: Final = (1 << EPOCH_BITS) - 1
-AFTER_ALL_NS = 1 << 100  # later than any lease and any TTL can end
+AFTER_ALL_NS = 1 << 100  # later than any lease or TTL can expire
 
 LEASE_LAPSED = "LEASE_LAPSED"
 LOOP_STALLED = "LOOP_STALLED"
-OWN_TIMEOUT_MS = 2_000  # for what the node itself proposes, however short `timing.op_timeout_ms` is for callers
-REFUSED_MAX = 5  # how often a node that is refused a lease asks again in the time that a lease lasts
+OWN_TIMEOUT_MS = 2_000  # for the node's own proposals, however short `timing.op_timeout_ms` is for callers
+REFUSED_MAX = 5  # how many times per lease duration a node retries after it is refused a lease
 
 
 class ClusterClock:
-    """Estimates cluster time in milliseconds, with this node's monotonic clock.
+    """Estimates cluster time in milliseconds, using this node's monotonic clock.
 
-    Cluster time moves on only when a leader writes it into an entry of the log. When a node applies an entry, it notes
-    the entry's time and a time of its own clock at which it had the entry. That is its anchor, from which it counts on.
-    The leader wrote the time before this node had the entry, so the estimate is never ahead of cluster time by more
-    than the drift of the clocks. A new leader continues from its estimate.
+    Cluster time advances only when a leader writes it into a log entry. When a node applies an entry, it records the
+    entry's timestamp together with a local time at which it already had the entry. That pair is its anchor, from which
+    it extrapolates. The leader wrote the timestamp before this node had the entry, so the estimate is never ahead of
+    cluster time by more than the clock drift. A new leader continues from its own estimate.
 
-    A follower takes a new anchor with each entry, so that the drift does not add up. A leader keeps the anchor that it
-    has. If it took anchors from its own entries, cluster time would lose the latency of a commit each time.
+    A follower takes a new anchor with each entry, so that the drift does not accumulate. A leader keeps its existing
+    anchor. If it took anchors from its own entries, cluster time would lose one commit latency each time.
     """
 
     def __init__(self, clock: Clock, cluster_ms: int = 0) -> None:
         self._clock = clock
         self.anchor(cluster_ms)
-        # Whether this node knows cluster time from an entry that was made during its own lifetime. Before that it may
-        # know only an old entry, and nobody can say how long ago that was made.
+        # Whether this node knows cluster time from an entry that was created during its own lifetime. Until then it may
+        # know only an old entry, whose age is unknown.
         self.is_live = False
 
     def anchor(self, cluster_ms: int, had_ns: int | None = None) -> None:
-        """Count on from `cluster_ms`, the time of the entry that was just applied. This node had it at `had_ns`.
+        """Extrapolate from `cluster_ms`, the time of the entry that was just applied. This node had it at `had_ns`.
 
-        Without `had_ns` that is now. It must never be a time at which the entry did not exist yet.
+        `had_ns` defaults to now. It must never be earlier than the creation of the entry.
         """
         self._anchor_ms = cluster_ms
         self._anchor_ns = self._clock.now_ns() if had_ns is None else had_ns
 
     def witnessed_ms(self) -> int | None:
-        """Return the cluster time that this node may tell to a new leader, or None if it does not know it."""
+        """Return the cluster time that this node may report to a new leader, or None if it does not know it."""
         return self.now_ms() if self.is_live else None
 
     def now_ms(self) -> int:
-        """Return the estimate of the present cluster time."""
+        """Return the estimate of the current cluster time."""
         return self.at_ms(self._clock.now_ns())
 
     def at_ms(self, now_ns: int) -> int:
@@ -103,11 +103,11 @@ class ClusterClock:
         return self._anchor_ms + (now_ns - self._anchor_ns) // 1_000_000
 
     def resume_jump_ms(self, last_wall_ms: int, clock_resume_max_ms: int) -> tuple[int, str | None]:
-        """Return how far cluster time may jump after a stop of all nodes, and a notice for people if it may not.
+        """Return how far cluster time may jump after all nodes were down, and a warning if it may not jump.
 
-        No monotonic clock has counted the time of the stop, so the wall clock tells how long it lasted. This is the
-        only place where the wall clock decides anything. If it shows a time before the last entry, or more than
-        `clock_resume_max_ms` after it, cluster time goes on without a jump.
+        No monotonic clock measured the outage, so its length comes from the wall clock. This is the only place where
+        the wall clock decides anything. If it shows a time before the last entry, or more than `clock_resume_max_ms`
+        after it, cluster time continues without a jump.
         """
         if last_wall_ms <= 0:
             return 0, None
@@ -125,7 +125,7 @@ class ClusterClock:
 
 
 class Owned:
-    """The list of the sessions for which this process may act, with their epochs, and the end of the lease.
+    """The list of sessions that this process may act for, with their epochs, and the expiry of the lease.
 
     Any thread may call `owns`, `epoch`, `expiring`, `lacking` and `is_giving_up`. The watchdog's thread may call
     `fence`. Everything else is for the node's event loop.
@@ -133,33 +133,34 @@ class Owned:
 
     def __init__(self, clock: Clock) -> None:
         self._now_ns = clock.now_ns
-        # For each session the local time at which its time to live ends, and its epoch, in one number. If this were a
-        # pair, the garbage collector would look at each pair again and again, and there may be millions.
+        # Each session's local TTL expiry and its epoch, packed into one integer. The garbage collector would scan
+        # tuples over and over, and there may be millions.
         self._held: dict[str, int] = {}
-        # It is replaced after sessions have left the list. With a counter, two threads could lose one of their steps.
+        # Replaced whenever sessions have left the list. With a counter, two threads could lose an increment.
         self.last_loss = object()
-        self._giving_up: dict[str, int] = {}  # how many proposals that give the session up are not decided yet
-        # Sessions that the application releases for such a proposal. Each has the epoch under which this node acts
-        # again if the session stays, or 0 if it may not. The epoch is negative when the application has released it.
+        self._giving_up: dict[str, int] = {}  # how many proposals that give up the session are still undecided
+        # Sessions that the application is releasing for such a proposal. Each maps to the epoch under which this node
+        # resumes acting if the session stays, or to 0 if it may not. The epoch is negated once the application has
+        # released the session.
         self._released: dict[str, int] = {}
-        self.has_given_up_all = False  # whether this process leaves
-        self.fences = 0  # how often the list was emptied, so that a gap in the lease can be told afterwards
+        self.has_given_up_all = False  # whether this process is leaving
+        self.fences = 0  # how many times the list was emptied, so that a gap in the lease can be detected later
         self.before_grant: Callable[[str], None] | None = None  # ends the handle of the session's previous binding
-        self.lease_until_ns = 0  # the end of this node's lease, by its own monotonic clock
-        self._own_until_ns = 0  # `owns` is false from then on. It is never later than the end of the lease.
+        self.lease_until_ns = 0  # when this node's lease expires, by its own monotonic clock
+        self._own_until_ns = 0  # `owns` is false from this time on. Never later than the lease expiry.
 
     @property
     def own_until_ns(self) -> int:
-        """From when on `owns` is false for all sessions, unless the event loop extends that in time."""
+        """When `owns` becomes false for all sessions, unless the event loop extends it in time."""
         return self._own_until_ns
 
     def owns(self, session_id: Any, epoch: Any = None) -> bool:
         """Return whether this node may act for the session at this instant, and has this `epoch` if one is given.
 
-        Any thread may call this, while the event loop changes the list and the lease. Suppose that this thread finds
-        the session on the list, then the loop removes the session and renews the lease, and then this thread reads the
-        end of the new lease. That would be a wrong yes. So the end of the lease is read before the list and once more
-        after it. If it has changed, everything is read again.
+        Any thread may call this while the event loop changes the list and the lease. Suppose that this thread finds the
+        session on the list, the loop then removes the session and renews the lease, and this thread then reads the new
+        lease's expiry. That would be a false positive. The expiry is therefore read both before and after the list. If
+        it has changed, everything is read again.
         """
         while True:
             until = self._own_until_ns
@@ -176,7 +177,7 @@ class Owned:
         return epoch if epoch is not None and self.owns(session_id, epoch) else None
 
     def ends_ns(self, session_id: str) -> int:
-        """Return when the lease or the session's time to live ends, whichever comes first, or 0 if it is not listed."""
+        """Return when the lease or the session's TTL expires, whichever comes first, or 0 if it is not on the list."""
         return min(self.lease_until_ns, self._held.get(session_id, 0) >> EPOCH_BITS)
 
     def __len__(self) -> int:
@@ -186,7 +187,7 @@ class Owned:
         return session_id in self._held
 
     def grant(self, session_id: str, epoch: int, expires_ns: int) -> bool:
-        """Put a session on the list, because its binding was committed and the caller is being told now.
+        """Put a session on the list, because its binding was committed and the caller is being notified.
 
         Returns False if this node is giving the session up or is leaving.
         """
@@ -200,9 +201,9 @@ class Owned:
         return True
 
     def renew(self, session_id: str, epoch: int, expires_ns: int) -> bool:
-        """Note the new end of the session's time to live. A session that is not on the list stays off it.
+        """Record the new expiry of the session's TTL. A session that is not on the list stays off it.
 
-        Returns False if the previous time to live has run out first. The caller must then report the session as lost.
+        Returns False if the previous TTL expired first. The caller must then report the session as lost.
         """
         held = self._held.get(session_id)
         if held is None or held & EPOCH_MASK != epoch:
@@ -210,12 +211,12 @@ class Owned:
         previous_ns = held >> EPOCH_BITS
         if self._now_ns() < previous_ns:
             self._held[session_id] = expires_ns << EPOCH_BITS | epoch
-        return self._now_ns() < previous_ns  # This thread may have been paused just before it stored the new end.
+        return self._now_ns() < previous_ns  # This thread may have been paused just before it stored the new expiry.
 
     def begin_giving_up(self, session_id: str) -> None:
-        """Take the session off the list, because this node is about to propose something that ends its right to it.
+        """Take the session off the list, because this node is about to propose an operation that gives it up.
 
-        This must happen before the proposal leaves, so that this node has stopped when somebody else may begin. The
+        This must happen before the proposal is sent, so that this node has stopped by the time another may start. The
         session stays off the list even if the proposal fails.
         """
         self._held.pop(session_id, None)
@@ -223,17 +224,17 @@ class Owned:
         self._giving_up[session_id] = self._giving_up.get(session_id, 0) + 1
 
     def is_giving_up(self, session_id: str) -> bool:
-        """Return whether the session is being released, or such a proposal is not decided yet."""
+        """Return whether the session is being released, or such a proposal is still undecided."""
         return session_id in self._giving_up
 
     def giving_up(self) -> list[str]:
-        """Return all sessions of which that is true."""
+        """Return all sessions for which `is_giving_up` is true."""
         return list(self._giving_up)
 
     def begin_release(self, session_id: str) -> int:
         """Take the session off the list while the application releases it, before anything is proposed.
 
-        Returns the epoch with which it was on the list, or 0. This counts as a proposal, so call `end_giving_up` later.
+        Returns the epoch that it had on the list, or 0. This counts as a proposal, so call `end_giving_up` later.
         """
         epoch = self.epoch_held(session_id) or 0
         self._released[session_id] = epoch or self._released.get(session_id, 0)
@@ -241,11 +242,11 @@ class Owned:
         return epoch
 
     def end_release(self, session_id: str) -> None:
-        """Note that the application has released the session. It need not hear of a loss from now on."""
+        """Record that the application has released the session. From now on it need not be notified of a loss."""
         self._released[session_id] = -abs(self._released[session_id])
 
     def end_giving_up(self, session_id: str) -> int:
-        """Note that the fate of such a proposal is known. A new binding can put the session back on the list now.
+        """Record that the outcome of such a proposal is known. A new binding can now put the session back on the list.
 
         If the application has released the session, and this was the last proposal, this returns the epoch under which
         the node may act again, provided that the session still belongs to it. Otherwise it returns 0.
@@ -258,45 +259,45 @@ class Owned:
         return abs(self._released.pop(session_id, 0))
 
     def give_up_all(self) -> list[tuple[str, int]]:
-        """Own nothing from now on, because this process leaves. Bindings that are committed later do not count either.
+        """Own nothing from now on, because this process is leaving. Bindings that commit later do not count either.
 
-        Returns the sessions that were on the list, with their epochs. Call this before this process tells the cluster
-        that it leaves. Others may take its sessions over as soon as the cluster has heard that.
+        Returns the sessions that were on the list, with their epochs. Call this before this process announces that it
+        is leaving, because other nodes may take over its sessions as soon as the cluster knows.
         """
         self.has_given_up_all = True
         return self.fence()
 
     def epoch_held(self, session_id: str) -> int | None:
-        """Return the epoch with which the session is on the list, whether or not the lease still runs."""
+        """Return the session's epoch on the list, whether or not the lease is still valid."""
         held = self._held.get(session_id)
         return None if held is None else held & EPOCH_MASK
 
     def held(self) -> list[tuple[str, int]]:
-        """Return all sessions on the list with their epochs, whether or not the lease still runs."""
+        """Return all sessions on the list with their epochs, whether or not the lease is still valid."""
         return [(session_id, held & EPOCH_MASK) for session_id, held in self._held.copy().items()]
 
     def expiring(self, within_ms: int) -> list[str]:
-        """Return the sessions on the list whose time to live ends within so long. Any thread may call this."""
+        """Return the sessions on the list whose TTL expires within `within_ms`. Any thread may call this."""
         limit = (self._now_ns() + within_ms * 1_000_000) << EPOCH_BITS
         return [session_id for session_id, held in self._held.copy().items() if held < limit]
 
     def lacking(self, session_ids: KeysView[str]) -> list[str]:
-        """Return those of the sessions that are not on the list. Any thread may call this."""
-        if session_ids <= self._held.keys():  # This is so nearly always, and much quicker to find out.
+        """Return the given sessions that are not on the list. Any thread may call this."""
+        if session_ids <= self._held.keys():  # This is the common case, and much faster to check.
             return []
         return [session_id for session_id in session_ids if session_id not in self._held]
 
     def carried_epoch(self, session_id: str) -> int | None:
-        """Return the epoch under which the application may carry the session, because it has not released it yet."""
+        """Return the epoch under which the application may still be serving the session, not having released it."""
         releasing = self._released.get(session_id, 0)
         return releasing if releasing > 0 else self.epoch_held(session_id)
 
     def carried(self) -> list[tuple[str, int]]:
-        """Return all sessions that the application may carry, with their epochs. It must hear if it loses one."""
+        """Return the sessions that the application may be serving, with their epochs. It must be notified of a loss."""
         return self.held() + [(session_id, epoch) for session_id, epoch in self._released.copy().items() if epoch > 0]
 
     def strike(self, session_id: str) -> bool:
-        """Note that this node has lost its right to the session. Returns whether the application may carry it."""
+        """Record that this node has lost the session. Returns whether the application may be serving it."""
         is_carried = self.carried_epoch(session_id) is not None
         if session_id in self._released:
             self._released[session_id] = 0
@@ -305,30 +306,30 @@ class Owned:
         return is_carried
 
     def extend_lease(self, until_ns: int) -> None:
-        """Note that the lease lasts longer. The caller has counted `until_ns` from before it asked for that."""
+        """Extend the lease. The caller has measured `until_ns` from before it requested the extension."""
         self.lease_until_ns = max(self.lease_until_ns, until_ns)
 
     def keep_until(self, until_ns: int) -> None:
-        """Let `owns` say yes until `until_ns`, but never beyond the lease.
+        """Let `owns` return True until `until_ns`, but never beyond the lease.
 
-        The event loop calls this again and again while it runs and its replica keeps up. So if the loop hangs, `owns`
-        becomes false by itself.
+        The event loop calls this repeatedly as long as it runs and its replica keeps up. If the loop hangs, `owns`
+        therefore becomes false on its own.
         """
         self._own_until_ns = min(until_ns, self.lease_until_ns)
 
     def fence(self) -> list[tuple[str, int]]:
-        """Own nothing any more, because the lease has ended, the event loop hangs, or the node stops.
+        """Drop all ownership, because the lease has expired, the event loop is stalled, or the node is stopping.
 
         Returns the sessions that were on the list, with their epochs. This is the only change that another thread, the
-        watchdog's, may make. It is safe there because it only takes rights away. When the loop wakes up, it finds no
-        lease. What it adds to the list in the meantime stays, and its next round tells the application of that.
+        watchdog's, may make. It is safe there because it only revokes ownership. When the loop wakes up, it finds no
+        lease. Whatever it adds to the list in the meantime stays, and its next tick notifies the application about it.
         """
-        self._own_until_ns = 0  # first, so that `owns` is false at once, however long the list is
+        self._own_until_ns = 0  # first, so that `owns` is false immediately, however long the list is
         self.lease_until_ns = 0
         return self.strike_all()
 
     def strike_all(self) -> list[tuple[str, int]]:
-        """Empty the list and keep the lease. Returns the sessions that the application may carry, with their epochs."""
+        """Empty the list but keep the lease. Returns the sessions that the application may be serving, with epochs."""
         lost = self.carried()
         self._released.update(dict.fromkeys(self._released.copy(), 0))
         for session_id, _ in lost:
@@ -338,10 +339,10 @@ class Owned:
         return lost
 
     def forget_after_fork(self) -> None:
-        """Own nothing for ever, because this is a copy in a forked child. The node lives on in the parent.
+        """Never own anything again, because this is a copy in a forked child. The node lives on in the parent.
 
-        The clock of this copy is set to a time after every lease. So even if something in the child still calls a
-        method here, `owns` stays false.
+        This copy's clock is set to a time after every lease. Even if something in the child still calls a method here,
+        `owns` stays false.
         """
         self._now_ns = _after_all
         self.fence()
@@ -355,11 +356,11 @@ class LoggedLease(NamedTuple):
     """A lease that the log has granted to this process."""
 
     until_ns: int = 0
-    early_ends: int = 0  # `Replica.early_ends` at the grant. The lease is void when that has changed.
+    early_ends: int = 0  # `Replica.early_ends` at the grant. The lease is void once that changes.
 
 
 class LeaseKeeper:
-    """Gets this node's lease, renews it, and ends this node's rights when the lease has ended.
+    """Acquires and renews this node's lease, and drops the node's sessions when the lease expires.
 
     It joins the cluster, and then renews the lease each time a third of it has passed, or more often if it is short
     (renewals.py). A renewal counts only when a majority agrees with the state of this node (agreement.py). Until then
@@ -372,24 +373,24 @@ class LeaseKeeper:
         self._clock = core.clock
         self._owned: Owned = core.owned
         self._replica = core.replica
-        self._busy = False  # whether a renewal is on its way
+        self._busy = False  # whether a renewal is in flight
         self._renew_due_ns = 0
-        self._may_ask = False  # whether the last tick has found a quorum
-        self.is_frequent = False  # whether renewals leave on time, and do not wait for a tick
-        self._granted: LoggedLease | None = None  # one that does not count yet
-        self.logged = LoggedLease()  # the newest one that counts. Any thread may read this.
-        self._awake_until_ns = 0  # The event loop has shown that it runs and keeps up, which is believed until then.
-        self.on_extended: Callable[[], None] = lambda: None  # called when promises have moved the end of the lease
-        self.why_withheld: str | None = None  # why this node asks for no lease
+        self._may_ask = False  # whether the last tick found a quorum
+        self.is_frequent = False  # whether renewals are sent on their own schedule instead of with the next tick
+        self._granted: LoggedLease | None = None  # a granted lease that does not count yet
+        self.logged = LoggedLease()  # the newest lease that counts. Any thread may read this.
+        self._awake_until_ns = 0  # Until this time, the event loop is trusted to be running and keeping up.
+        self.on_extended: Callable[[], None] = lambda: None  # called when promises have extended the lease
+        self.why_withheld: str | None = None  # why this node is not requesting a lease
 
     @property
     def is_held(self) -> bool:
-        """Whether this node's lease still runs."""
+        """Whether this node's lease is still valid."""
         return self._clock.now_ns() < self._owned.lease_until_ns
 
     @property
     def may_act(self) -> bool:
-        """Whether `owns` would say yes now for a session on the list."""
+        """Whether `owns` would return True now for a session on the list."""
         return self._clock.now_ns() < self._owned.own_until_ns
 
     def remaining_ms(self) -> int:
@@ -397,10 +398,11 @@ class LeaseKeeper:
         return max(0, (self._owned.lease_until_ns - self._clock.now_ns()) // 1_000_000)
 
     def tick(self, *, has_quorum: bool, keeps_up: bool) -> None:
-        """Do what is due now. The event loop calls this about ten times a second, and when the lease ends.
+        """Do whatever is due. The event loop calls this about ten times a second, and when the lease expires.
 
-        If the lease has ended or the event loop has stalled, the node owns nothing any more. If the replica keeps up
-        with the log, `owns` may go on saying yes for `loop_stall_max_ms`. If it is time, this sends a renewal.
+        If the lease has expired or the event loop has stalled, the node loses all its sessions. If the replica is
+        keeping up with the log, `owns` may keep returning True for `loop_stall_max_ms`. This also sends a renewal if
+        one is due.
         """
         now = self._clock.now_ns()
         if now >= self._owned.lease_until_ns and (lost := self._owned.fence()):
@@ -416,7 +418,7 @@ class LeaseKeeper:
         self.renew_if_due(now)
 
     def _loop_stall_max_ns(self) -> int:
-        """Return the limit in force, which may change with the cluster map. It never extends the lease."""
+        """Return the current limit, which may change with the cluster map. It never extends the lease."""
         stall_max_ms: int = self._core.config.timing.loop_stall_max_ms
         return stall_max_ms * 1_000_000
 
@@ -425,18 +427,18 @@ class LeaseKeeper:
         return self._renew_due_ns if self.is_frequent and self._is_ready_to_ask() else None
 
     def renew_soon(self) -> None:
-        """Renew the lease with the next tick, because promises cannot extend the present one."""
+        """Renew the lease on the next tick, because promises cannot extend the current one."""
         self._renew_due_ns = min(self._renew_due_ns, self._clock.now_ns())
 
     def withhold(self, why: str | None) -> None:
-        """Let the lease run out, and ask for none, until this is called with None. That only takes rights away."""
+        """Let the lease expire and request no new one until this is called with None. This only gives up ownership."""
         self.why_withheld = why
 
     def _is_ready_to_ask(self) -> bool:
         return self._may_ask and not self._busy and not self._owned.has_given_up_all and self.why_withheld is None
 
     def renew_if_due(self, now: int) -> None:
-        """Send a renewal if it is time. `now` must not be later than the present, because the lease counts from it."""
+        """Send a renewal if one is due. `now` must not be in the future, because the lease is measured from it."""
         if now >= self._renew_due_ns and self._is_ready_to_ask():
             self._busy = True
             op = ops.renew_lease if self._replica.is_joined and self._core.agreement.is_reached else ops.join
@@ -445,12 +447,12 @@ class LeaseKeeper:
 
     def _answered(self, op: ops.Operation, sent_ns: int, answer: Answer) -> None:
         self._busy = False
-        self.is_frequent = False  # What has failed is tried again at the pace of the ticks.
+        self.is_frequent = False  # Failed renewals are retried once per tick.
         if not answer.decided or self._owned.has_given_up_all:
-            return  # The next tick asks again.
+            return  # The next tick retries.
         if answer.reason is None:
-            # The lease counts from before the renewal was sent. The machine counts from the time of the entry, which is
-            # later. So this process always stops before the machine gives its sessions to somebody else.
+            # The lease is measured from before the renewal was sent. The machine measures from the entry's timestamp,
+            # which is later. This process therefore always stops before the machine gives its sessions to another.
             lease_ns = self._replica.holder_lease_ns()
             self._granted = LoggedLease(sent_ns + lease_ns, self._replica.early_ends)
             self._count_grant()
@@ -477,7 +479,7 @@ class LeaseKeeper:
         if self._granted is None or not self._core.agreement.is_reached:
             return
         self.logged, self._granted = self._granted, None
-        # The node takes operations from now on. A caller who gets a binding must find that `owns` is true.
+        # The node accepts operations from now on. A caller that gets a binding must find that `owns` is true.
         now_ns = self._clock.now_ns()
         self._awake_until_ns = now_ns + self._loop_stall_max_ns()
         self._extend(self._earlier_end_ns())
@@ -485,18 +487,18 @@ class LeaseKeeper:
             self._core.short_lease.pulse_now()
 
     def _extend(self, lease_until_ns: int) -> None:
-        """Let `owns` say yes for longer. If it has said no in between, all sessions are lost first."""
+        """Keep `owns` true for longer. If it has been false in between, all sessions are dropped first."""
         owned = self._owned
         previous_ns = owned.own_until_ns
         reason = LEASE_LAPSED if previous_ns >= owned.lease_until_ns else LOOP_STALLED
         had_gap = self._report_gap(previous_ns, reason)
         owned.extend_lease(lease_until_ns)
         owned.keep_until(self._awake_until_ns)
-        if not had_gap:  # This thread may have been paused just before it stored the new end.
+        if not had_gap:  # This thread may have been paused just before it stored the new expiry.
             self._report_gap(previous_ns, reason)
 
     def _report_gap(self, until_ns: int, reason: str) -> bool:
-        """Empty the list and tell the application if `until_ns` has passed. Returns whether it has."""
+        """Empty the list and notify the application if `until_ns` has passed. Returns whether it has."""
         if self._clock.now_ns() < until_ns:
             return False
         if lost := self._owned.strike_all():
@@ -504,14 +506,14 @@ class LeaseKeeper:
         return True
 
     def _earlier_end_ns(self) -> int:
-        """Return the earlier of the ends of the logged lease and the short lease."""
+        """Return the expiry of the logged lease or of the short lease, whichever is earlier."""
         if self.logged.early_ends != self._replica.early_ends:
             return 0
         short_until_ns: int = self._core.short_lease.pulses.until_ns()
         return min(self.logged.until_ns, short_until_ns)
 
     def extend(self) -> None:
-        """Let the lease last as long as the promises of the voters allow, unless this node should not renew it."""
+        """Extend the lease as far as the voters' promises allow, unless this node should not renew it."""
         if self._owned.has_given_up_all or self.why_withheld is not None or not self._core.agreement.is_reached:
             return
         until_ns = self._earlier_end_ns()
@@ -520,10 +522,11 @@ class LeaseKeeper:
             self.on_extended()
 
     def until_ns_within(self, logged: LoggedLease) -> int:
-        """Return until when this node may act by an older logged lease, or 0. Any thread may call this.
+        """Return until when this node may act under an older logged lease, or 0. Any thread may call this.
 
-        Nobody takes a session over while that lease runs, unless it is ended early. Then the short lease ends first,
-        and goes on only after this replica has applied the early end. So the end of the lease must be read first here.
+        No node takes a session over while that lease is valid, unless it is ended early. In that case the short lease
+        expires first, and resumes only after this replica has applied the early end. The lease expiry must therefore be
+        read first here.
         """
         until_ns = min(self._owned.lease_until_ns, logged.until_ns)
         return until_ns if logged.early_ends == self._replica.early_ends else 0

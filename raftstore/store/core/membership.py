@@ -1,12 +1,12 @@
-"""Changes the cluster map: it begins a cluster, gives and takes seats, and brings in what operators ask for.
+"""Changes the cluster map: bootstraps a cluster, assigns and revokes seats, and proposes operators' changes.
 
 `raftstore/members/__init__.py` explains the map and its rules. Only the leader changes the map, one change at a time.
-Other nodes send it the map that they want. Whoever asked learns from the own replica whether that map came into force.
-The leader gives and takes seats without being asked (`next_seat_change`).
+Other nodes send it the map that they want. The requester learns from its own replica whether that map took effect. The
+leader assigns and revokes seats unprompted (`next_seat_change`).
 
-The map also holds the revoked certificates. Revoking that of a node only ends its connections, which the others cannot
-tell from a partition. It keeps its seat and its sessions, and its lease runs out as that of any node that is cut off.
-So a revocation grants nothing, and cannot make two owners.
+The map also holds the revoked certificates. Revoking a node's certificate only closes its connections, which the others
+cannot distinguish from a partition. It keeps its seat and its sessions, and its lease expires like that of any
+partitioned node. A revocation therefore grants nothing, and cannot create two owners.
 """
 
 from __future__ import annotations
@@ -42,34 +42,34 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftstore")
 
 SESSIONS_MAX = "sessions.sessions_max"
-REQUESTS_MAX = 64  # how many changes may wait for the leader's answer. Operators ask, so there are never many.
+REQUESTS_MAX = 64  # how many changes may await the leader's answer. They come from operators, so there are few.
 
 REMOVED_WAIT_NS = 5_000_000_000  # how long a node that is refused as removed waits for a newer map that names it
 
-BUSY = "the leader cannot change the cluster map at this moment; try again"  # `change_map` tries again by itself
+BUSY = "the leader cannot change the cluster map at this moment; try again"  # `change_map` retries on this
 
-Refused = Callable[[str | None], None]  # gets the reason why the leader refuses a change, or None if it has proposed it
+Refused = Callable[[str | None], None]  # gets the leader's reason for refusing a change, or None if it was proposed
 
 
 class Membership:
-    """What one node does about the cluster map. Only the node's event loop uses it."""
+    """One node's handling of the cluster map. Only the node's event loop uses it."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self.asked: dict[int, Refused] = {}  # by number, the changes that the leader has not answered yet
-        self.begins_as_converted = False  # whether a cluster that this node founds has certificates without roles
-        # The `notBefore` of the certificate that this node uses, or with which another one is connected.
+        self.begins_as_converted = False  # whether a cluster bootstrapped here has certificates without roles
+        # The `notBefore` of this node's certificate, or of the one that a peer is connected with.
         self.certificate_start: Callable[[str], float] = lambda _node_id: inf
         self._number = 0
-        self._removals: dict[str, int] = {}  # which nodes refuse this one, and the version of their map, which lacks it
-        self._removal_due_ns = 0  # when this node believes them
-        self._warned_in = 0  # the last term in which this node has said that the timeouts are too short
-        self._has_checked_level = False  # whether `_warn_of_level` has looked
-        self._named_in = 0  # the newest map that names this node, as far as other nodes have shown
+        self._removals: dict[str, int] = {}  # the nodes that refuse this one, with the version of their map
+        self._removal_due_ns = 0  # when this node starts to believe them
+        self._warned_in = 0  # the last term in which this node warned that the timeouts are too short
+        self._has_checked_level = False  # whether `_warn_of_level` has run
+        self._named_in = 0  # the newest map that names this node, according to other nodes
 
-    # --- the beginning ---------------------------------------------------------------------------------------
+    # --- bootstrap -------------------------------------------------------------------------------------------
     def why_not_bootstrapped(self) -> str:
-        """Say what a node waits for that does not belong to a running cluster yet."""
+        """Explain what a node that does not belong to a running cluster yet is waiting for."""
         problem = self.why_no_bootstrap()
         if problem is None:
             return (
@@ -79,10 +79,10 @@ class Membership:
         return f"{self._core.node_id} waits for the cluster to begin, but {problem}"
 
     def why_no_bootstrap(self) -> str | None:
-        """Return why a new cluster cannot begin now, or None if it can.
+        """Return why a new cluster cannot be bootstrapped now, or None if it can.
 
-        All nodes of cluster.conf must be connected and empty. Otherwise a node that has lost its disk could begin a
-        second cluster beside the one to which it belonged.
+        All nodes in cluster.conf must be connected and empty. Otherwise a node that has lost its disk could bootstrap a
+        second cluster alongside the one that it belonged to.
         """
         core = self._core
         never = self.why_never_bootstrap()
@@ -92,7 +92,7 @@ class Membership:
         return never
 
     def why_never_bootstrap(self) -> str | None:
-        """Return why no cluster can begin here, however long one waits, or None."""
+        """Return why no cluster can ever be bootstrapped here, however long the caller waits, or None."""
         core = self._core
         if core.raft.cluster_id:
             return f"{core.node_id} belongs to a cluster already"
@@ -110,19 +110,19 @@ class Membership:
         return None
 
     def has_begun(self) -> bool:
-        """Return whether this node belongs to a cluster, or a connected node of cluster.conf does."""
+        """Return whether this node, or a connected node from cluster.conf, belongs to a cluster."""
         raft = self._core.raft
         connected = filter(raft.is_connected, self._core.founders)
         return bool(raft.cluster_id) or any(raft.peers[node_id].cluster_id for node_id in connected)
 
     def founder_stores(self) -> dict[str, int]:
-        """Return the store id of each node that would begin a cluster. The caller has asked `why_no_bootstrap`."""
+        """Return the store id of each node of the new cluster. The caller has checked `why_no_bootstrap`."""
         core = self._core
         stores = {peer_id: peer.store_id for peer_id, peer in core.raft.peers.items() if peer_id in core.founders}
         return {**stores, core.node_id: core.store_id}
 
     def bootstrap(self, asked_by: str) -> None:
-        """Begin a new cluster. The caller has asked `why_no_bootstrap`.
+        """Bootstrap a new cluster. The caller has checked `why_no_bootstrap`.
 
         Only one node may write the first map, so that there cannot be two.
         """
@@ -131,7 +131,7 @@ class Membership:
         if not config.is_sticky and config.founder != core.node_id:
             self._send(config.founder, {"type": "bootstrap", "asked_by": asked_by.encode()})
             return
-        level = min(core.levels[node_id][1] for node_id in core.founders)  # the highest one that all of them speak
+        level = min(core.levels[node_id][1] for node_id in core.founders)  # the highest that they all support
         cluster_id = f"{core.rng.getrandbits(128):032x}"
         if self.begins_as_converted:
             cluster_id = as_converted(cluster_id)
@@ -141,7 +141,7 @@ class Membership:
 
     # --- the leader ------------------------------------------------------------------------------------------
     def tick(self) -> None:
-        """Give or take a seat if it is time."""
+        """Assign or revoke a seat if that is due."""
         self._stop_if_removed()
         raft = self._core.raft
         now = raft.journal.map
@@ -157,7 +157,7 @@ class Membership:
             self._change(wanted, "the leader")
 
     def _warn_of_back_off(self) -> None:
-        """Say once in a term that this node leads only because it waits longer than the cluster map allows."""
+        """Warn, once per term, if this node was elected only by waiting longer than the configured timeout."""
         raft = self._core.raft
         if raft.effective_timeout_ns > raft.timing.election_timeout_min_ns and self._warned_in != raft.term:
             self._warned_in = raft.term
@@ -169,7 +169,7 @@ class Membership:
             )
 
     def _warn_of_level(self, now: ClusterMap) -> None:
-        """Say once if a sticky node cannot follow its file in the public addresses. Other nodes log all differences."""
+        """Warn once if a sticky node cannot use the public addresses in its file. Other nodes log all differences."""
         config = self._core.file_config
         if config.is_sticky and not self._has_checked_level:
             self._has_checked_level = True
@@ -177,9 +177,9 @@ class Membership:
                 log.warning("%s: %s: %s", self._core.node_id, config.source, problem)
 
     def next_of_sticky(self) -> ClusterMap | None:
-        """Return the map that a sticky node still has to bring into force before it serves, or None.
+        """Return the map that a sticky node still has to put into effect before it serves, or None.
 
-        It decides alone, so nobody but its own cluster.conf can change its settings and the public addresses.
+        It decides alone, so only its own cluster.conf can change its settings and the public addresses.
         """
         config = self._core.file_config
         now = self._core.raft.journal.map
@@ -214,7 +214,7 @@ class Membership:
     def _why_not_shut_out(self, now: ClusterMap, wanted: ClusterMap) -> str | None:
         """Return why the cluster cannot do without the nodes whose certificates the new map revokes, or None.
 
-        A leader that is one of them hands the leadership over. Whoever has asked then asks the next leader.
+        A leader that is one of them transfers leadership. The requester then retries with the next leader.
         """
         core = self._core
         if core.config.is_sticky or not beyond(wanted.revoked, now.revoked):
@@ -234,9 +234,9 @@ class Membership:
         return None
 
     def _change_as_asked(self, wanted: ClusterMap, asked_by: str) -> str | None:
-        """Propose a map that somebody has asked for, unless it moves seats. Only the leader may do that by itself.
+        """Propose a requested map, unless it changes seats. Only the leader may do that, on its own initiative.
 
-        The leader makes sure that a directory has caught up and that its state is right. Nobody else can know that.
+        The leader makes sure that a directory has caught up and that its state is correct. No other node can know that.
         """
         seats = {} if (now := self._core.raft.journal.map) is None else now.seats
         if now is not None and wanted.version == now.version + 1:
@@ -306,11 +306,11 @@ class Membership:
                 return f"{other} and {node_id} would have the same public address {usual}; give each its own"
         return None
 
-    # --- requests of operators -------------------------------------------------------------------------------
+    # --- requests from operators -------------------------------------------------------------------------------
     def request(self, wanted: ClusterMap, asked_by: str, answer: Refused) -> None:
-        """Ask the leader for a new map. `answer` is called once, unless the leader or the connection gets lost.
+        """Ask the leader for a new map. `answer` is called once, unless the leader or the connection is lost.
 
-        The answer None means that the map was proposed. It is in force when the replica of this node has applied it.
+        The answer None means that the map was proposed. It is in effect once this node's replica has applied it.
         """
         core = self._core
         leader = core.raft.leader_id
@@ -325,7 +325,7 @@ class Membership:
             self._send(leader, {"type": "map_request", "number": self._number, "entry": entry})
 
     def receive(self, peer_id: str, message: Mapping[str, Any]) -> None:
-        """Take a message of another node about the cluster map."""
+        """Handle another node's message about the cluster map."""
         kind = message["type"]
         if kind == "bootstrap":
             if self.why_no_bootstrap() is None and self._core.node_id == self._core.file_config.founder:
@@ -341,26 +341,27 @@ class Membership:
                 asked(message["refusal"].decode(errors="replace") or None)
 
     def greeted(self, map_version: int) -> None:
-        """Take note that a node has connected whose newest map has this version.
+        """Record that a node has connected whose newest map has this version.
 
-        That map names this node, unless it has removed the node a moment ago.
+        That map names this node, unless it has only just removed it.
         """
         self._named_in = max(self._named_in, map_version)
 
     def removed_by(self, peer_id: str, map_version: int) -> None:
-        """Take note that another node refuses this one, because that version of the map lacks it."""
+        """Record that a peer refuses this node, because that version of the map does not include it."""
         if not self._removals:
             self._removal_due_ns = self._core.clock.now_ns() + REMOVED_WAIT_NS
         now = self._core.raft.journal.map
-        if now is not None and peer_id in now.node_ids:  # So there are never many.
+        if now is not None and peer_id in now.node_ids:  # This bounds their number.
             self._removals[peer_id] = map_version
 
     def _stop_if_removed(self) -> None:
-        """Stop for good if this node was removed from the cluster.
+        """Stop permanently if this node was removed from the cluster.
 
-        The nodes that say so may only be behind, and this one may have been added again since. So their word counts
-        only if no newer map is known here after a while, neither from the log nor from a connection. And it counts only
-        if they have half of the other votes, because a majority of these has stored the map that adds the node again.
+        The nodes that report this may merely be behind, and this node may have been re-added since. Their report
+        therefore counts only if, after a while, no newer map is known here from either the log or a connection. It also
+        counts only if they hold half of the other votes, because a majority of those has stored any map that re-adds
+        the node.
         """
         now = self._core.raft.journal.map
         if not self._removals or now is None or self._core.clock.now_ns() < self._removal_due_ns:
@@ -372,7 +373,7 @@ class Membership:
         self._removals.clear()
         if now.member(self._core.node_id) is None:
             return  # It waits until it is added.
-        # The node that refuses has applied that version, so no other map with the same number can come into force.
+        # The refusing node has applied that version, so no other map with the same number can take effect.
         if max(now.version, self._named_in) <= map_version:
             self._core.fail(
                 "NODE_REMOVED",
@@ -382,5 +383,5 @@ class Membership:
             )
 
     def _send(self, peer_id: str, message: dict[str, object]) -> None:
-        self._core.ask_step()  # It lets the message leave.
+        self._core.ask_step()  # The step sends the message.
         self._core.exchange.send(peer_id, message)

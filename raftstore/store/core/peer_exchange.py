@@ -1,20 +1,21 @@
-"""What a node exchanges with the others besides Raft's own messages: operations, reads, sums and pulses.
+"""What nodes exchange besides Raft's own messages: operations, reads, checksums and lease heartbeats.
 
-**Operations.** A follower sends the operations of its callers to the leader in groups. If the leader, its term or the
-connection to it changes, the follower sends everything again that is not answered yet. No answers travel between nodes,
-because each node learns the fate of its operations from its own replica.
+**Operations.** A follower forwards its callers' operations to the leader in groups. If the leader, its term or the
+connection to it changes, the follower resends everything that is still unanswered. No results travel between nodes,
+because each node learns the outcome of its operations from its own replica.
 
-**Reads.** A read that must not be out of date needs an index that the leader confirms. The read waits until this
-replica has applied the log up to that index. Reads that arrive together share one question to the leader. A read
-changes nothing, so giving up on it is always safe.
+**Reads.** A linearizable read needs a read index that the leader confirms. The read waits until this replica has
+applied the log up to that index. Reads that arrive together share one request to the leader. A read changes nothing, so
+giving up on it is always safe.
 
-**Requests for a session.** A node where a client has arrived asks the owner of the client's session to hand it over.
-The owner decides that and does it. So the message makes no second owner if it is late or comes twice. From protocol
-level 2 on it has a deadline, after which it has no effect at all. From level 3 on it is for one epoch of the session.
+**Handover requests.** When a client arrives at a node, that node asks the owner of the client's session to hand it
+over. The owner both decides and performs the handover, so a late or duplicate message cannot create a second owner.
+From protocol level 2 on, the request has a deadline, after which it has no effect at all. From level 3 on, it applies
+to one epoch of the session.
 
-**Sums.** All nodes tell each other sums over their states, to find a replica that is wrong (agreement.py).
+**Checksums.** All nodes exchange checksums of their states, to detect a diverged replica (agreement.py).
 
-**Pulses** and withdrawals belong to the short lease (short_lease.py).
+**Lease heartbeats** (`pulse`) and withdrawals belong to the short lease (short_lease.py).
 """
 
 from __future__ import annotations
@@ -42,27 +43,27 @@ HAND_OVER_EPOCH_LEVEL = 3
 
 _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/store/codec.py explains.
     "forward": (32, "group"),  # a packed group of operations for the leader
-    "forward_refused": (33, ""),  # The receiver is not ready to lead, or too much waits there. Send the group later.
+    "forward_refused": (33, ""),  # The receiver is not a ready leader, or its queue is full. Resend the group later.
     "read_request": (34, "number"),  # Which entry must a replica have applied to be up to date?
     "read_response": (35, "number ok index"),
     "state_sum": (36, "index total origin"),  # see agreement.py
-    # An operator wants all nodes to take over from this one. The name is empty if it is the embedding program.
+    # An operator wants all nodes to take over from this one. The name is empty if the embedding program asked.
     "take_over": (42, "node asked_by"),
-    # See membership.py. Texts travel as bytes.
-    "bootstrap": (37, "asked_by"),  # An operator wants the cluster to begin.
+    # See membership.py. Strings are sent as bytes.
+    "bootstrap": (37, "asked_by"),  # An operator wants to bootstrap the cluster.
     "map_request": (38, "number entry"),  # A node asks its leader for a new cluster map.
     "map_response": (39, "number refusal"),  # An empty refusal means that it was proposed.
     # Hand this session over to me. The nonce is one greater than the client's, and 0 if there is none.
     "hand_over": (40, "number session_id nonce"),
     # The deadline is in cluster time, and 0 if there is none. `is_certain` is 1 or 0.
     ("hand_over", HAND_OVER_DEADLINE_LEVEL): (43, "number session_id nonce deadline_ms is_certain"),
-    # The epoch is 0 if any one will do.
+    # The epoch is 0 if any epoch will do.
     ("hand_over", HAND_OVER_EPOCH_LEVEL): (44, "number session_id nonce deadline_ms is_certain epoch"),
     # The token is a digest, or empty.
     ("hand_over", HANDLES_LEVEL): (48, "number session_id nonce deadline_ms is_certain epoch token"),
     # An empty reason means that the session was handed over.
     "hand_over_response": (41, "number reason detail retry_after_ms"),
-    # See short_lease.py. The answer repeats the pulse, and `is_promised` is 1 or 0.
+    # See short_lease.py. The response echoes the heartbeat, and `is_promised` is 1 or 0.
     ("pulse", SHORT_LEASE_LEVEL): (45, "incarnation sent_ns lease"),
     ("pulse_response", SHORT_LEASE_LEVEL): (46, "incarnation sent_ns lease is_promised"),
     ("withdrawal", SHORT_LEASE_LEVEL): (47, "node lease"),
@@ -75,63 +76,63 @@ FIRST_KIND = 32  # Lower numbers belong to Raft's own messages.
 
 Waiter = Callable[[bool], None]  # gets True when the replica can be read, or False if no index could be confirmed
 
-READS_WAITING_MAX = 16_384  # So many reads may wait at a node. The next one is refused with OVERLOADED.
-COUNTER_BITS = 40  # The number of a question has 64 bits. These count, and the others come from the incarnation.
+READS_WAITING_MAX = 16_384  # This many reads may wait at a node. The next one is refused with OVERLOADED.
+COUNTER_BITS = 40  # A request number has 64 bits. This many are a counter, and the rest come from the incarnation.
 INCARNATION_MASK = (1 << (64 - COUNTER_BITS)) - 1
 
-# So many sessions this node fetches at once, and so many it hands over on request. Beyond that, `attach` tries again
-# until its time is up.
+# How many sessions this node fetches concurrently, and how many it hands over on request. Beyond that, `attach` retries
+# until it times out.
 HAND_OVERS_MAX = 1_024
-HAND_OVER_AGAIN_MS = 1_000  # when to ask again for a session that its owner could not hand over now
+HAND_OVER_AGAIN_MS = 1_000  # when to retry for a session that its owner could not hand over yet
 DETAIL_BYTES_MAX = 1_024
 
 RESEND_AFTER_NS = 25_000_000  # how long a follower waits after the leader has refused a group
 
 
 def is_node_message(data: bytes | memoryview) -> bool:
-    """Return whether a message belongs to this module and not to Raft. The second byte holds the number of its kind."""
+    """Return whether a message belongs to this module rather than to Raft. The second byte is its type number."""
     return len(data) >= 2 and data[1] >= FIRST_KIND and data[1] < 0x80
 
 
 class ReadRequests:
-    """Reads of this node's callers that wait for the leader to confirm an index. Only the node's event loop uses it.
+    """Local reads that are waiting for the leader to confirm a read index. Only the node's event loop uses it.
 
-    Each question to the leader has a number, which contains bits of this process's incarnation. So an answer to a
-    former process of this node fits no question of this process, however late it arrives. Its index could be too old,
-    and the read would be out of date.
+    Each request to the leader has a number that contains bits of this process's incarnation. A response to a previous
+    process of this node therefore matches none of this process's requests, however late it arrives. Its index could be
+    too old, which would make the read stale.
     """
 
     def __init__(self, incarnation: int) -> None:
-        self._fresh: list[Waiter] = []  # those for which the leader has not been asked yet
-        self._asked: dict[int, list[Waiter]] = {}  # by question, those that wait for the leader's answer
-        self._number = (incarnation & INCARNATION_MASK) << COUNTER_BITS  # of the last question
-        self._for_index: list[tuple[int, int, list[Waiter]]] = []  # heap of those that wait for this replica, by index
+        self._fresh: list[Waiter] = []  # reads that have not been sent to the leader yet
+        self._asked: dict[int, list[Waiter]] = {}  # by request number, reads that await the leader's response
+        self._number = (incarnation & INCARNATION_MASK) << COUNTER_BITS  # of the last request
+        self._for_index: list[tuple[int, int, list[Waiter]]] = []  # heap of reads that wait for this replica, by index
         self._count = 0
 
     @property
     def is_full(self) -> bool:
-        """Whether so many reads wait that the node must refuse new ones."""
+        """Whether so many reads are waiting that the node must refuse new ones."""
         return self._count >= READS_WAITING_MAX
 
     @property
     def waits_to_ask(self) -> bool:
-        """Whether there are reads for which the leader has not been asked yet."""
+        """Whether there are reads that have not been sent to the leader yet."""
         return bool(self._fresh)
 
     def add(self, waiter: Waiter) -> None:
-        """Let a read wait. `waiter` is called once."""
+        """Queue a read. `waiter` is called once."""
         self._fresh.append(waiter)
         self._count += 1
 
     def ask(self) -> int:
-        """Make one question of all reads for which nobody has been asked yet, and return its number."""
+        """Combine all unsent reads into one request, and return its number."""
         self._number += 1
         self._asked[self._number] = self._fresh
         self._fresh = []
         return self._number
 
     def answered(self, number: int, index: int | None, applied: int) -> None:
-        """Take the leader's answer to a question. `index` is None if the leader could not confirm any."""
+        """Handle the leader's response to a request. `index` is None if the leader could not confirm one."""
         waiters = self._asked.pop(number, [])
         if index is None:
             self._finish(waiters, False)
@@ -141,23 +142,23 @@ class ReadRequests:
             heapq.heappush(self._for_index, (index, number, waiters))
 
     def applied(self, index: int) -> None:
-        """Answer the reads that waited until this replica had applied the entry `index`."""
+        """Answer the reads that were waiting for this replica to apply entry `index`."""
         while self._for_index and self._for_index[0][0] <= index:
             self._finish(heapq.heappop(self._for_index)[2], True)
 
     def leader_changed(self) -> None:
-        """Fail the reads whose question is not answered yet, because the node that was asked may never answer."""
+        """Fail the reads whose request is unanswered, because the node that received it may never respond."""
         asked, self._asked = self._asked, {}
         for waiters in asked.values():
             self._finish(waiters, False)
 
     def fail_fresh(self) -> None:
-        """Fail the reads for which nobody has been asked, because there is no leader."""
+        """Fail the unsent reads, because there is no leader."""
         fresh, self._fresh = self._fresh, []
         self._finish(fresh, False)
 
     def fail_all(self) -> None:
-        """Fail every read that waits, because the node stops."""
+        """Fail every waiting read, because the node is stopping."""
         self.fail_fresh()
         self.leader_changed()
         for _, _, waiters in self._for_index:
@@ -171,31 +172,31 @@ class ReadRequests:
 
 
 class HandOverRequest(NamedTuple):
-    """What a node asks of the owner of a session whose client has arrived there."""
+    """A node's request to the owner of a session whose client has arrived at that node."""
 
     session_id: str
     nonce: int | None
-    deadline_ms: int | None = None  # the cluster time after which the move must not begin
-    is_certain: bool = False  # whether the client's packets are known to arrive only at the node that asks
-    epoch: int | None = None  # the one under which the node that asks has seen the session
+    deadline_ms: int | None = None  # the cluster time after which the move must not start
+    is_certain: bool = False  # whether the client's packets are known to arrive only at the requesting node
+    epoch: int | None = None  # the epoch under which the requesting node saw the session
     token: bytes | None = None  # the digest of the client's single-use token
 
 
 class HandOverAnswer(NamedTuple):
-    """What an owner answers to a node that asks for a session. An empty reason means that it has handed it over.
+    """An owner's response to a handover request. An empty reason means that the session was handed over.
 
-    The form of a refusal tells how far the owner has come, and all releases keep to it. What the owner refuses by
-    itself has a detail, unless it is a replay. A refusal of the machine has only a time to ask again. A bare reason is
-    that of an OutcomeUnknown.
+    The form of a refusal shows how far the owner got, and all releases follow this convention. A refusal by the owner
+    itself has a detail, unless it is for a replay. A refusal by the machine has only a retry time. A bare reason comes
+    from an OutcomeUnknown.
     """
 
     reason: str
     detail: str = ""
-    retry_after_ms: int = 0  # when it makes sense to ask again; 0 if that never does
+    retry_after_ms: int = 0  # when a retry makes sense, or 0 if it never does
 
     @property
     def may_have_frozen(self) -> bool:
-        """Whether the owner may have frozen the session before it met this refusal."""
+        """Whether the owner may have frozen the session before it hit this refusal."""
         return not self.detail and self.reason != Reason.REPLAY_DETECTED
 
     @property
@@ -212,26 +213,26 @@ class Links(Protocol):
     """The connections to the other nodes, as the core uses them. No method blocks or raises."""
 
     def send(self, peer_id: str, payload: bytes) -> bool:
-        """Queue a message to a peer. Returns False if it will certainly not arrive."""
+        """Queue a message to a peer. Returns False if it will definitely not arrive."""
 
     def flush(self) -> None:
         """Write all queued messages now."""
 
     def drop(self, peer_id: str) -> None:
-        """Close the connection to a peer, because it has sent something that is no valid message."""
+        """Close the connection to a peer, because it has sent an invalid message."""
 
     def follow(self, addresses: Mapping[str, tuple[Address, ...]]) -> None:
-        """Connect with exactly these nodes from now on. Each has the addresses to try in order."""
+        """Connect to exactly these nodes from now on. Each node's addresses are tried in order."""
 
     def greet_again(self) -> None:
-        """End all connections and connect again, because this node has learned its cluster id and must say so.
+        """Close all connections and reconnect, because this node has learned its cluster id and must announce it.
 
-        The former connections deliver nothing any more from this moment on. Their ends are reported later.
+        From this moment on, the old connections deliver nothing. Their disconnects are reported later.
         """
 
 
 class PeerExchange:
-    """Sends this node's operations, reads and sums to other nodes, and answers theirs.
+    """Sends this node's operations, reads and checksums to other nodes, and answers theirs.
 
     Only the node's event loop uses it.
     """
@@ -245,23 +246,23 @@ class PeerExchange:
         self._agreement = core.agreement
         self._proposals = core.proposals
         self._reads = core.reads
-        self._peers: dict[str, tuple[int, int]] = {}  # for each connected peer its incarnation, and `_generation` then
+        self._peers: dict[str, tuple[int, int]] = {}  # for each connected peer: its incarnation, and `_generation` then
         self._generation = 0  # how many connections have been made or lost so far
-        self._asked_of: tuple[str | None, int, int] | None = None  # leader, term and generation at the last look
+        self._asked_of: tuple[str | None, int, int] | None = None  # leader, term and generation at the last check
         self.on_hand_over: HandOver = lambda peer_id, request, answer: answer(HandOverAnswer("NODE_STOPPING"))
-        self._hand_overs: dict[int, tuple[str, HandOverWaiter]] = {}  # the owner that was asked, and who waits
+        self._hand_overs: dict[int, tuple[str, HandOverWaiter]] = {}  # the owner that was asked, and the waiter
         self._hand_over_number = 0
         self.on_take_over: Callable[[str, str], object] = lambda node_id, asked_by: None
-        self.resend_at_ns: int | None = None  # when a refused group may be sent again, or None if none was refused
+        self.resend_at_ns: int | None = None  # when a refused group may be resent, or None if none was refused
 
     # --- links -----------------------------------------------------------------------------------------------
     def link_up(self, peer_id: str, incarnation: int) -> None:
-        """Take note of a new connection to a peer's process."""
+        """Handle a new connection to a peer's process."""
         self._generation += 1
         self._peers[peer_id] = (incarnation, self._generation)
 
     def link_down(self, peer_id: str) -> None:
-        """Take note that the connection to a peer has ended."""
+        """Handle a peer disconnect."""
         self._generation += 1
         self._peers.pop(peer_id, None)
         for number in [number for number, (owner, _) in self._hand_overs.items() if owner == peer_id]:
@@ -269,16 +270,16 @@ class PeerExchange:
 
     # --- ops -------------------------------------------------------------------------------------------------
     def follow_leader(self, now: int) -> None:
-        """Send everything again that is not answered, if the leader or a connection has changed, or a refusal is over.
+        """Resend everything unanswered if the leader or a connection has changed, or the delay after a refusal is up.
 
-        What was sent to the former leader or over a lost connection may never have arrived.
+        Anything sent to the previous leader or over a lost connection may never have arrived.
         """
         leader = (self._raft.leader_id, self._raft.term, self._generation)
         refused = self.resend_at_ns is not None and now >= self.resend_at_ns
         if leader != self._asked_of:
             if self._asked_of is None or leader[:2] != self._asked_of[:2]:
                 self._log_leader()
-                self._core.membership.asked.clear()  # Nobody knows what becomes of them.
+                self._core.membership.asked.clear()  # Their outcome is unknown.
             self._asked_of = leader
             self._reads.leader_changed()
             if self._agreement.newest is not None:
@@ -289,7 +290,7 @@ class PeerExchange:
         self._proposals.send_again()
 
     def _log_leader(self) -> None:
-        """Log who leads now. A node without peers is always its own leader, so there that is no news."""
+        """Log the current leader. A node without peers is always its own leader, so it logs nothing."""
         leader = self._raft.leader_id
         term = self._raft.term
         if not self._raft.peer_ids:
@@ -302,14 +303,14 @@ class PeerExchange:
             log.info("%s follows %s, the leader of term %d", self._node_id, leader, term)
 
     def take_group(self, ops_max: int, bytes_max: int) -> tuple[bytes, int]:
-        """Return the next group of this node's operations, packed, and how many they are. It may be empty."""
+        """Return the next group of this node's operations, packed, and their number. It may be empty."""
         ops = self._proposals.take(ops_max, bytes_max)
         if not ops:
             return b"", 0
         return pack_group(self._node_id, self._incarnation, self._proposals.low_seq, ops), len(ops)
 
     def forward(self) -> None:
-        """Send the operations that wait to the leader, if that is another node."""
+        """Forward the pending operations to the leader, if that is another node."""
         leader = self._raft.leader_id
         if leader is None or leader == self._node_id or self.resend_at_ns is not None:
             return
@@ -322,7 +323,7 @@ class PeerExchange:
 
     # --- reads -----------------------------------------------------------------------------------------------
     def ask_reads(self) -> None:
-        """Ask the leader for one index for all reads that wait."""
+        """Ask the leader for one read index for all waiting reads."""
         if not self._reads.waits_to_ask:
             return
         leader = self._raft.leader_id
@@ -344,7 +345,7 @@ class PeerExchange:
         link = self._peers.get(peer_id)
 
         def answer(index: int | None) -> None:
-            if link == self._peers.get(peer_id):  # Otherwise another process may run there, with questions of its own.
+            if link == self._peers.get(peer_id):  # Otherwise the peer may be a new process, with its own requests.
                 confirmed = int(index is not None)
                 if index is not None:
                     self._raft.want_commit(peer_id, index)
@@ -357,7 +358,7 @@ class PeerExchange:
     def ask_hand_over(self, owner: str, request: HandOverRequest, deliver: HandOverWaiter) -> None:
         """Ask the owner of a session to hand it over to this node.
 
-        `deliver` gets None if the request has left and no answer can come.
+        `deliver` gets None if the request was sent and no response can arrive.
         """
         if owner not in self._peers:
             deliver(HandOverAnswer("OWNER_STILL_LIVE", f"{owner} cannot be reached, and its lease has not ended"))
@@ -383,7 +384,7 @@ class PeerExchange:
         link = self._peers.get(peer_id)
 
         def answer(refusal: HandOverAnswer) -> None:
-            if link == self._peers.get(peer_id):  # Otherwise another process may run there, with questions of its own.
+            if link == self._peers.get(peer_id):  # Otherwise the peer may be a new process, with its own requests.
                 reason = refusal.reason.encode()
                 detail = refusal.detail.encode()[:DETAIL_BYTES_MAX]
                 reported = {"reason": reason, "detail": detail, "retry_after_ms": refusal.retry_after_ms}
@@ -406,21 +407,21 @@ class PeerExchange:
             reason, detail = (bytes(message[name]).decode("utf-8", "replace") for name in ("reason", "detail"))
             deliver(HandOverAnswer(reason, detail, message["retry_after_ms"]))
 
-    # --- sums ------------------------------------------------------------------------------------------------
+    # --- checksums -------------------------------------------------------------------------------------------
     def broadcast_sum(self, state_sum: StateSum) -> None:
-        """Send a sum over this node's state to all other nodes."""
+        """Send the checksum of this node's state to all other nodes."""
         self.broadcast({"type": "state_sum", **state_sum._asdict()})
 
     def broadcast(self, message: Mapping[str, object]) -> None:
-        """Send a message of this module to all other nodes."""
+        """Send one of this module's messages to all other nodes."""
         for peer in self._raft.peer_ids:
             self.send(peer, message)
 
     # --- messages --------------------------------------------------------------------------------------------
     def receive(self, peer_id: str, data: bytes) -> bool:
-        """Take one message of another node. Returns whether a step should follow.
+        """Handle one message from another node. Returns whether a step should follow.
 
-        Raises MalformedMessage if the bytes are no valid message, and ReplicaDiverged if this node's state is wrong.
+        Raises MalformedMessage if the bytes are not a valid message, and ReplicaDiverged if this node's state is wrong.
         """
         message = PROTOCOL.decode(data)
         kind = message["type"]
@@ -455,7 +456,7 @@ class PeerExchange:
             self.send(peer_id, {"type": "forward_refused"})
 
     def send(self, peer_id: str, message: Mapping[str, object]) -> None:
-        """Send a message of this module to another node. It leaves at the end of the present step."""
+        """Send one of this module's messages to another node. It goes out at the end of the current step."""
         data = PROTOCOL.encode(message, self._raft.journal.level)
         if data:
             self._links.send(peer_id, data)

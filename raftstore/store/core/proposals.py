@@ -1,24 +1,24 @@
 """Operations on their way from a caller to the log and back.
 
-`Requests` checks what a caller gave against the definition of the operation and against cluster.conf. `why_refused`
-says why this node takes no operation right now. Both come before anything is proposed, so an operation that they refuse
-certainly has no effect.
+`Requests` validates a caller's arguments against the operation's definition and against cluster.conf. `why_refused`
+explains why this node is not accepting operations. Both run before anything is proposed, so an operation that they
+refuse is guaranteed to have no effect.
 
-`Proposals` holds the operations that this node has taken. Each gets a number, and this node sends it to the leader. If
-the leader is lost, the node sends the operation again to the next one. No message brings an answer back, because an
-answer could get lost. Instead, every node applies the log to its own replica, and when this node's replica applies an
-operation of its own, its result is the answer.
+`Proposals` holds the operations that this node has accepted. Each gets a sequence number and is sent to the leader. If
+the leader is lost, the node resends the operation to the next one. No message carries the result back, because such a
+message could be lost. Instead, every node applies the log to its own replica, and when this node's replica applies one
+of its own operations, the result is the answer.
 
 Sending twice is safe, because the machine applies each number only once. Giving up is possible, because each operation
-has a deadline in cluster time. The machine refuses what it first sees in an entry that was made after the deadline.
+has a deadline in cluster time. The machine refuses what it first sees in an entry that was created after the deadline.
 
-So a caller learns one of three things, and `error_of` makes the errors that tell it:
+A caller therefore learns one of three things, and `error_of` creates the corresponding errors:
 
 - The operation was decided, and this is its result.
 - It will never be applied. Either it was never sent, or this replica's clock has passed the deadline without having
   seen it.
-- The outcome is unknown, because the caller's time was up before either was certain. The node remembers such an
-  operation until it is decided, and `outcome` tells what became of it.
+- The outcome is unknown, because the caller timed out before either was established. The node remembers such an
+  operation until it is decided, and `outcome` returns what became of it.
 """
 
 from __future__ import annotations
@@ -39,21 +39,21 @@ from raftstore.types import OpId, Reason
 if TYPE_CHECKING:
     from raftstore.store.core.core import Core
 
-GROUPS_IN_FLIGHT_MAX = 4  # With so many groups on their way, operations gather for the next one.
-UNKNOWN_OPS_MAX = 65_536  # how many operations of unknown outcome are remembered. With so many, no new one is taken.
-# How many more operations a gateway, a drain and a takeover may have, so that callers cannot crowd out renewals and
+GROUPS_IN_FLIGHT_MAX = 4  # With this many groups in flight, operations accumulate for the next one.
+UNKNOWN_OPS_MAX = 65_536  # how many operations of unknown outcome are remembered. At this limit, new ones are refused.
+# The extra allowance of operations for a gateway, a drain or a takeover, so that callers cannot crowd out renewals and
 # moves (store/node/upkeep.py). The next one is refused with OVERLOADED.
 UPKEEP_OPS_MAX = 8_192
-DECIDED_OPS_MAX = 4_096  # how many results are kept for `outcome`, after their callers had heard "unknown"
+DECIDED_OPS_MAX = 4_096  # how many results are kept for `outcome` after their callers were answered "unknown"
 
-SEQ_BITS: Final = 63  # enough for the number of every operation
+SEQ_BITS: Final = 63  # enough for any sequence number
 SEQ_MASK: Final = (1 << SEQ_BITS) - 1
 TTL_MAX: Final = "sessions.ttl_max_ms"
 _MOVES: Final = (ops.migrate, ops.freeze, ops.failover)  # these give a session to another node
 _TABLE_CHANGES: Final = (ops.change_table, ops.change_table_in_bulk)
 _IN_BULK: Final = (ops.change_table_in_bulk, ops.failover_in_bulk, ops.move_in_bulk)  # may not fit the smallest entry
 
-# With these reasons a node refuses before it has proposed anything. So the operation has no effect, now or later.
+# A node gives these reasons before it has proposed anything, so the operation never has any effect.
 BEFORE_PROPOSAL = frozenset(
     {
         Reason.NO_QUORUM,
@@ -67,7 +67,7 @@ BEFORE_PROPOSAL = frozenset(
 
 TOKENS_EXHAUSTED: Final = f"the session has spent its {ops.TOKENS_MAX} tokens, so its client must log in again"
 
-# What a refusal of the ownership machine means, where the reason alone does not say it.
+# Explanations for the ownership machine's refusals, where the reason code alone is not enough.
 _MEANING: Final = {
     Reason.TOKENS_EXHAUSTED: TOKENS_EXHAUSTED,
     Reason.LIMIT_EXCEEDED: "living and ended sessions together have reached sessions.sessions_max, or the time to live "
@@ -84,8 +84,8 @@ _MEANING_FOR_TABLE: Final = {
 class Answer(NamedTuple):
     """What became of an operation.
 
-    If `decided` is false, nobody here knows yet whether the operation will be applied. Otherwise `reason` is None if it
-    was committed, and says why not if it was not. `record` is the session as the operation left it or found it.
+    If `decided` is false, this node does not know yet whether the operation will be applied. Otherwise `reason` is None
+    if it was committed, and says why not if it was not. `record` is the session as the operation left it or found it.
     """
 
     decided: bool
@@ -108,11 +108,11 @@ Callback = Callable[[Answer], object]
 
 
 class Request:
-    """One operation with its fields, as a caller or the node itself wants it.
+    """One operation with its fields, as requested by a caller or by the node itself.
 
-    Optional fields at the end may be left out. `asked_by` is for the audit trail, see `Node.asked_by`.
+    Optional fields at the end may be omitted. `asked_by` is for the audit trail, see `Node.asked_by`.
 
-    This is no dataclass, because what a dataclass generates is not compiled.
+    This is not a dataclass, because the methods that a dataclass generates are not compiled.
     """
 
     __slots__ = (
@@ -140,15 +140,15 @@ class Request:
         self.op = op
         left_out = len(op.fields) - len(fields)
         self.fields = fields + (None,) * left_out if left_out else fields
-        self.timeout_ms = timeout_ms  # None stands for `timing.op_timeout_ms` of cluster.conf.
-        self.deadline_ms: int | None = None  # a cluster time after which it must not count, whatever the timeout is
+        self.timeout_ms = timeout_ms  # None means `timing.op_timeout_ms` from cluster.conf.
+        self.deadline_ms: int | None = None  # a cluster time after which it must not apply, regardless of the timeout
         self.session_id: str | None = fields[0] if op.is_of_session else None
         self.binds = op.binding_at > 0 and self.fields[op.binding_at] is not None  # whether it lets this node act
         self.gives_up = op.gives_up  # whether this node stops acting for the session before it sends the operation
-        self.is_upkeep = False  # whether a gateway, a drain or a takeover asks, see raftstore/store/node/upkeep.py
+        self.is_upkeep = False  # whether it is for a gateway, drain or takeover (raftstore/store/node/upkeep.py)
         # These two are for raftstore/store/node/releases.py.
         self.is_in_release = False  # whether the program asks from inside `on_release` for the same session
-        self.is_own_version = False  # whether the node has chosen the expected version, and no caller
+        self.is_own_version = False  # whether the node, rather than a caller, chose the expected version
 
     def field(self, name: str) -> Any:
         """Return the value of the field that has this name in the operation's definition."""
@@ -156,10 +156,10 @@ class Request:
 
 
 class Requests:
-    """Makes the requests of one node.
+    """Creates the requests of one node.
 
-    `current_map` returns the cluster map that the node has applied, or None. `asked_by` is who wants the requests, or
-    None if it is the node itself or the program that embeds it.
+    `current_map` returns the cluster map that the node has applied, or None. `asked_by` is the requester, or None if it
+    is the node itself or the program that embeds it.
     """
 
     def __init__(
@@ -172,22 +172,22 @@ class Requests:
         self.is_upkeep = False
         self._config = config
         self._current_map = current_map
-        # The bounds of a time to live, and the cluster map from which they are. Any thread may replace both at once.
+        # The TTL bounds, and the cluster map that they came from. Any thread may replace both atomically.
         first = ops.Number("ttl_ms", 1, config.sessions.ttl_max_ms)
         self._ttl_ms: tuple[ClusterMap | None, ops.Number] = None, first
         self.timeout_ms = ops.Number("timeout_ms", 1, config.timing.op_timeout_max_ms, optional=True)
 
     def for_upkeep(self) -> Requests:
-        """Return a maker of the same requests, which an overloaded node takes all the same."""
+        """Return a factory for the same requests, which a node accepts even when it is overloaded."""
         requests = Requests(self._config, self._current_map, self.asked_by)
         requests.is_upkeep = True
         return requests
 
     def make(self, op: ops.Operation, fields: tuple[Any, ...] = (), timeout_ms: Any = None) -> Request:
-        """Return a request for that operation. In place of a time to live or a timeout, None stands for the default.
+        """Return a request for that operation. A TTL or timeout of None selects the default.
 
-        Callers may give anything, so the types are `Any`, and the operation's definition decides. If they were
-        declared, the compiled code would check them by itself, raise TypeError, and take True for 1.
+        Callers may pass anything, so the types are `Any` and the operation's definition validates them. With declared
+        types, the compiled code would do its own checks, raise TypeError, and accept True as 1.
         """
         if self._config.is_sticky and op in _MOVES:
             raise InvalidArgument("strategy", "is sticky, and there a session stays at the node that its id names")
@@ -209,8 +209,8 @@ class Requests:
     def check_node(self, node_id: object) -> None:
         """Raise InvalidArgument unless the cluster has a node with that id.
 
-        Without a cluster map this node has just started. It refuses the operation for that reason, and cluster.conf may
-        lack nodes that were added later.
+        A node without a cluster map has just started. It refuses the operation for that reason anyway, and cluster.conf
+        may lack nodes that were added later.
         """
         now = self._current_map()
         if now is not None and node_id not in now.node_ids:
@@ -228,56 +228,56 @@ class Requests:
 
 
 class Ticket:
-    """One operation on its way, from its caller to the log and back.
+    """One operation in flight, from its caller to the log and back.
 
-    The caller makes it, and `Core.submit` takes it. From then on it has two times. The deadline, in cluster time, says
-    until when the machine accepts the operation. The patience, by this node's monotonic clock, says how long the caller
-    waits. It is a little longer, so that the entry that decides has time to arrive.
+    The caller creates it and passes it to `Core.submit`. From then on, two time limits apply. The deadline, in cluster
+    time, is the last moment at which the machine accepts the operation. The timeout, by this node's monotonic clock, is
+    how long the caller waits. It is a little longer, so that the deciding entry has time to arrive.
     """
 
     __slots__ = ("answer", "begun_ns", "deadline_ms", "deliver", "epoch", "group", "op", "proposed", "request", "seq")
 
     def __init__(self, request: Request, deliver: Callback | None = None) -> None:
         self.request = request
-        self.deliver = deliver  # takes the answer, or None if nobody waits or the caller has left
+        self.deliver = deliver  # receives the answer. None if there is no caller, or it has gone.
         self.answer: Answer | None = None
-        self.seq = 0  # the number of the operation, or 0 as long as the node has not taken it
+        self.seq = 0  # the sequence number, or 0 until the node accepts the operation
         self.op = b""  # the operation as the log holds it
         self.deadline_ms = 0
-        self.begun_ns = 0  # when the node took it, by its monotonic clock
-        self.epoch: int | None = None  # under which this node acted for the session, if it has stopped for this
+        self.begun_ns = 0  # when the node accepted it, by its monotonic clock
+        self.epoch: int | None = None  # the epoch under which this node acted, if it stopped for this operation
         self.group: _SentGroup | None = None
-        self.proposed = False  # whether it was ever sent. If not, it certainly has no effect.
+        self.proposed = False  # whether it was ever sent. If not, it cannot have any effect.
 
     def answered(self, answer: Answer) -> None:
-        """Take the answer and pass it on to the caller, if there still is one."""
+        """Store the answer and pass it on to the caller, if there still is one."""
         self.answer = answer
         if self.deliver is not None:
             self.deliver(answer)
 
 
 class _SentGroup:
-    """Operations that were sent together. When all of them are answered, another group may be sent."""
+    """Operations that were sent together. Once all of them are answered, another group may be sent."""
 
     __slots__ = ("left",)
 
     def __init__(self) -> None:
-        self.left = 0  # how many of them are not answered yet
+        self.left = 0  # how many of them are still unanswered
 
 
 class Proposals:
-    """The operations of this process that are not decided yet. Only the node's event loop uses it."""
+    """The undecided operations of this process. Only the node's event loop uses it."""
 
     def __init__(self, pending_ops_max: int) -> None:
         self._pending_ops_max = pending_ops_max
         self.next_seq = 1  # the number that the next operation will get
-        self._pending: dict[int, Ticket] = {}  # operations with a caller that waits, by number, in order
-        self._unsent: deque[Ticket] = deque()  # those of them that must be sent, or sent again
-        # A heap with `timeout_ns` and `seq` of each operation in one number, because pairs take longer to compare.
+        self._pending: dict[int, Ticket] = {}  # operations with a waiting caller, by sequence number, in order
+        self._unsent: deque[Ticket] = deque()  # those that must be sent or resent
+        # A heap of each operation's `timeout_ns` and `seq`, packed into one integer because tuples compare more slowly.
         self._timeouts: list[int] = []
         self._groups_in_flight = 0
-        self._unknown: OrderedDict[int, Ticket] = OrderedDict()  # undecided operations for which nobody waits any more
-        self._decided: OrderedDict[int, Answer] = OrderedDict()  # what has become of such operations
+        self._unknown: OrderedDict[int, Ticket] = OrderedDict()  # undecided operations without a waiting caller
+        self._decided: OrderedDict[int, Answer] = OrderedDict()  # the outcomes of such operations
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -289,25 +289,25 @@ class Proposals:
 
     @property
     def has_reserve(self) -> bool:
-        """Whether there is room for one more operation of a gateway, a drain or a takeover."""
+        """Whether there is room for one more operation from a gateway, a drain or a takeover."""
         beyond = max(len(self._pending) - self._pending_ops_max, len(self._unknown) - UNKNOWN_OPS_MAX)
         return beyond < UPKEEP_OPS_MAX
 
     @property
     def unsent_count(self) -> int:
-        """How many operations wait to be sent."""
+        """How many operations are waiting to be sent."""
         return len(self._unsent)
 
     @property
     def has_unsent_work(self) -> bool:
-        """Whether anything but the renewal of the lease waits to be sent."""
+        """Whether anything other than a lease renewal is waiting to be sent."""
         return any(ticket.request.op is not ops.renew_lease for ticket in self._unsent)
 
     @property
     def low_seq(self) -> int:
-        """The number below which this node waits for no answer any more.
+        """The sequence number below which this node no longer waits for answers.
 
-        It travels with every group. The machine forgets its results below that number, and refuses such operations from
+        It is sent with every group. The machine forgets its results below that number, and refuses such operations from
         then on.
         """
         for seq in self._pending:
@@ -315,7 +315,7 @@ class Proposals:
         return self.next_seq
 
     def submit(self, ticket: Ticket, *, deadline_ms: int, timeout_ns: int, begun_ns: int) -> None:
-        """Take an operation, give it the next number and queue it. The caller has checked `is_full` before."""
+        """Accept an operation, give it the next sequence number and queue it. The caller has checked `is_full`."""
         request = ticket.request
         ticket.seq = seq = self.next_seq
         self.next_seq += 1
@@ -330,10 +330,10 @@ class Proposals:
         heapq.heappush(self._timeouts, timeout_ns << SEQ_BITS | seq)
 
     def take(self, ops_max: int, bytes_max: int) -> list[bytes]:
-        """Return the next operations to send, packed and in their order, or none if too many are on their way.
+        """Return the next operations to send, packed and in order, or none if too many are in flight.
 
-        While earlier groups are on their way, operations gather here. So a busy node sends many at once, and a lone
-        caller does not wait for company. The renewal of the lease leaves at once, alone if need be.
+        Operations accumulate here while earlier groups are in flight. A busy node thus sends many at a time, while a
+        lone caller is not delayed. A lease renewal is sent immediately, on its own if necessary.
         """
         if not self._unsent:
             return []
@@ -347,10 +347,10 @@ class Proposals:
         while self._unsent and len(packed) < ops_max:
             ticket = self._unsent[0]
             if ticket.seq not in self._pending:
-                self._unsent.popleft()  # Its caller has given up, or it was answered before it could be sent again.
+                self._unsent.popleft()  # Its caller has given up, or it was answered before it could be resent.
                 continue
             if len(ticket.op) > bytes_max and ticket.request.op in _IN_BULK:
-                self._unsent.popleft()  # Entries have become too small for it. It ends with its caller's patience.
+                self._unsent.popleft()  # It no longer fits in an entry, and is left to time out.
                 continue
             size += len(ticket.op)
             if size > bytes_max and packed:
@@ -365,9 +365,10 @@ class Proposals:
         return packed
 
     def send_again(self) -> None:
-        """Queue everything unanswered once more, because the leader or the connection to it has changed.
+        """Requeue everything unanswered, because the leader or the connection to it has changed.
 
-        Some of it may have reached the log already. The machine recognises the numbers and applies nothing twice.
+        Some of it may have reached the log already. The machine recognizes the sequence numbers and applies nothing
+        twice.
         """
         for ticket in self._pending.values():
             ticket.group = None
@@ -375,10 +376,10 @@ class Proposals:
         self._unsent = deque(sorted(self._pending.values(), key=_can_wait))
 
     def settle(self, seq: int, answer: Answer) -> tuple[Ticket | None, bool]:
-        """Take note that this replica has applied operation `seq`.
+        """Record that this replica has applied operation `seq`.
 
-        Returns the operation, and whether its caller still waits. That is false if the caller was told that the outcome
-        is unknown. The operation is None if it was answered before.
+        Returns the operation, and whether its caller is still waiting. That is false if the caller was told that the
+        outcome is unknown. The operation is None if it was already answered.
         """
         ticket = self._pending.pop(seq, None)
         if ticket is not None:
@@ -390,14 +391,14 @@ class Proposals:
         return late, False
 
     def timed_out(self, now_ns: int, clock_ms: int) -> list[tuple[Ticket, Answer]]:
-        """Return the operations whose callers have waited long enough, each with the best answer that is possible now.
+        """Return the operations whose callers have timed out, each with the best answer that is available now.
 
         `clock_ms` is the time of the newest entry that this replica has applied. There are three cases:
 
         - The operation was never sent. It is withdrawn and has no effect.
         - `clock_ms` is past the deadline. Every later entry is at least as late, so the machine will never accept the
           operation.
-        - Otherwise nobody can know yet. The operation is remembered until it is decided.
+        - Otherwise the outcome cannot be known yet. The operation is remembered until it is decided.
         """
         answers: list[tuple[Ticket, Answer]] = []
         while self._timeouts and self._timeouts[0] >> SEQ_BITS <= now_ns:
@@ -419,7 +420,7 @@ class Proposals:
         return answers
 
     def decide_unknown(self, clock_ms: int) -> list[Ticket]:
-        """Return the operations of unknown outcome that can never be applied any more.
+        """Return the operations of unknown outcome that can no longer be applied.
 
         This replica's clock has passed their deadlines without having seen them.
         """
@@ -430,21 +431,21 @@ class Proposals:
         return dead
 
     def give_up(self, seq: int) -> None:
-        """Forget the caller of an operation, because it has left. The operation itself may still be applied."""
+        """Forget the caller of an operation, because it has gone. The operation itself may still be applied."""
         ticket = self._pending.pop(seq, None)
         if ticket is not None:
             self._leave_group(ticket)
             self._unknown[seq] = ticket
 
     def undecided(self) -> list[int]:
-        """Return the numbers of all undecided operations in order, whether or not somebody waits for them."""
+        """Return the sequence numbers of all undecided operations in order, whether or not a caller is waiting."""
         return sorted((*self._pending, *self._unknown))
 
     def give_up_below(self, seq: int) -> list[Ticket]:
-        """Stop waiting for the fate of old operations, because a snapshot has replaced the entries that would tell.
+        """Stop tracking old operations, because a snapshot has replaced the entries that would show their outcome.
 
-        Returns the operations that were given up. All of them are of unknown outcome. An operation with a caller that
-        waits is not among them, because this node has told the machine to remember its result (`low_seq`).
+        Returns the operations that were given up. All of them are of unknown outcome. An operation with a waiting
+        caller is not among them, because this node has told the machine to remember its result (`low_seq`).
         """
         lost = [p for p in self._unknown.values() if p.seq < seq]
         for ticket in lost:
@@ -454,13 +455,13 @@ class Proposals:
         return lost
 
     def next_timeout_ns(self) -> int | None:
-        """Return when `timed_out` must be called next, by this node's clock, or None if nobody waits."""
+        """Return when `timed_out` must be called next, by this node's clock, or None if no caller is waiting."""
         while self._timeouts and self._timeouts[0] & SEQ_MASK not in self._pending:
             heapq.heappop(self._timeouts)
         return self._timeouts[0] >> SEQ_BITS if self._timeouts else None
 
     def abandon(self) -> list[Ticket]:
-        """Forget all operations because the node stops, and return those with a caller. Somebody must answer them."""
+        """Drop all operations because the node is stopping, and return those whose callers still need an answer."""
         waiting = list(self._pending.values())
         self._pending = {}
         self._unsent.clear()
@@ -468,7 +469,7 @@ class Proposals:
         return waiting
 
     def outcome(self, seq: int) -> Answer | None:
-        """Return what became of an operation whose caller was told "unknown". None means that nobody remembers it."""
+        """Return the outcome of an operation whose caller was answered "unknown", or None if it has been forgotten."""
         if seq in self._unknown or seq in self._pending:
             return Answer(False, None)
         return self._decided.get(seq)
@@ -488,7 +489,7 @@ class Proposals:
 
 
 def _can_wait(ticket: Ticket) -> bool:
-    """Whether others may go first. The renewal of the lease is always the next, or a busy node would lose its lease."""
+    """Whether other operations may go first. A lease renewal never waits, or a busy node would lose its lease."""
     op = ticket.request.op
     return op is not ops.join and op is not ops.renew_lease
 
@@ -507,11 +508,11 @@ def error_of(answer: Answer, request: Request, op_id: OpId) -> OutcomeUnknown | 
 
 
 def why_refused(core: Core) -> Unavailable | None:
-    """Return why this node would refuse a caller's operation now, or None if it would take it.
+    """Return why this node would refuse a caller's operation now, or None if it would accept it.
 
-    If there are several reasons, this gives the one that an operator must deal with first. So it looks at the process,
-    the majority, the lease, the disk and the queue in this order. raftstore/store/node/upkeep.py has the exceptions to
-    the last two.
+    If there are several reasons, this returns the one that an operator must deal with first. It checks the process, the
+    quorum, the lease, the disk and the queue, in that order. The exceptions to the last two are in
+    raftstore/store/node/upkeep.py.
     """
     node_id = core.node_id
     if core.is_stopping and core.stopped is None:
@@ -539,7 +540,7 @@ def why_refused(core: Core) -> Unavailable | None:
 
 
 def why_unread(core: Core) -> Unavailable | None:
-    """Return why a linearizable read would be refused now, or None if it would be taken.
+    """Return why a linearizable read would be refused now, or None if it would be accepted.
 
     A read needs a leader with a majority, and a majority with the same state. It does not need this node's lease.
     """
@@ -559,7 +560,7 @@ def _disagreement(core: Core) -> Unavailable | None:
 
 
 def _out_of_service(core: Core) -> Unavailable:
-    """Return the refusal of a node that has stopped, or that knows no leader. It names the nodes out of reach."""
+    """Return the refusal of a node that has stopped or has no leader. It names the unreachable nodes."""
     node_id = core.node_id
     raft = core.raft
     if core.stopped is not None:

@@ -1,24 +1,24 @@
 """This node's copy of the ownership machine, and what each committed entry means for this process.
 
 Every node applies the same entries in the same order, so all copies are equal. What an entry means differs from node to
-node. `Replica.apply` does this for each entry, without waiting for anything:
+node. `Replica.apply` does this for each entry, without blocking:
 
 1. The machine applies the entry and returns the results of its operations and the sessions that changed.
 2. Sessions that this process has lost are removed from its list (`Owned` in lease.py).
-3. The callers of this node get their answers. If an operation bound a session to this process, the session goes onto
-   the list now.
-4. The application hears what it has lost and what was moved here, and the audit trail gets the events.
+3. This node's callers get their answers. If an operation bound a session to this process, the session goes onto the
+   list now.
+4. The application is notified of what it has lost and what was moved here, and the audit trail gets the events.
 
-The order of steps 2 and 3 matters. One of the answers may renew this node's lease. Then `owns` could say yes for a
+The order of steps 2 and 3 matters. One of the answers may renew this node's lease. Then `owns` could return True for a
 session that the same entry has given to another node, if the session were still on the list.
 
-A session goes onto the list only if all of this is true. The entry bound it to this very process. The caller is told in
-the same moment. No later operation of the entry has taken it away again, and this process is not giving it up. If the
-caller had given up before the entry came, the session stays off the list, unless the application confirms the binding
-(`confirm`).
+A session is added to the list only if all of the following hold. The entry bound it to this same process. The caller is
+notified at the same moment. No later operation in the entry has taken it away again, and this process is not giving it
+up. If the caller gave up before the entry arrived, the session stays off the list, unless the application confirms the
+binding (`confirm`).
 
 A later entry may take the session away. When this replica applies that entry, it removes the session from the list.
-lease.py explains why nobody else can act for the session before that, while this node does not know of the entry yet.
+lease.py explains why no other node can act for the session before that, while this node has not seen the entry yet.
 """
 
 from __future__ import annotations
@@ -45,29 +45,29 @@ from raftstore.store.ownership.records import (
 )
 from raftstore.store.ownership.sweep import LEFT_OVER, TTL_EXPIRED, DueIndex, as_swept, ended_with_owner
 
-COMPARE_EVERY_MS = 60_000  # of cluster time. So often the nodes compare their states, and after each join.
+COMPARE_EVERY_MS = 60_000  # of cluster time. The nodes compare their states this often, and after each join.
 
-# The time of an entry is rounded down to a millisecond, so the machine may begin to count a lease so much too early.
+# An entry's timestamp is rounded down to a millisecond, so the machine may start counting a lease this much early.
 STAMP_GRAIN_NS = 1_000_000
 NO_LEASE = (0, 0)
 
-# Reasons that the application hears with `on_fenced`, when this process and not the machine has decided the loss.
+# The reasons that `on_fenced` receives when this process, rather than the machine, decided on the loss.
 LATE_COMMIT = "LATE_COMMIT"  # The binding was committed after its caller had given up.
-GIVEN_UP = "GIVEN_UP"  # A cancelled caller gave it up, or it was bound while this process gave it up or was leaving.
-SNAPSHOT_INSTALLED = "SNAPSHOT_INSTALLED"  # A snapshot shows that the session was lost, and not why.
+GIVEN_UP = "GIVEN_UP"  # A cancelled caller gave it up, or it was bound while this process was giving it up or leaving.
+SNAPSHOT_INSTALLED = "SNAPSHOT_INSTALLED"  # A snapshot shows that the session was lost, but not why.
 
-LATE_BINDINGS_MAX = 65_536  # Beyond this the oldest one is not detached any more. Nobody acts for its session either.
-TRIES_AT_ONCE_MAX = 256  # how many late bindings one tick detaches, so that callers' operations find room
+LATE_BINDINGS_MAX = 65_536  # Beyond this, the oldest one is never detached. No node acts for its session either way.
+TRIES_AT_ONCE_MAX = 256  # how many late bindings one tick detaches, so that callers' operations still have room
 
 BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 _BUCKETS_NS = [int(s * 1e9) for s in BUCKETS_S]
 
 
 class Observer(Protocol):
-    """What the rest of the node does with the news of the core. The node's event loop makes all calls."""
+    """How the core notifies the rest of the node. All calls are made on the node's event loop."""
 
     def fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
-        """Called when this node may not act for these (session id, epoch) any more, without having asked for that."""
+        """Called when this node has involuntarily lost the right to act for these (session id, epoch) pairs."""
 
     def assigned(self, record: SessionRecord) -> None:
         """Called when another node has moved a session here, or when one stays here although it was given up."""
@@ -82,13 +82,13 @@ class Observer(Protocol):
         """
 
     def node_seen(self, node_id: str, is_gone: bool) -> None:
-        """Called when another node is gone, because it has left or its lease has ended, and when it is back."""
+        """Called when another node is gone, because it has left or its lease has expired, and when it returns."""
 
     def report(self, kind: str, detail: str) -> None:
         """Called for everything that an operator should know."""
 
     def failed_for_good(self, reason: str, detail: str) -> None:
-        """Called when the node has stopped serving for good. The process should say why and end."""
+        """Called when the node has stopped serving permanently. The process should report why and exit."""
 
 
 class Replica:
@@ -104,11 +104,13 @@ class Replica:
         self.machine = machine
         self.due = DueIndex(machine)
         self.is_joined = False
-        self.early_ends = 0  # how often this node's lease was ended early, or may have been. Any thread may read this.
+        self.early_ends = (
+            0  # how many times this node's lease was or may have been ended early. Any thread may read it.
+        )
         self.gone: frozenset[str] = frozenset()  # the other nodes whose sessions may be taken over
         self.recent_events = RecentEvents()
-        self.outcomes: dict[tuple[str, str], int] = {}  # for (operation, "committed" or the reason) how often it came
-        self.commit_latency = Histogram()  # from when an operation was submitted to its answer, whatever it is
+        self.outcomes: dict[tuple[str, str], int] = {}  # counts by (operation, "committed" or the reason)
+        self.commit_latency = Histogram()  # from the submission of an operation to its answer, of any kind
         self._local_clock = core.clock
         self._clock: ClusterClock = core.cluster_clock
         self._owned: Owned = core.owned
@@ -116,10 +118,10 @@ class Replica:
         self._observer: Observer = core.observer
         self._agreement = core.agreement
         self._agreement.loaded(machine)
-        self._lease_terms = NO_LEASE  # length in ms and drift in ppm of a lease that the present entry grants
-        # The bindings that `detach_again` looks at, each with the reason for the audit trail.
+        self._lease_terms = NO_LEASE  # (length in ms, drift in ppm) of a lease that the current entry grants
+        # The bindings that `detach_again` retries, each with the reason for the audit trail.
         self.late: deque[tuple[SessionRecord, str]] = deque(maxlen=LATE_BINDINGS_MAX)
-        self._lost: dict[str, dict[tuple[str, int], None]] = {}  # by reason, until the application is told
+        self._lost: dict[str, dict[tuple[str, int], None]] = {}  # by reason, until the application is notified
         self.last_fence_ms = _last_fence_ms(machine)  # No tombstone of this node has a later fence.
 
     # --- one entry -----------------------------------------------------------------------------------------
@@ -131,10 +133,10 @@ class Replica:
         first_event = machine.event_seq + 1
         before_ms = machine.clock_ms
         applied = machine.apply(index, term, payload)
-        # This must be the same entries on all nodes. A node that is wrong stops here, before it answers its callers.
+        # All nodes must pick the same entries. A diverged node stops here, before it answers its callers.
         if applied.node_changed or applied.now_ms // COMPARE_EVERY_MS != before_ms // COMPARE_EVERY_MS:
             self._agreement.compare()
-        # Only a cluster map changes these, and it has an entry of its own. So all renewals of an entry get the same.
+        # Only a cluster map changes these, and it has its own entry, so they are the same for all renewals in an entry.
         self._lease_terms = int(machine.params["lease_ttl_ms"]), int(machine.params["max_clock_drift_ppm"])
         if self.node_id in applied.ended_early:
             self.early_ends += 1  # before a later operation of the entry can grant a new lease
@@ -142,11 +144,12 @@ class Replica:
         now_ns = self._local_clock.now_ns()
         assigned: list[SessionRecord] = []
         if self._core.raft.is_leader_ready:
-            # An owner must learn soon what others have done to its sessions.
+            # An owner must learn promptly what others have done to its sessions.
             for owner in {changed.owner for changed in applied.changed}:
                 self._core.raft.want_commit(owner, index)
-        # What the entry takes away must leave the list before any caller gets an answer. One of the answers may renew
-        # this node's lease, and `owns` would then say yes for a session that this very entry gave to another node.
+        # Whatever the entry takes away must leave the list before any caller gets an answer. One of the answers may
+        # renew this node's lease, and `owns` would then return True for a session that this same entry gave to another
+        # node.
         for changed in applied.changed:
             # A session that another node owns, and owned before this entry too, cannot be on the list.
             if changed.owner == self.node_id or changed.owned_since == index:
@@ -168,12 +171,13 @@ class Replica:
         self._observer.audited(index, first_event, applied.events, applied.head)
 
     def _take_anchor(self, applied: Step) -> None:
-        """Let the cluster clock count on from this entry, unless this node leads and has an anchor.
+        """Anchor the cluster clock at this entry, unless this node is the leader and already has an anchor.
 
-        The last entries of a dead leader are applied only after the election. If the clock counted from then, the
-        leases of that leader would last longer by the time of the election, and nobody would serve its clients. So the
-        clock counts from when the newest entry was received. A node that has just started does not, because its
-        entries may be from before a stop of the whole cluster, and only a resume batch says how that time counts.
+        The last entries of a dead leader are applied only after the election. If the clock counted from then, that
+        leader's leases would be extended by the duration of the election, and no node would serve its clients. The
+        clock therefore counts from when the newest entry was received. A node that has just started does not do this,
+        because its entries may predate an outage of the whole cluster, and only a resume batch determines how that time
+        counts.
         """
         raft = self._core.raft
         if not self._clock.is_live:
@@ -185,9 +189,10 @@ class Replica:
     def holder_lease_ns(self) -> int:
         """Return how long a lease lasts for this node if the entry that is being applied has granted it.
 
-        It counts from before this node sent the renewal. The length and the drift bound are those that the machine had
-        at this entry. With others, the machine could regard the lease as ended while this node still acts. The answer
-        is 0 if a snapshot covers the entry, because then nobody knows what the machine had.
+        It is measured from before this node sent the renewal. The length and the drift bound are those that the machine
+        used at this entry. With different ones, the machine could consider the lease expired while this node is still
+        acting. The result is 0 if a snapshot covers the entry, because the values that the machine used are then
+        unknown.
         """
         ttl_ms, drift_ppm = self._lease_terms
         return max(0, ttl_ms * (1_000_000 - drift_ppm) - STAMP_GRAIN_NS)
@@ -201,7 +206,7 @@ class Replica:
         self.finish(ticket, answer, now_ns, waits)
 
     def _take_effect(self, ticket: Ticket, answer: Answer, waits: bool, now_ns: int) -> None:
-        """Do what the committed operation means for the list of owned sessions. `waits` is false for a late one."""
+        """Update the list of owned sessions for a committed operation. `waits` is false if it committed late."""
         record = answer.record
         if answer.reason is not None:
             return
@@ -227,10 +232,11 @@ class Replica:
             self._observer.committed_late(ticket.seq, record)
 
     def taken_by(self, request: Request) -> list[SessionRecord]:
-        """Return the sessions that a `failover_in_bulk` of this process has got, and that have not changed since.
+        """Return the sessions that this process acquired with a `failover_in_bulk`, and that have not changed since.
 
-        Its answer names none, so the present state has to tell. A session counts only if that state gives it to this
-        very process, one transition after the version that another node had. So no other node can believe the same.
+        Its result names no sessions, so they must be derived from the current state. A session counts only if that
+        state gives it to this same process, one transition after the version that another node had. No other node can
+        therefore believe the same.
         """
         taken: list[SessionRecord] = []
         for session_id, version in request.field("candidates"):
@@ -242,20 +248,20 @@ class Replica:
         return taken
 
     def _grant(self, record: SessionRecord, now_ns: int) -> None:
-        """Put a session onto the list, unless it is clear already that this node must not act for it."""
+        """Add a session to the list, unless it is already clear that this node must not act for it."""
         if self._is_taken_away(record.session_id, record.epoch):  # by a later operation of the same entry
             self._lose(record.session_id, record.epoch)
         elif not self._owned.grant(record.session_id, record.epoch, self._expires_ns(record, now_ns)):
             self._lose(record.session_id, record.epoch, GIVEN_UP)
 
     def finish(self, ticket: Ticket, answer: Answer, now_ns: int, waits: bool = True) -> None:
-        """Tell the caller of an operation what became of it, because its fate is known or the caller's time is up.
+        """Answer the caller of an operation, because the outcome is known or the caller has timed out.
 
-        `waits` is false if the caller was told before that the outcome is unknown. Then nobody is told now.
+        `waits` is false if the caller was already told that the outcome is unknown. It is not notified again.
         """
         request = ticket.request
         if answer.decided:
-            self._end_proposal(request)  # Not before: an undecided operation may still take effect.
+            self._end_proposal(request)  # No earlier: an undecided operation may still take effect.
         outcome = "committed" if answer.decided and answer.reason is None else str(answer.reason or "UNKNOWN")
         name = request.op.name
         self.outcomes[name, outcome] = self.outcomes.get((name, outcome), 0) + 1
@@ -272,12 +278,12 @@ class Replica:
                 self.end_giving_up(session_id)
 
     def end_giving_up(self, session_id: str) -> None:
-        """Take note that one reason to give the session up is gone: a proposal is decided, or will never be made.
+        """Record that one reason to give up the session is gone: a proposal was decided, or will never be made.
 
-        If the application has released the session, and it stays after all, this node acts for it again and says so.
-        Nobody else can act for the session then. The state names this very process as the owner, under the epoch under
-        which it acted before. No other proposal of this process that could end that is under way. All others have to
-        wait for the end of this node's lease, as for every session on the list.
+        If the application has released the session but it stays here after all, this node resumes acting for it and
+        notifies the application. No one else can act for the session then. The state names this same process as the
+        owner, under the epoch under which it acted before. This process has no other proposal in flight that could
+        change that. Everyone else has to wait for this node's lease to expire, as for every session on the list.
         """
         epoch = self._owned.end_giving_up(session_id)
         if epoch and not self._is_taken_away(session_id, epoch):
@@ -286,9 +292,10 @@ class Replica:
                 self._observer.assigned(record)
 
     def will_refuse(self, request: Request) -> bool:
-        """Return whether the operation names a version that the session has left behind, or a deadline that is over.
+        """Return whether the operation names an outdated version of the session, or a deadline that has passed.
 
-        Versions and time only grow, so the machine refuses it whenever it comes. This node need not stop acting for it.
+        Versions and time only grow, so the machine refuses it whenever it arrives. This node need not stop acting for
+        it.
         """
         if request.deadline_ms is not None and request.deadline_ms < self.machine.clock_ms:
             return True
@@ -296,11 +303,11 @@ class Replica:
         return record is not None and bool(record.state_version > request.field("expected_version"))
 
     def _expires_ns(self, record: SessionRecord, now_ns: int) -> int:
-        """Return when the session's time to live ends, by this node's monotonic clock."""
+        """Return when the session's TTL expires, by this node's monotonic clock."""
         return now_ns + (record.expires_at_ms - self._clock.at_ms(now_ns)) * 1_000_000
 
     def confirm(self, record: SessionRecord) -> bool:
-        """Act for a session that this process has bound, because the application accepts it late or is told again.
+        """Act for a session that this process has bound, because the application accepts it late or is renotified.
 
         Returns False if anything has happened to the session since, or if this node is giving it up.
         """
@@ -311,9 +318,9 @@ class Replica:
         return self._owned.grant(record.session_id, record.epoch, expires_ns)
 
     def detach(self, record: SessionRecord, reason: str = LATE_COMMIT) -> None:
-        """Detach a session whose binding nobody serves, unless somebody has changed it since.
+        """Detach a session whose binding is not being served, unless the session has changed since.
 
-        No promise depends on that, because this node does not act for the session in any case.
+        No guarantee depends on this, because this node does not act for the session in any case.
         """
         if reason == LEASE_LAPSED and record.session_id in self._owned:
             return  # The call that made this binding was still waiting for the lease, and has given it a handle.
@@ -326,10 +333,10 @@ class Replica:
         self.late.append((record, reason))
 
     def detach_again(self) -> None:
-        """Try again what may have failed. Call this now and then while this node can propose.
+        """Retry the detaches that may have failed. Call this periodically while this node can propose.
 
-        The first try is often refused, because a node learns of such a commit after a partition, when its lease has
-        ended.
+        The first attempt is often refused, because a node learns of such a commit after a partition, when its lease has
+        expired.
         """
         for _ in range(min(len(self.late), TRIES_AT_ONCE_MAX)):
             self.detach(*self.late.popleft())
@@ -347,19 +354,19 @@ class Replica:
         if epoch is not None and self._is_taken_away(session_id, epoch):
             self._owned.strike(session_id)
             self._lose(session_id, epoch)
-        # A later operation of the same entry may have changed the session again. Only its last state is told.
+        # A later operation of the same entry may have changed the session again. Only its last state is reported.
         if mine and self.waits_here(record) and self.machine.sessions.get(session_id) == record:
             assigned.append(record)
 
     def waits_here(self, record: SessionRecord) -> bool:
-        """Return whether somebody must take up this session of this node, because its client has not left."""
+        """Return whether this node's session is waiting to be picked up, because its client has not left."""
         if record.state == FROZEN:
             return self.is_joined and record.transferred
         is_left_over = record.state == RECOVERING and record.reason in LEFT_OVER
         return self.is_joined and is_left_over and record.binding is not None
 
     def _is_taken_away(self, session_id: str, epoch: int) -> bool:
-        """Return whether the machine's present state denies that this process owns the session under that epoch."""
+        """Return whether the machine's current state denies that this process owns the session under that epoch."""
         record = self.machine.sessions.get(session_id)
         return (
             record is None
@@ -371,9 +378,9 @@ class Replica:
         )
 
     def _lose(self, session_id: str, epoch: int, reason: str | None = None) -> None:
-        """Remember to tell the application that it may not act under this epoch any more.
+        """Queue a notification that the application may no longer act under this epoch.
 
-        It is told after the callers have their answers. Without a `reason` it hears the reason of the session's last
+        It is delivered after the callers have their answers. `reason` defaults to that of the session's last
         transition.
         """
         if reason is None:
@@ -382,7 +389,7 @@ class Replica:
         self._lost.setdefault(reason, {})[session_id, epoch] = None
 
     def _report_lost(self) -> None:
-        """Tell the application what this node has lost, now that the callers have their answers.
+        """Notify the application of what this node has lost, now that the callers have their answers.
 
         A later operation of the same entry may have bound a session again under the same epoch. Such a session is not
         lost.
@@ -395,10 +402,11 @@ class Replica:
                     self._observer.fenced(lost, reason)
 
     def _note_gone(self, index: int) -> None:
-        """Tell which nodes are gone or back since the last entry, by the time of this one and not by a local clock.
+        """Report which nodes are gone or back since the last entry, by this entry's time and not by a local clock.
 
-        So a node that lags behind or is cut off never takes the others for gone. All nodes must learn soon that this
-        entry is committed, because one of them takes over, and until then nobody serves the clients.
+        A node that is lagging or partitioned thus never concludes that the others are gone. All nodes must learn
+        promptly that this entry is committed, because one of them takes over, and until then the clients are not
+        served.
         """
         nodes = self.machine.nodes
         now_ms = self.machine.clock_ms
@@ -421,7 +429,7 @@ class Replica:
             self._core.superseded()
 
     def joined(self) -> None:
-        """Take note that the cluster has accepted this process, and tell the application what was moved here before."""
+        """Record that the cluster has accepted this process, and report the sessions that were moved here earlier."""
         self.is_joined = True
         self._hand_out()
 
@@ -432,11 +440,11 @@ class Replica:
 
     # --- a whole new state -----------------------------------------------------------------------------------
     def install(self, machine: StateMachine, due: DueIndex | None = None) -> None:
-        """Replace the whole state by that of a received snapshot.
+        """Replace the whole state with that of a received snapshot.
 
-        The snapshot does not tell what happened on the way to it. So every session on the list is compared with the new
-        state, and the operations of this node's callers are answered from what the machine remembers. `due` is the
-        index of the sessions that are due. With many sessions it takes long to make, so it can be made on another
+        The snapshot does not show the history that led to it. Every session on the list is therefore compared with the
+        new state, and the operations of this node's callers are answered from what the machine remembers. `due` is the
+        index of the sessions that are due. With many sessions it is slow to build, so it can be built on another
         thread.
         """
         self._doubt_lease()
@@ -445,7 +453,7 @@ class Replica:
         self.last_fence_ms = _last_fence_ms(machine)
         self.recent_events = RecentEvents()  # The numbers jump here, and readers rely on there being no gap.
         self._agreement.loaded(machine)
-        self._lease_terms = NO_LEASE  # Nobody knows which parameters a renewal got that the snapshot covers.
+        self._lease_terms = NO_LEASE  # The parameters of a renewal that the snapshot covers are unknown.
         self._strike_what_is_lost()
         self._clock.anchor(machine.clock_ms)
         self._settle_from(machine)
@@ -455,7 +463,7 @@ class Replica:
             self._hand_out()
 
     def _doubt_lease(self) -> None:
-        """Take this node's lease for ended if it could end early, because a snapshot does not tell whether it has."""
+        """Treat this node's lease as ended if it could end early, because a snapshot does not show whether it has."""
         record = self.machine.nodes.get(self.node_id)
         if record is not None and record.lease_index:
             self.early_ends += 1
@@ -471,10 +479,10 @@ class Replica:
     def _settle_from(self, machine: StateMachine) -> None:
         """Answer the operations whose entries the snapshot covers.
 
-        The machine remembers the result of an operation until this node says that nobody waits for it. So whoever still
-        waits gets the result. If the machine has forgotten an operation, its caller was told "unknown" before, and it
-        stays unknown. It can never be applied again. An operation that the machine has not seen may still be applied
-        later.
+        The machine remembers the result of an operation until this node reports that no caller is waiting for it, so
+        any caller that is still waiting gets the result. If the machine has forgotten an operation, its caller was
+        already answered "unknown", and the outcome stays unknown. It can never be applied again. An operation that the
+        machine has not seen may still be applied later.
         """
         for seq in self._proposals.undecided():
             result = machine.result_of(self.node_id, self.incarnation, seq)
@@ -492,13 +500,14 @@ class Replica:
         if record is None or self.machine.sessions.get(record.session_id) == record:
             self._take_effect(ticket, answer, waits, now_ns)
         elif ticket.request.binds and waits and answer.reason is None:
-            # The caller hears that its binding was committed. But the session has changed since, so it is lost already.
+            # The caller learns that its binding was committed. But the session has changed since, so it is already
+            # lost.
             self._owned.strike(record.session_id)  # An earlier binding may still have it on the list.
             self._lose(record.session_id, record.epoch, SNAPSHOT_INSTALLED)
         self.finish(ticket, answer, now_ns, waits)
 
     def _closed_below(self, machine: StateMachine) -> int:
-        """Return the number below which no operation of this process can be applied any more."""
+        """Return the sequence number below which this process's operations can no longer be applied."""
         node = machine.nodes.get(self.node_id)
         if node is not None and node.incarnation == self.incarnation:
             return machine.remembered[self.node_id].low_seq
@@ -507,7 +516,7 @@ class Replica:
 
 
 def _last_fence_ms(machine: StateMachine) -> int:
-    """Return a time that no fence of a tombstone in this state exceeds, without looking at each one."""
+    """Return an upper bound for the fences of all tombstones in this state, without scanning them."""
     if not machine.tally.ended:
         return 0
     leases_ms = [acts_until_ms(node) for node in machine.nodes.values()]
@@ -515,7 +524,7 @@ def _last_fence_ms(machine: StateMachine) -> int:
 
 
 class Histogram:
-    """Counts how long something takes, in the form that `status()["histograms"]` shows."""
+    """A histogram of durations, in the form that `status()["histograms"]` shows."""
 
     __slots__ = ("_counts", "_sum_ns")
 

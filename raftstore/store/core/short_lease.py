@@ -1,32 +1,34 @@
-"""The short lease, which a majority grants in memory. "Never two owners" rests on this file.
+"""The short lease, which a majority grants in memory. "Never two owners" depends on this file.
 
-With `timing.short_lease_ms` a node acts until the earlier of two ends: that of its logged lease (lease.py), and that of
-its short lease. So the logged lease can be long, and outlast a stall of all disks. Others need not wait for it when the
-node has died, because the cluster ends it early. A logged lease is named by the index of the entry that has granted it.
+With `timing.short_lease_ms`, a node acts until either its logged lease (lease.py) or its short lease expires. The
+logged lease can therefore be long, and outlast a stall of all disks. Other nodes need not wait for it when the node has
+died, because the cluster ends it early. A logged lease is identified by the index of the entry that granted it.
 
-1. A holder sends *pulses* to all seats, which name its logged lease (`Pulses`).
+1. A holder sends *lease heartbeats* to all seats, naming its logged lease. They are called `pulse` on the wire
+   (`Pulses`).
 2. A voter answers with a *promise* not to withdraw for one short lease (`Voter`). With the promises of a majority, the
-   holder's short lease runs from before it sent the pulse.
-3. A voter whose promise has run out *withdraws*, and tells everybody. It never again promises for that logged lease or
-   an older one. No node withdraws from a lease of its own, so a holder can always count its own seat.
+   holder's short lease is measured from before it sent the heartbeat.
+3. A voter whose promise has expired *withdraws*, and notifies all nodes. It never again promises for that logged lease
+   or an older one. No node withdraws from its own lease, so a holder can always count its own seat.
 4. When a majority has withdrawn, the leader proposes `end_lease` (`EarlyEnds`).
 
-**Why the holder has stopped when its lease is ended early.** The majority that has withdrawn and the one behind the
-holder's short lease share a voter. That voter has promised before it withdrew, and has then waited for the short lease
-plus the drift. The holder counts from an earlier moment and subtracts the drift. So its short lease is over, and it can
-get no other for that logged lease. A newer one stands before `end_lease` in the log, and then the machine refuses that.
-Or it stands behind it, and then all is as after any other end of a lease.
+**Why the holder has stopped when its lease is ended early.** The majority that withdrew and the majority behind the
+holder's short lease share a voter. That voter promised before it withdrew, and then waited for the short lease plus the
+drift. The holder counts from an earlier moment and subtracts the drift. Its short lease has therefore expired, and it
+cannot get another for that logged lease. A newer logged lease either precedes `end_lease` in the log, in which case the
+machine refuses `end_lease`, or follows it, which is no different from a renewal after any other expiry.
 
-**Restarts.** A voter keeps nothing of this on its disk. So it starts as if it had just promised to everybody, and had
-withdrawn from all leases in its log. That covers all, because it withdraws only from a lease that its disk has. A voter
-that has lost its disk has lost its seat.
+**Restarts.** A voter persists none of this. It therefore starts as if it had just promised to every node, and had
+withdrawn from all leases in its log. That covers every withdrawal, because it withdraws only from a lease that is on
+its disk. A voter that has lost its disk has lost its seat.
 
-**Changes of the map.** Each node goes by the map that it has applied. Majorities of two maps need not meet, and their
-short leases may differ. So after such a change the machine ends no lease early until all that ran then have run out
-(`NodeRecord.firm_until_ms`). The new seats may promise for a lease that was ended before. So a holder forgets its
-logged lease when it applies the early end, or a snapshot that may cover one (`Replica.early_ends`).
+**Map changes.** Each node uses the map that it has applied. The majorities of two maps need not overlap, and their
+short leases may differ. After such a change, the machine therefore ends no lease early until all leases that were valid
+at the time have expired (`NodeRecord.firm_until_ms`). The new seats may promise for a lease that was already ended, so
+a holder forgets its logged lease when it applies the early end, or a snapshot that may cover one
+(`Replica.early_ends`).
 
-Nothing here waits for a disk or a leader. The event loop sends the pulses, so a node whose loop hangs is replaced.
+Nothing here waits for a disk or a leader. The event loop sends the heartbeats, so a node whose loop hangs is replaced.
 docs/model/Pulses.tla checks these rules.
 """
 
@@ -46,7 +48,7 @@ from raftstore.store.ownership.records import NodeRecord, Params
 if TYPE_CHECKING:
     from raftstore.store.core.core import Core
 
-# A new process waits at most for so many short leases before it joins, so that the lease of the former one ends early.
+# A new process waits up to this many short leases before it joins, so that its predecessor's lease ends early.
 JOIN_WAIT_LEASES = 3
 
 _MILLION = 1_000_000
@@ -67,9 +69,9 @@ def _interval_ns(params: Params) -> int:
 
 
 class Reported(NamedTuple):
-    """The greatest number that a voter has sent: the time of a pulse in a promise, or a lease in a withdrawal."""
+    """The highest number that a voter has sent: a heartbeat's time in a promise, or a lease in a withdrawal."""
 
-    store_id: int  # Its word counts only while this data directory has its seat.
+    store_id: int  # The report counts only while this data directory has its seat.
     number: int
 
 
@@ -80,7 +82,7 @@ def _note(reported: dict[str, Reported], voter: str, new: Reported) -> None:
 
 
 def _majority_value(reported: Mapping[str, Reported], seats: Mapping[str, int]) -> int | None:
-    """Return the greatest number that a majority of the seats has reached, or None if no majority has spoken."""
+    """Return the highest number that a majority of the seats has reached, or None if no majority has reported."""
     numbers = sorted((one.number for voter, one in reported.items() if seats.get(voter) == one.store_id), reverse=True)
     quorum = len(seats) // 2 + 1
     return numbers[quorum - 1] if len(numbers) >= quorum else None
@@ -92,15 +94,15 @@ def _applied_seats(core: Core) -> dict[str, int]:
 
 
 class Pulses:
-    """This node as a holder: it asks for promises, and knows how far they reach."""
+    """This node as a holder: it sends lease heartbeats, and tracks how long the promises last."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._answered: dict[str, Reported] = {}  # for each voter, when the last pulse left that it has promised for
+        self._answered: dict[str, Reported] = {}  # by voter, the send time of the last heartbeat that it promised for
         self.due_ns = 0
 
     def until_ns(self) -> int:
-        """Return when this node's short lease ends. That is never if the cluster has none."""
+        """Return when this node's short lease expires, which is never if the cluster has no short lease."""
         length_ns = holder_ns(self._core.replica.machine.params)
         if not length_ns:
             return AFTER_ALL_NS
@@ -114,9 +116,9 @@ class Pulses:
         return record.lease_index if record is not None and record.incarnation == core.incarnation else 0
 
     def send(self, now_ns: int) -> None:
-        """Send a pulse to all seats. `now_ns` must not be later than the present, because promises count from it.
+        """Send a heartbeat to all seats. `now_ns` must not be in the future, because promises are measured from it.
 
-        A node that is stopping goes on with this. Otherwise its lease could end before it has said goodbye.
+        A node that is stopping keeps sending them. Otherwise its lease could be ended before it has proposed `leave`.
         """
         core = self._core
         self.due_ns = now_ns + _interval_ns(core.replica.machine.params)
@@ -130,9 +132,9 @@ class Pulses:
         self._take_promise(core.node_id, Reported(core.store_id, now_ns))
 
     def take_answer(self, voter: str, store_id: int, answer: Mapping[str, Any]) -> None:
-        """Take a voter's answer to a pulse. One that refuses promises again for a newer lease, so ask for that."""
+        """Handle a heartbeat response. A voter that refuses will promise for a newer lease, so request one."""
         if answer["incarnation"] != self._core.incarnation:
-            return  # The time in it is that of another process, perhaps on another machine.
+            return  # Its timestamp comes from another process, perhaps on another machine.
         if answer["is_promised"]:
             self._take_promise(voter, Reported(store_id, answer["sent_ns"]))
         elif answer["lease"] == self._lease_index():
@@ -146,31 +148,31 @@ class Pulses:
 class Voter:
     """This node as a voter: it promises and withdraws. It needs no lease for that, so a witness does it too.
 
-    It keeps three numbers for each holder that it has ever met, because a removed one may still send pulses.
+    It keeps three numbers for each holder that it has ever seen, because a removed one may still send heartbeats.
     """
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        # The process before this one may have withdrawn from any lease in the log.
+        # The previous process may have withdrawn from any lease in the log.
         self._refused_at_start = core.journal.last_index
-        self._promised_ns: dict[str, int] = {}  # when this node has last promised to each holder
+        self._promised_ns: dict[str, int] = {}  # when this node last promised to each holder
         self._withdrawn: dict[str, int] = {}  # the newest lease of each holder from which it has withdrawn
-        self._seen: dict[str, int] = {}  # the lease of each holder at the last look
+        self._seen: dict[str, int] = {}  # the lease of each holder at the last check
         self._checked_ns = core.clock.now_ns()
-        self._awake_ns = 0  # After a pause of its own, this node reads the pulses that wait for it until then.
+        self._awake_ns = 0  # After its own pause, this node has until then to read the queued heartbeats.
 
     def _refuses(self, holder: str, lease: int) -> bool:
         return lease <= self._withdrawn.get(holder, self._refused_at_start)
 
     def answer(self, holder: str, pulse: Mapping[str, Any]) -> None:
-        """Answer a pulse with a promise, unless this node has withdrawn from the lease that it names."""
+        """Answer a heartbeat with a promise, unless this node has withdrawn from the lease that it names."""
         is_promised = not self._refuses(holder, pulse["lease"])
         if is_promised:
             self._promised_ns[holder] = self._core.clock.now_ns()
         self._core.exchange.send(holder, {**pulse, "type": "pulse_response", "is_promised": int(is_promised)})
 
     def check(self, now_ns: int) -> int:
-        """Withdraw from the leases whose promises have run out, or say so again. Returns when the next one runs out."""
+        """Withdraw, or repeat the withdrawal, wherever a promise has expired. Returns when the next one expires."""
         core = self._core
         params = core.replica.machine.params
         if now_ns - self._checked_ns > voter_ns(params) // 2:
@@ -186,17 +188,17 @@ class Voter:
         return next_ns
 
     def _holders(self) -> list[NodeRecord]:
-        """Return the other nodes whose leases run, and could end early."""
+        """Return the other nodes whose leases are valid and could end early."""
         core = self._core
         machine = core.replica.machine
         running = (node for node in machine.nodes.values() if node.lease_until_ms > machine.clock_ms)
         return [node for node in running if node.lease_index and node.node_id != core.node_id]
 
     def _promise_ends_ns(self, record: NodeRecord, now_ns: int) -> int:
-        """Return from when on this node may withdraw.
+        """Return the earliest time at which this node may withdraw.
 
-        The first sight of a holder counts as a promise, because the process before this one may have made one. So does
-        the first lease after a withdrawal, whose holder needs time for a pulse.
+        Seeing a holder for the first time counts as a promise, because the previous process may have made one. So does
+        the first lease after a withdrawal, because its holder needs time to send a heartbeat.
         """
         holder = record.node_id
         seen = self._seen.get(holder)
@@ -209,7 +211,7 @@ class Voter:
         return lease <= self._core.journal.durable_index
 
     def _withdraw(self, holder: str, lease: int) -> None:
-        """Tell all nodes, because the holder may be the leader, and then the next leader should know at once."""
+        """Notify all nodes, because the holder may be the leader, and then the next leader should know right away."""
         core = self._core
         self._withdrawn[holder] = max(lease, self._withdrawn.get(holder, self._refused_at_start))
         core.exchange.broadcast({"type": "withdrawal", "node": holder.encode(), "lease": lease})
@@ -217,27 +219,27 @@ class Voter:
 
 
 class EarlyEnds:
-    """Counts the withdrawals. While this node leads, it proposes to end a lease from which a majority has withdrawn."""
+    """Counts withdrawals. On the leader, it proposes to end a lease from which a majority has withdrawn."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self.withdrawals: dict[str, dict[str, Reported]] = {}  # by holder and voter. It is empty nearly always.
+        self.withdrawals: dict[str, dict[str, Reported]] = {}  # by holder and voter. Almost always empty.
         self._asked: dict[str, Ticket] = {}  # by holder, the last proposal
 
     def note(self, holder: str, voter: str, withdrawal: Reported) -> None:
-        """Take note that a voter has withdrawn from that lease of the holder, and from all before it."""
+        """Record that a voter has withdrawn from that lease of the holder, and from all before it."""
         if holder != self._core.node_id and holder in self._core.replica.machine.nodes:
             _note(self.withdrawals.setdefault(holder, {}), voter, withdrawal)
 
     def propose(self) -> None:
-        """Propose the ends that are due, and forget the withdrawals from leases that are over or were renewed."""
+        """Propose the early ends that are due, and forget withdrawals from leases that have expired or were renewed."""
         core = self._core
         machine = core.replica.machine
         for holder, reported in list(self.withdrawals.items()):
             record = machine.nodes.get(holder)
             lease = record.lease_index if record is not None and record.lease_until_ms > machine.clock_ms else 0
             if record is None or not lease or all(one.number < lease for one in reported.values()):
-                del self.withdrawals[holder]  # A voter that is ahead of this replica says it again.
+                del self.withdrawals[holder]  # A voter that is ahead of this replica repeats it.
                 self._asked.pop(holder, None)
             elif self._is_withdrawn(reported, lease) and self._may_ask(record):
                 self._asked[holder] = Ticket(Request(ops.end_lease, (holder, lease), OWN_TIMEOUT_MS))
@@ -247,7 +249,7 @@ class EarlyEnds:
         return (_majority_value(reported, _applied_seats(self._core)) or 0) >= lease
 
     def _may_ask(self, record: NodeRecord) -> bool:
-        """Return whether this node leads and expects no refusal, because each refusal is an audit event."""
+        """Return whether this node is the leader and expects no refusal, because each refusal is an audit event."""
         core = self._core
         asked = self._asked.get(record.node_id)
         if not core.raft.is_leader_ready or not core.replica.is_joined or (asked is not None and asked.answer is None):
@@ -269,12 +271,12 @@ class ShortLease:
         self._is_running = False  # whether the timer is set
 
     def tick(self) -> None:
-        """Begin to work if the cluster has got a short lease. Call this now and then."""
+        """Start working if the short lease has been enabled. Call this periodically."""
         if not self._is_running:
             self._work()
 
     def pulse_now(self) -> None:
-        """Send a pulse, because this node has got a logged lease and lacks the short one."""
+        """Send a heartbeat now, because this node has acquired a logged lease and lacks the short one."""
         self.pulses.due_ns = 0
         self._work()
 
@@ -283,7 +285,7 @@ class ShortLease:
         was_running, self._is_running = self._is_running, holder_ns(core.replica.machine.params) > 0
         if not self._is_running:
             if was_running:
-                core.lease.extend()  # The short lease was switched off, so the logged one counts alone.
+                core.lease.extend()  # The short lease was switched off, so only the logged lease counts.
             return
         now_ns = core.clock.now_ns()
         if now_ns >= self.pulses.due_ns:
@@ -293,11 +295,11 @@ class ShortLease:
         self._timer.set(min(next_ns, self.pulses.due_ns))
 
     def cancel(self) -> None:
-        """Do nothing any more, because the node stops."""
+        """Cancel the timer, because the node is stopping."""
         self._timer.cancel()
 
     def receive(self, peer_id: str, message: Mapping[str, Any]) -> None:
-        """Take a message of another node. The indexes of another cluster mean nothing here."""
+        """Handle a message from another node. Log indexes from another cluster are meaningless here."""
         raft = self._core.raft
         peer = raft.peers[peer_id]
         if peer.cluster_id != raft.cluster_id:
@@ -317,16 +319,16 @@ class ShortLease:
         return record is not None and reported is not None and 0 < record.lease_index <= reported.number
 
     def delays_join(self, now_ns: int) -> bool:
-        """Return whether this process should not join yet, because the lease of the former one is about to end early.
+        """Return whether this process should delay its join, because its predecessor's lease is about to end early.
 
-        After the join nobody could serve the sessions of the former process before the end of its logged lease.
+        After the join, no node could serve the previous process's sessions until its logged lease expires.
         """
         core = self._core
         wait_ns = JOIN_WAIT_LEASES * core.config.timing.short_lease_ms * _MILLION
         if now_ns >= self._started_ns + wait_ns or core.replica.is_joined or len(core.raft.seats) < 3:
             return False
         if core.raft.last_applied < core.journal.last_index:
-            return True  # This replica cannot tell yet.
+            return True  # This replica does not know yet.
         machine = core.replica.machine
         previous = machine.nodes.get(core.node_id)
         return previous is not None and previous.lease_index > 0 and previous.lease_until_ms > machine.clock_ms

@@ -1,4 +1,4 @@
-"""The timer that wakes the core up, and the times of Raft that follow from the settings."""
+"""The timer that wakes the core, and the Raft timing that follows from the settings."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftstore.config import ClusterConfig
 from raftstore.store.raft.seams import RaftTiming
 from raftstore.system.clock import Clock
 
-# The timer may fire so much too early, because setting it at each step would cost more.
+# The timer may fire this much early, because resetting it at every step would cost more.
 TIMER_EARLY_NS: Final = 20_000_000
 
 
@@ -31,12 +31,12 @@ class StepTimer:
                 return
             self._handle.cancel()
         self._set_ns = due_ns
-        # Round up to whole milliseconds. Otherwise uvloop rounds, possibly down, and fires before the time has come.
+        # Round up to whole milliseconds. Otherwise uvloop rounds, possibly down, and fires too early.
         delay_ms = max(0, -(-(due_ns - self._clock.now_ns()) // 1_000_000))
         self._handle = self._loop.call_later(delay_ms / 1_000, self._fired)
 
     def cancel(self) -> None:
-        """Do not fire any more."""
+        """Cancel the timer."""
         if self._handle is not None:
             self._handle.cancel()
 
@@ -46,10 +46,10 @@ class StepTimer:
 
 
 def raft_timing(config: ClusterConfig, file_config: ClusterConfig | None = None) -> RaftTiming:
-    """Return the times and bounds of Raft that follow from the settings in force.
+    """Return the Raft timeouts and limits that follow from the current settings.
 
-    While elections fail, a node backs off up to the default timeout, or up to the one in its own file if that is
-    longer. So an operator can revive a cluster on any network, by editing the files.
+    While elections keep failing, a node backs off up to the default timeout, or up to the one in its own file if that
+    is longer. An operator can thus revive a cluster on any network, by editing the files.
     """
     timing = config.timing
     in_file_ns = (file_config or config).timing.election_timeout_min_ms * 1_000_000

@@ -1,6 +1,6 @@
 """The ownership machine: it decides from the log alone which node owns which session.
 
-Begin with `transitions.py`, which has the rules. `machine.py` applies the entries of the log to them.
+Start with `transitions.py`, which has the rules. `machine.py` applies them to the log entries.
 """
 
 from raftstore.store.ownership.machine import StateMachine

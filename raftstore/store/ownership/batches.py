@@ -2,15 +2,15 @@
 
     batch = [1 (format), stamp_ms, wall_ms, resume_jump_ms or nil, [group...]]
     group = [node_id, incarnation, low_seq, [op...]]
-    op    = [number, seq, deadline_ms, ...fields], or [name, op] if somebody else than the node's program asked for it
+    op    = [number, seq, deadline_ms, ...fields], or [name, op] if it was not the node's own program that asked for it
 
 Each node packs its operations into groups and sends them to the leader. The leader puts the groups of all nodes into
-one batch without taking them apart, and adds the time. This file knows batches and groups only. Each operation is
-judged when the machine applies it, by its definition in `raftstore/ops.py`. So all replicas judge it alike. That file
-knows no bytes, because commands import it too and need no codec.
+one batch without taking them apart, and adds the time. This file deals only with batches and groups. Each operation is
+validated against its definition in `raftstore/ops.py` when the machine applies it, so all replicas reach the same
+verdict. That file has no encoding logic, because the CLI imports it too and needs no codec.
 
-An entry holds no maps and no extension types. If somebody sends one, the decoder puts an object in its place that no
-check accepts. So the operation around it is refused as malformed.
+An entry holds no maps and no extension types. If a sender includes one, the decoder replaces it with an object that no
+check accepts, so the enclosing operation is refused as malformed.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ import msgpack
 from raftstore.ops import NUMBER_MAX, SEQ_MAX, Operation, is_id, is_number, renew_lease
 
 BATCH_FORMAT: Final = 1
-RENEWAL_GROUP_BYTES_MAX: Final = 80  # with the longest node id and the greatest numbers
+RENEWAL_GROUP_BYTES_MAX: Final = 80  # with the longest node id and the largest numbers
 INCARNATION_MAX: Final = 2**64 - 1
 # No array may be longer, so that a forged header cannot reserve much memory. Every replica ignores such an entry.
 ARRAY_ITEMS_MAX: Final = 131_072
 
-# All threads share this packer. That is safe for plain values, because Python lets no other thread run while C code
-# packs them. A node refuses to start without that C code (system/platform.py).
+# All threads share this packer. That is safe for plain values, because the C extension holds the GIL while it packs
+# them. A node refuses to start without that extension (system/platform.py).
 _pack: Final[Callable[[object], bytes]] = msgpack.Packer().pack
 _array_header: Final[Callable[[int], bytes]] = msgpack.Packer().pack_array_header
 
@@ -37,7 +37,7 @@ _array_header: Final[Callable[[int], bytes]] = msgpack.Packer().pack_array_heade
 def pack_op(
     op: Operation, seq: int, deadline_ms: int, fields: tuple[object, ...] = (), asked_by: str | None = None
 ) -> bytes:
-    """Return the bytes of an operation as the log keeps them. `op.validate` must have accepted its fields."""
+    """Return the bytes of an operation as they are stored in the log. `op.validate` must have accepted its fields."""
     packed = _pack((op.number, seq, deadline_ms) + fields)
     return packed if asked_by is None else b"\x92" + _pack(asked_by) + packed
 
@@ -54,17 +54,17 @@ def who_asked(op: Any) -> tuple[str | None, Any]:
 def pack_group(node_id: str, incarnation: int, low_seq: int, packed_ops: Sequence[bytes]) -> bytes:
     """Pack operations of one process for the leader.
 
-    The process has received the answers to all its operations below `low_seq`, so the machine may forget them.
+    The process has received the results of all its operations below `low_seq`, so the machine may forget them.
     """
     head = (b"\x94", _pack(node_id), _pack(incarnation), _pack(low_seq), _array_header(len(packed_ops)))
     return b"".join((*head, *packed_ops))
 
 
 def join_batch(stamp_ms: int, wall_ms: int, resume_jump_ms: int | None, packed_groups: Sequence[bytes]) -> bytes:
-    """Return the payload of one log entry, made of groups that are packed already.
+    """Return the payload of one log entry, built from groups that are already packed.
 
-    `stamp_ms` is cluster time. `wall_ms` is the leader's wall clock, which is for people, and for the time after a stop
-    of all nodes. Only the first batch after such a stop has a `resume_jump_ms`. It says how far cluster time has to
+    `stamp_ms` is cluster time. `wall_ms` is the leader's wall clock, which is used for display and to measure an outage
+    of all nodes. Only the first batch after such an outage has a `resume_jump_ms`, which is how far cluster time has to
     jump.
     """
     head = (b"\x95\x01", _pack(stamp_ms), _pack(wall_ms), _pack(resume_jump_ms), _array_header(len(packed_groups)))
@@ -72,15 +72,15 @@ def join_batch(stamp_ms: int, wall_ms: int, resume_jump_ms: int | None, packed_g
 
 
 def _foreign(*_: object) -> object:
-    """Return what takes the place of a map or an extension value, which no valid operation contains."""
+    """Return the placeholder for a map or an extension value, which no valid operation contains."""
     return object()
 
 
 def unpack(data: bytes) -> Any:
     """Return the decoded value, or None if the bytes are not exactly one msgpack value within the bounds.
 
-    Text that is not valid UTF-8 becomes text that no check accepts. So one bad operation does not spoil its batch. This
-    raises nothing but MemoryError.
+    A string that is not valid UTF-8 is decoded to one that no check accepts, so one bad operation does not spoil its
+    batch. This raises nothing but MemoryError.
     """
     try:
         return msgpack.unpackb(
@@ -94,7 +94,7 @@ def unpack(data: bytes) -> Any:
     except MemoryError:
         # This says nothing about the bytes. The node must stop, because the other replicas may accept them.
         raise
-    except Exception:  # The decoder raises many unrelated types of errors, and garbage must not stop the node.
+    except Exception:  # The decoder raises many unrelated exception types, and garbage must not stop the node.
         return None
 
 
@@ -113,9 +113,9 @@ def is_group(value: object) -> bool:
 def is_well_formed_group(data: bytes, node_id: str, incarnation: int, ops_max: int) -> int | None:
     """Return the number of operations in a group, or None if the leader must refuse the group.
 
-    The leader refuses bytes that are no group, that name another sender than `node_id` and `incarnation`, or that hold
-    more than `ops_max` operations. Bytes that pass cannot spoil the batch that they are put into. To make sure of that,
-    this decodes them inside three arrays, which is deeper than they will lie in the batch.
+    The leader refuses bytes that are not a group, that name a sender other than `node_id` and `incarnation`, or that
+    hold more than `ops_max` operations. Bytes that pass cannot corrupt the batch that they are put into. To ensure
+    that, this decodes them inside three arrays, which is deeper than they will be nested in the batch.
     """
     value = unpack(b"\x91\x91\x91" + data)
     if type(value) is not list:
@@ -127,7 +127,7 @@ def is_well_formed_group(data: bytes, node_id: str, incarnation: int, ops_max: i
 
 
 def is_renewal(group: bytes) -> bool:
-    """Return whether a well-formed group holds nothing but one renewal of a lease."""
+    """Return whether a well-formed group holds nothing but a single lease renewal."""
     if len(group) > RENEWAL_GROUP_BYTES_MAX:
         return False
     operations = unpack(group)[3]
@@ -135,7 +135,7 @@ def is_renewal(group: bytes) -> bool:
 
 
 def decode_batch(data: bytes) -> list[Any] | None:
-    """Return [stamp_ms, wall_ms, resume_jump_ms, groups] of a log entry, or None if the entry is no batch."""
+    """Return [stamp_ms, wall_ms, resume_jump_ms, groups] of a log entry, or None if the entry is not a batch."""
     value = unpack(data)
     if type(value) is not list or len(value) != 5 or type(value[0]) is not int or value[0] != BATCH_FORMAT:
         return None

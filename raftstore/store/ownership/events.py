@@ -1,17 +1,17 @@
 """Audit events: one for every transition of a session, and one for every refusal.
 
 An event is a tuple of the fields in FIELDS. The events of one log entry are packed together, and a chain of SHA-256
-hashes covers them (`chain_next`). So two nodes with the same chain head have the same history. Entries without events
+hashes covers them (`chain_next`), so two nodes with the same chain head have the same history. Entries without events
 do not change the chain.
 
-Audit files and the HTTP API show events as JSON. Nothing is lost by that, and `raftstore/store/audit/layouts.py` reads
-them back. So an auditor can compute the chain again from the JSON alone, by packing all events with the same index as
-one list, in their order.
+Audit files and the HTTP API show events as JSON. That is lossless, and `raftstore/store/audit/layouts.py` reads them
+back. An auditor can therefore recompute the chain from the JSON alone, by packing all events with the same index as one
+list, in order.
 
-From protocol level 2 on, every event has one more field, `remote`. The chain covers an event as it was made, so older
-events never get that field.
+From protocol level 2 on, every event has one more field, `remote`. The chain covers an event as it was created, so
+older events never get that field.
 
-A successful renewal of a lease has no event. It changes no session, and several of them a second would fill the trail.
+A successful lease renewal has no event. It changes no session, and several per second would flood the trail.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import msgpack
 from raftstore.ops import OP_NAMES
 from raftstore.store.ownership.records import STATE_NAMES
 
-# The kinds of events. Audit trails hold the place of a kind in this list, so never change the place of one.
+# The kinds of events. Audit trails store a kind's position in this list, so never reorder it.
 Kind = Literal[
     "SessionCreated",
     "Reattached",
@@ -58,10 +58,10 @@ EVENT_NAMES: Final[tuple[str, ...]] = ("", *get_args(Kind))
 EVENT_CODES: Final = {name: code for code, name in enumerate(get_args(Kind), 1)}
 
 FIELDS = (
-    "number",  # 1, 2, 3 ... since the cluster began
+    "number",  # 1, 2, 3 ... since bootstrap
     "index",  # the position of the entry in the log
     "at_ms",  # cluster time
-    "wall_ms",  # the leader's wall clock, for people
+    "wall_ms",  # the leader's wall clock, informational only
     "event",
     "session_id",
     "node",  # the node that asked
@@ -75,7 +75,7 @@ FIELDS = (
     "state_version",
     "reason",
     "detail",
-    "asked_by",  # for whom the node asked, or null if it did so by itself or for the program that embeds it
+    "asked_by",  # on whose behalf the node asked, or null if it asked for itself or for the embedding program
     "remote",  # the client's address after the event (`addresses.py`). Events of protocol level 1 end before this.
 )
 REMOTE_AT: Final = FIELDS.index("remote")
@@ -84,7 +84,7 @@ Event = tuple[Any, ...]
 
 GENESIS_HEAD = bytes(32)
 
-RECENT_EVENTS_MAX = 4_096  # So many stay in memory. Readers get older ones from the audit files.
+RECENT_EVENTS_MAX = 4_096  # This many stay in memory. Readers get older ones from the audit files.
 
 
 def pack_events(events: Sequence[Event]) -> bytes:
@@ -94,7 +94,7 @@ def pack_events(events: Sequence[Event]) -> bytes:
 
 
 def unpack_events(packed: bytes) -> list[Event]:
-    """Return the events that `pack_events` has packed."""
+    """Return the events that `pack_events` packed."""
     events: list[Event] = [tuple(fields) for fields in msgpack.unpackb(packed)]
     return events
 
@@ -105,9 +105,9 @@ def chain_next(head: bytes, index: int, events_packed: bytes) -> bytes:
 
 
 def rows_of(events: Sequence[Event]) -> list[tuple[Any, ...]]:
-    """Return the values of each event for people, with the wall time in words behind them.
+    """Return the display values of each event, followed by the formatted wall time.
 
-    Names take the place of codes, and 16 hexadecimal digits that of the incarnation.
+    Codes are replaced with names, and the incarnation with 16 hexadecimal digits.
     """
     rows: list[tuple[Any, ...]] = []
     text_of_ms = None
@@ -137,7 +137,7 @@ def rows_of(events: Sequence[Event]) -> list[tuple[Any, ...]]:
 
 
 def time_of(wall_ms: object) -> str:
-    """Return the wall time for people, in ISO 8601 and UTC. It is empty if the calendar has no such time."""
+    """Format a wall time as ISO 8601 in UTC. The result is empty if the time is out of range."""
     if type(wall_ms) is not int:
         return ""
     try:
@@ -156,7 +156,7 @@ class RecentEvents:
     """The newest audit events, without a gap in their numbers. Only the node's event loop uses them.
 
     The events of an entry stay packed, in the form that the hash chain covers. Most of them are never read. As tuples
-    they would take much memory and push out of the CPU's caches what the next entries need.
+    they would use a lot of memory, and evict what the next entries need from the CPU caches.
     """
 
     def __init__(self) -> None:
@@ -174,7 +174,7 @@ class RecentEvents:
             self._count -= batches.popleft()[1]
 
     def after(self, number: int, limit: int) -> list[Event] | None:
-        """Return up to `limit` events with numbers above `number`, or None if memory does not hold all of them."""
+        """Return up to `limit` events with numbers above `number`, or None if they are not all in memory."""
         if not self._batches or self._batches[0][0] > number + 1:
             return None
         found: list[Event] = []

@@ -1,6 +1,6 @@
-"""What each gateway tells the others about itself, in an entry of the shared table.
+"""What each gateway reports about itself to the others, in an entry of the shared table.
 
-Every replica reads these entries when it applies the log. So reading one never raises, and depends on its bytes alone.
+Every replica reads these entries when it applies the log, so reading one never raises, and depends on its bytes alone.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftstore.types import Table
 if TYPE_CHECKING:
     from raftstore.store.ownership.machine import StateMachine
 
-GATEWAYS = "gateway/"  # Each gateway reports about itself in the entry of the shared table with this and its node's id.
+GATEWAYS = "gateway/"  # Each gateway's report is the shared table entry named by this prefix and its node id.
 _OF_FITNESS = ("rank", "ill_since_ms", "checked_ms")
 _TEXTS = ("addresses", "terms", "probes")
 _LATER = ("released_ms", *_OF_FITNESS, *_TEXTS)  # the fields that an entry has only if they are not 0 or empty
@@ -28,28 +28,28 @@ FITNESS_LEVEL = 3  # From this protocol level on, reports have the fields of `Ga
 
 
 class Fitness(IntEnum):
-    """How good a place for clients a gateway is. Clients go to the highest rank."""
+    """How well suited a gateway is to serve clients. Clients go to the highest rank."""
 
-    UNABLE = 0  # It cannot begin to serve a client.
-    DOUBTFUL = 1  # A check fails, but packets may pass all the same.
-    STRAINED = 2  # Packets pass, but its disk is short of space or slow, so the node may have to stop.
+    UNABLE = 0  # It cannot start serving a client.
+    DOUBTFUL = 1  # A check is failing, but packets may still get through.
+    STRAINED = 2  # Packets get through, but its disk is slow or low on space, so the node may have to stop.
     HEALTHY = 3
 
 
 class GatewayReport(NamedTuple):
-    """What a gateway tells about itself."""
+    """What a gateway reports about itself."""
 
     run: str = ""  # the incarnation of its node
     well_since_ms: int = 0  # in cluster time, or 0 if it is not healthy
     has_gate: bool = True  # whether its packets stop when its node has no lease
-    clients: str = ""  # without a gate: the sum over the entries of all clients with which its data path agrees
+    clients: str = ""  # without a gate: a checksum of the entries of all clients with which its data path agrees
     # Without a gate, from protocol level 2 on: it has released each of its ended sessions whose fence is before this.
     released_ms: int = 0
     rank: int = 0  # its `Fitness` while it is not healthy
-    ill_since_ms: int = 0  # since when it has had that rank because of a trouble. This asks the others how they are.
-    checked_ms: int = 0  # It has run all its checks anew after it saw this `ill_since_ms` in another report.
-    addresses: str = ""  # those of its machine that the other gateways must know, with spaces between them
-    terms: str = ""  # a short form of the settings in which all gateways must agree
+    ill_since_ms: int = 0  # when a fault gave it that rank. A new value asks the other gateways to check themselves.
+    checked_ms: int = 0  # It has rerun all its checks since it saw this `ill_since_ms` in another report.
+    addresses: str = ""  # the addresses of its machine that the other gateways must know, separated by spaces
+    terms: str = ""  # a short form of the settings on which all gateways must agree
     probes: str = ""  # where the others can probe it, and what its own probes of them have found
 
     @property
@@ -61,14 +61,14 @@ class GatewayReport(NamedTuple):
 
     @property
     def since_ms(self) -> int:
-        """Since when the gateway has had its fitness."""
+        """When the gateway's fitness last changed."""
         return self.well_since_ms or self.ill_since_ms
 
     @classmethod
     def read(cls, table: Table, node_id: str) -> GatewayReport:
-        """Return the report of that node. Without one, the node is no gateway, and nothing goes on without it.
+        """Return that node's report. A node without one is not a gateway, and forwards nothing once it is gone.
 
-        A damaged report proves no gate, so it counts as that of a gateway without one.
+        A damaged report does not prove that there is a gate, so it counts as that of a gateway without one.
         """
         entry = table.entries.get(GATEWAYS + node_id)
         if entry is None:
@@ -79,23 +79,23 @@ class GatewayReport(NamedTuple):
     def without_gate(cls, table: Table, node_ids: Container[str] = ()) -> dict[str, GatewayReport]:
         """Return the reports of all gateways without a gate. `node_ids` are the nodes that the cluster knows.
 
-        A report outlasts the removal of its node from the cluster, because the removal does not stop its VPN.
-        The report is deleted only when an operator orders the others to take over.
+        A report outlives the removal of its node from the cluster, because the removal does not stop its VPN. The
+        report is deleted only when an operator orders the others to take over.
         """
         found = entries_without_gate(table).items()
         return {node_id: cls.read(table, node_id) for node_id, entry in found if is_report(node_id, entry, node_ids)}
 
     @staticmethod
     def run_of(incarnation: int) -> str:
-        """Return how a report names that process of a node."""
+        """Return how a report identifies that process of a node."""
         return f"{incarnation:016x}"
 
     def is_from(self, incarnation: int) -> bool:
-        """Return whether that process of the node has written the report."""
+        """Return whether that process of the node wrote the report."""
         return self.run == self.run_of(incarnation)
 
     def fitted(self) -> GatewayReport:
-        """Return a report for which an entry has room. If all its texts are very long, the last addresses must go."""
+        """Return a report that fits in an entry. If all its strings are very long, the last addresses are dropped."""
         report = self
         while report.addresses and len(report.encode()) > TABLE_VALUE_BYTES_MAX:
             report = report._replace(addresses=report.addresses.rpartition(" ")[0])
@@ -107,15 +107,16 @@ class GatewayReport(NamedTuple):
 
 
 def entries_without_gate(table: Table) -> Mapping[str, bytes]:
-    """Return the entries under GATEWAYS that prove no gate, by the rest of their names. This reads the whole table."""
+    """Return the entries under GATEWAYS that do not prove a gate, keyed by the rest of the name. Scans the table."""
     node_ids = sorted(name.removeprefix(GATEWAYS) for name in table.entries if name.startswith(GATEWAYS))
     return {n: table.entries[GATEWAYS + n] for n in node_ids if not GatewayReport.read(table, n).has_gate}
 
 
 def is_report(node_id: str, entry: bytes, node_ids: Container[str]) -> bool:
-    """Return whether an entry under GATEWAYS is the report of a gateway, whole or damaged.
+    """Return whether an entry under GATEWAYS is the report of a gateway, intact or damaged.
 
-    Earlier releases let callers use such names. An entry that names no node and looks like no report is one of theirs.
+    Earlier releases let callers use such names. An entry that names no node and does not look like a report belongs to
+    a caller.
     """
     return node_id in node_ids or b"has_gate" in entry
 
@@ -123,7 +124,7 @@ def is_report(node_id: str, entry: bytes, node_ids: Container[str]) -> bool:
 def check_names(machine: StateMachine, changes: Mapping[str, bytes | None]) -> None:
     """Raise InvalidArgument if a caller wants to write under GATEWAYS, or to delete the report of a gateway.
 
-    A caller may delete an entry there that is no report, because earlier releases have accepted such names.
+    A caller may delete an entry there that is not a report, because earlier releases accepted such names.
     """
     for name, value in changes.items():
         if not name.startswith(GATEWAYS):
@@ -146,7 +147,7 @@ def _parse(entry: bytes) -> GatewayReport | None:
         return None
     if tuple(map(type, fields)) != (str, int, bool, str, int):
         return None
-    # Earlier releases ignore these fields. So a wrong one must not damage the report, or the replicas would differ.
+    # Earlier releases ignore these fields, so an invalid one must not invalidate the report, or replicas would diverge.
     of_fitness = [value if type(value := found.get(name)) is int else 0 for name in _OF_FITNESS]
     texts = [value if type(value := found.get(name)) is str else "" for name in _TEXTS]
     return GatewayReport._make((*fields, *of_fitness, *texts))

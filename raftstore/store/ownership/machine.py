@@ -1,17 +1,17 @@
 """The ownership machine: it applies the committed entries of the log, and so decides who owns which session.
 
-Every node has its own copy of the machine, and all copies apply the same entries in the same order. `apply` looks at
-nothing but the machine's state and the entry. It reads no clock and no disk, and it takes the time from the entry. So
-all copies reach the same state, give the same answers and write the same audit events. `apply` has an answer for
-whatever bytes an entry holds, because an exception would stop every node at the same entry.
+Every node has its own copy of the machine, and all copies apply the same entries in the same order. `apply` depends
+only on the machine's state and the entry. It reads no clock and no disk, and it takes the time from the entry. All
+copies therefore reach the same state, give the same answers and write the same audit events. `apply` handles whatever
+bytes an entry holds, because an exception would stop every node at the same entry.
 
-This file does everything that does not depend on a single session. It keeps cluster time, makes checks 1 to 7 of the
-list in `transitions.py`, and extends the hash chain over the audit events. It also remembers the answers to recent
+This file does everything that does not depend on a single session. It keeps cluster time, performs checks 1 to 7 of the
+list in `transitions.py`, and extends the hash chain over the audit events. It also remembers the results of recent
 operations, so that an operation that arrives twice takes effect once.
 
-The functions that decide about one operation are in `transitions.py`, `nodes.py` and `sweep.py`. Each of them ends in a
-method of `Step`: `commit` for a change of a session, `refuse` for a refusal, or `note` for an event that concerns no
-session. These methods write the audit event together with the change. So no session can change without an event.
+The functions that decide individual operations are in `transitions.py`, `nodes.py` and `sweep.py`. Each of them ends in
+a method of `Step`: `commit` for a change of a session, `refuse` for a refusal, or `note` for an event that concerns no
+session. These methods write the audit event together with the change, so no session can change without an event.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ STAMP_LEAP_MAX_MS: Final = 365 * 86_400_000
 
 Handler = Callable[["Step", NodeRecord, Op], Result]
 
-# What applies each operation that has no row in `TABLE`.
+# The handlers for the operations that have no row in `TABLE`.
 HANDLERS: Final[dict[int, Handler]] = {
     ops.join.number: nodes.join_again,
     ops.renew_lease.number: nodes.renew_lease,
@@ -98,22 +98,22 @@ GroupResults = tuple[str, int, list[tuple[int, Result]]]
 class Tally:
     """Counts how many sessions each owner has, how many of them are ATTACHED, and how many sessions have ended.
 
-    The counts follow from the records, so they are no part of the replicated state.
+    The counts are derived from the records, so they are not part of the replicated state.
     """
 
     __slots__ = ("attached", "ended", "owned")
 
     def __init__(self) -> None:
         self.attached: dict[str, int] = {}
-        self.owned: dict[str, int] = {}  # without those that have ended
+        self.owned: dict[str, int] = {}  # excluding those that have ended
         self.ended = 0
 
     def add(self, record: SessionRecord, by: int) -> None:
-        """Count a session in with 1, or out with -1."""
+        """Add a session to the counts with 1, or remove it with -1."""
         self.count(record.owner, record.state, by)
 
     def count(self, owner: str, state: int, by: int) -> None:
-        """Count `by` sessions of an owner that are in the same state. A negative number counts them out."""
+        """Count `by` sessions of an owner that are in the same state. A negative number subtracts them."""
         if state <= FROZEN:
             self.owned[owner] = self.owned.get(owner, 0) + by
         else:
@@ -123,14 +123,15 @@ class Tally:
 
 
 class Step:
-    """One entry of the log: what its operations work on while it is applied, and what it has done.
+    """One log entry: the context in which its operations are applied, and the effects that it had.
 
-    `node_id` and `incarnation` name the process that sent the operation that is being applied. `asked_by` says for whom
-    it did so, or is None if the process itself wanted it.
+    `node_id` and `incarnation` name the process that sent the operation that is being applied. `asked_by` says on whose
+    behalf it did so, or is None if it acted for itself.
     """
 
     def __init__(self, machine: StateMachine, index: int, wall_ms: int) -> None:
-        # These are declared as Any for speed. With int, the compiled module would make new integers for every event.
+        # These are declared as Any for speed. With int, the compiled module would allocate new integers for every
+        # event.
         self.index: Any = index
         self.now_ms: Any = machine.clock_ms
         self.wall_ms: Any = wall_ms
@@ -142,7 +143,7 @@ class Step:
         self.asked_by: str | None = None
         self._field_count = len(FIELDS) if machine.level >= ADDRESSES_LEVEL else REMOTE_AT  # of each event
         self._omits_addresses = machine.params["client_addresses"] == "omit"
-        # What the entry has done. `now_ms` is its cluster time.
+        # The effects of the entry. `now_ms` is its cluster time.
         self.groups: list[GroupResults] = []  # in the order of the entry
         self.events: list[Event] = []
         self.events_packed = b""  # the bytes that the hash chain covers; empty when there are no events
@@ -150,11 +151,11 @@ class Step:
         self.changed: list[SessionRecord] = []  # the record after each change; a session may occur more than once
         self.due_earlier: list[SessionRecord] = []  # those that ended, or may be overdue earlier than before
         self.node_changed = False  # whether nodes or parameters changed; a renewed lease does not count
-        self.resumed = False  # whether cluster time went on after a stop, so that leases started again
+        self.resumed = False  # whether cluster time resumed after an outage, which restarts the leases
         self.ended_early: tuple[str, ...] = ()  # the nodes whose leases the entry has ended early
 
     def soon_ms(self, param: str) -> int:
-        """Return the time that is as far ahead as the parameter of that name says."""
+        """Return the entry's time plus the duration in the named parameter."""
         now_ms: int = self.now_ms
         return now_ms + int(self.machine.params[param])
 
@@ -174,8 +175,8 @@ class Step:
         owner = new.owner
         self.sessions[sid] = new
         self.changed.append(new)
-        # After most changes a session is due later than before, and `DueIndex` does not have to hear of those. But it
-        # does not know the time of an ended session that begins again.
+        # Most changes make a session due later than before, and `DueIndex` need not be notified of those. But it does
+        # not know the due time of an ended session that is revived.
         if old is None or state != ATTACHED or new.expires_at_ms < old.expires_at_ms or old.state == TERMINATED:
             self.due_earlier.append(new)
         from_state = 0
@@ -199,7 +200,7 @@ class Step:
         return (None, new)
 
     def forget(self, record: SessionRecord) -> None:
-        """Remove an ended session. Its id may begin anew then, above every version that was ever forgotten."""
+        """Remove an ended session. Its id may then be reused, starting above every version that was ever forgotten."""
         del self.sessions[record.session_id]
         self.machine.tally.add(record, -1)
         self.machine.floor = max(self.machine.floor, record.state_version)
@@ -240,32 +241,32 @@ class Step:
 class StateMachine:
     """The replicated ownership state, and `apply` to change it.
 
-    It is not safe for several threads. Only the node's event loop may use it, but `sessions` allows some reading by
-    others.
+    It is not thread-safe. Only the node's event loop may use it, although `sessions` allows some reads from other
+    threads.
     """
 
     def __init__(self) -> None:
         self.cluster_map: ClusterMap | None = None  # None before the first entry of the log
         self.params: Params = dict(DEFAULTS)
-        self.clock_ms = 0  # cluster time, which never goes back
+        self.clock_ms = 0  # cluster time, which never goes backward
         self.last_wall_ms = 0  # the leader's wall clock in the last entry; 0 before the first one
         self.index = 0  # the position in the log of the last entry that was applied
         self.head = GENESIS_HEAD
-        self.event_seq = 0  # how many audit events there were since the cluster began
-        self.jumped_ms = 0  # how far resume batches have moved cluster time in all (`_resume_clock`)
+        self.event_seq = 0  # the number of audit events since bootstrap
+        self.jumped_ms = 0  # how far resume batches have moved cluster time in total (`_resume_clock`)
         self.sessions = Sessions()  # Ended sessions stay for a while, as tombstones.
-        self.floor = 0  # the greatest version of all sessions that were forgotten; every new session begins above it
+        self.floor = 0  # the highest version of any forgotten session; every new session starts above it
         self.table = Table()
         self.table_journal = TableJournal()
         self.nodes: dict[str, NodeRecord] = {}
-        self.remembered: dict[str, Remembered] = {}  # the answers to the current process of each node
+        self.remembered: dict[str, Remembered] = {}  # the results for the current process of each node
         self.tally = Tally()
         self.ungated = UngatedEntries()
-        self.origin = 0  # The data directory whose node has computed this state. Copies of a state keep this number.
+        self.origin = 0  # The data directory whose node computed this state. Copies of a state keep this number.
 
     @property
     def level(self) -> int:
-        """The protocol level by whose rules the machine decides."""
+        """The protocol level whose rules the machine applies."""
         return LEVEL_MIN if self.cluster_map is None else self.cluster_map.level
 
     # -- applying ------------------------------------------------------------------------------------------------
@@ -273,7 +274,7 @@ class StateMachine:
     def apply(self, index: int, term: int, data: bytes) -> Step:
         """Apply the committed entry at `index`, and return what it did.
 
-        Never raises because of `data`. Raises ValueError if `index` was applied before, which would be a mistake of the
+        Never raises because of `data`. Raises ValueError if `index` was already applied, which would be a bug in the
         caller.
         """
         if index <= self.index:
@@ -281,8 +282,8 @@ class StateMachine:
         batch = batches.decode_batch(data)
         if batch is None and (entry := read_map_entry(data)) is not None:
             return self._apply_map(index, entry)
-        # Cluster time never goes back. So if one wrong stamp could move it very far ahead, all later operations would
-        # come after their deadlines, for ever. An entry with such a stamp counts as malformed.
+        # Cluster time never goes backward. If one bad stamp could move it very far ahead, all later operations would
+        # miss their deadlines forever. An entry with such a stamp counts as malformed.
         if batch is None or batch[0] - self.clock_ms > STAMP_LEAP_MAX_MS:
             step = Step(self, index, self.last_wall_ms)
             step.note("MalformedBatch")
@@ -298,15 +299,15 @@ class StateMachine:
         return self._finish(step)
 
     def _apply_map(self, index: int, entry: MapEntry) -> Step:
-        """Go by a new cluster map: its members, and its settings. Leases that run already keep their length."""
+        """Switch to a new cluster map, with its members and settings. Existing leases keep their length."""
         lost = nodes.lost_nodes(self)
-        # Raft goes by this map already. So the map counts even if its time is impossible, and only the time does not.
+        # Raft is already using this map, so it applies even if its time is impossible. Only the time is ignored.
         if entry.stamp_ms - self.clock_ms <= STAMP_LEAP_MAX_MS:
             self.clock_ms = max(self.clock_ms, entry.stamp_ms)
         before, self.cluster_map = self.cluster_map, entry.cluster_map
-        # Only a restored state has a map in which nobody has a seat (`raftstore snapshot restore`).
+        # Only a restored state has a map without any seats (`raftstore snapshot restore`).
         is_restored = before is not None and not before.seats and bool(entry.cluster_map.seats)
-        # The time until a restored cluster serves does not count. So all clients have their whole time to reattach.
+        # The time until a restored cluster serves does not count, so all clients get their full reattach window.
         self.last_wall_ms = 0 if is_restored else entry.wall_ms
         self.params = params_of(entry.cluster_map)
         step = Step(self, index, entry.wall_ms)
@@ -333,12 +334,12 @@ class StateMachine:
         return step
 
     def _resume_clock(self, step: Step, before_ms: int, jump_ms: int) -> None:
-        """Let cluster time go on after all nodes had stopped, and start every lease again that had not ended.
+        """Resume cluster time after all nodes were down, and restart every lease that had not expired.
 
-        Nobody has counted the time in between, and a holder of a lease may still run. `jump_ms` says how long the
-        leader thinks that the stop lasted. Cluster time moves by that, but by no more than the parameter allows. If the
-        wall time of the last entry is known, it also moves by no more than the wall time since then. So two leaders
-        that resume one after the other do not count the same stop twice.
+        No clock measured the outage, and a lease holder may still be running. `jump_ms` is the leader's estimate of how
+        long the outage lasted. Cluster time advances by that much, but by no more than the parameter allows. If the
+        wall time of the last entry is known, it also advances by no more than the wall time since then, so two leaders
+        that resume in succession do not count the same outage twice.
         """
         bound_ms = int(self.params["clock_resume_max_ms"])
         if self.last_wall_ms > 0:
@@ -363,13 +364,13 @@ class StateMachine:
         results: list[tuple[int, Result]] = []
         for found in ops:
             step.asked_by, asked = batches.who_asked(found)
-            # A malformed operation spoils only itself. The others in its group count.
+            # A malformed operation affects only itself. The others in its group still apply.
             if not is_well_formed(asked, level):
                 number, seq = readable_id(asked, level)
                 results.append((seq, step.refuse([number, seq], Reason.MALFORMED)))
                 continue
             op: Op = asked
-            node = self.nodes.get(node_id)  # again for each operation, because the one before may have been the join
+            node = self.nodes.get(node_id)  # looked up each time, because the previous operation may have been the join
             if node is None or node.incarnation != incarnation:
                 results.append((op[SEQ_AT], self._newcomer(step, node, low_seq, op)))
             else:
@@ -385,7 +386,7 @@ class StateMachine:
         seq = op[SEQ_AT]
         result = memory.results.get(seq)
         if result is not None:
-            return result  # The node sent the operation again, for example to a new leader.
+            return result  # The node resent the operation, for example to a new leader.
         if seq < memory.low_seq:
             return step.refuse(op, Reason.REQUEST_EXPIRED, None, _session_of(op))
         kind = op[NUMBER_AT]
@@ -421,9 +422,9 @@ class StateMachine:
     # -- reading -------------------------------------------------------------------------------------------------
 
     def result_of(self, node_id: str, incarnation: int, seq: int) -> Result | None:
-        """Return the first answer to an operation, or None if the machine does not remember one.
+        """Return the original result of an operation, or None if the machine does not remember one.
 
-        A node that installed a snapshot learns in this way what became of operations whose entries it never applied.
+        This is how a node that installed a snapshot learns the outcome of operations whose entries it never applied.
         """
         node = self.nodes.get(node_id)
         if node is None or node.incarnation != incarnation:
@@ -433,7 +434,8 @@ class StateMachine:
     def explain(self, session_id: str, actor: str, incarnation: int, now_ms: int) -> Reason | None:
         """Return why the machine would refuse a reattach by that process at `now_ms`, or None if it would not.
 
-        Assumes that the process names the current version. This explains to people why a session cannot go on.
+        Assumes that the process names the current version. It is used to explain to operators why a session cannot
+        continue.
         """
         record = self.sessions.get(session_id)
         node = self.nodes.get(actor)

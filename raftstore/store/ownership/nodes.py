@@ -1,12 +1,12 @@
 """The operations that concern no session: a node joins, renews its lease, drains, leaves, or changes the shared table.
 
-Only one process at a time may act under the id of a node. Each process is told apart by its incarnation, a random
-number that it chooses at its start. When a newer process joins, the machine refuses everything that the older one asks
-for from then on. But the older one may not have noticed, and may still act for its sessions. So nobody may bind those
-sessions until its lease has ended, not even the newer process. `fence_until_ms` is that time.
+Only one process at a time may act under a node's id. Each process is identified by its incarnation, a random number
+that it picks at startup. When a newer process joins, the machine refuses all further requests from the older one. But
+the older one may not have noticed, and may still be acting for its sessions. No one may therefore bind those sessions
+until its lease has expired, not even the newer process. `fence_until_ms` is that time.
 
-A node may renew its lease after the lease has ended. That is safe, because the holder had stopped acting before the
-end, and whatever another node has taken over in the meantime stays with that node.
+A node may renew its lease after it has expired. That is safe, because the holder had stopped acting before the expiry,
+and whatever another node has taken over in the meantime stays with that node.
 
 From protocol level 4 on, such a renewal records the loss in `lost_index`, and so does a join. Otherwise the node's
 return would save those of its sessions with the policy "terminate" that the sweep has not reached yet.
@@ -16,14 +16,14 @@ whole argument.
 
 A process that has left never acts again. Its node comes back only with a new process.
 
-**The shared table** is for what the next gateway must know to go on, such as a client's public key and inner address.
-It has names with small values, without an owner and a time to live. A change names the version of the table on which it
-is based. So if two operators look at the same table and both give the free address to a client, the machine refuses the
-second one. As for every other operation, the node that asks must hold its lease. The version alone would keep the table
-consistent. But a node that was removed or replaced must not go on changing what the cluster knows.
+**The shared table** holds what the next gateway needs in order to take over, such as a client's public key and tunnel
+address. It maps names to small values, which have no owner and no TTL. A change names the table version that it is
+based on, so if two operators read the same table and both assign the free address to a client, the machine refuses the
+second change. As for every other operation, the requesting node must hold its lease. The version alone would keep the
+table consistent, but a node that was removed or replaced must not keep changing the cluster's state.
 
-A `Table` never changes, and each change makes a new one. So callbacks, snapshots and other threads share it without a
-copy, and a transition of a session does not touch it at all.
+A `Table` is immutable, and each change creates a new one. Callbacks, snapshots and other threads thus share it without
+copying, and a session transition does not touch it at all.
 """
 
 from __future__ import annotations
@@ -41,25 +41,25 @@ from raftstore.types import Reason, Table
 if TYPE_CHECKING:
     from raftstore.store.ownership.machine import StateMachine, Step
 
-NODES_MAX = 128  # how many nodes the machine can know at once; the join of another one is refused
-# So many older processes of each node are remembered, and get the answer NODE_FENCED. An even older one could join
+NODES_MAX = 128  # the maximum number of nodes that the machine tracks; further joins are refused
+# This many older processes of each node are remembered, and are answered with NODE_FENCED. An even older one could join
 # again. That would be safe, because it would have to wait for the leases of all processes after it.
 FORMER_INCARNATIONS_MAX = 16
-# In a restored cluster this stands for all processes that a node had before (recovery.py). No process chooses it.
+# In a restored cluster this represents all of a node's earlier processes (recovery.py). No process chooses it.
 FORMER_CLUSTER = INCARNATION_MAX
 
-LOSSES_LEVEL = 4  # the first protocol level at which a loss of a node ends its "terminate" sessions at once
+LOSSES_LEVEL = 4  # the first protocol level at which losing a node immediately ends its "terminate" sessions
 
 _OK: Result = (None, None)
 
 
 def join(step: Step, node: NodeRecord | None, node_id: str, incarnation: int, op: Op) -> Result:
-    """Make the process the current one of its node, and give it a lease. If it is that already, renew its lease.
+    """Make the process the current one of its node, and give it a lease. If it already is, renew its lease.
 
     The caller has made sure that no newer process has replaced it, and that the deadline has not passed.
     """
     if any(n.incarnation == FORMER_CLUSTER and n.lease_until_ms > step.now_ms for n in step.nodes.values()):
-        # The former process may act for sessions that a restored cluster does not know.
+        # A process of the old cluster may be acting for sessions that the restored cluster does not know.
         return step.refuse(op, Reason.OWNER_STILL_LIVE)
     until_ms = step.now_ms + lease_length_ms(step.machine.params)
     if node is None:
@@ -70,8 +70,8 @@ def join(step: Step, node: NodeRecord | None, node_id: str, incarnation: int, op
         joined = node._replace(lease_until_ms=max(node.lease_until_ms, until_ms))
     else:
         previous = (*node.former, node.incarnation)[-FORMER_INCARNATIONS_MAX:]
-        # The process that is replaced now may act until its lease ends, and those before it until the fence. If it has
-        # left, `leave` has ended its lease, and there is nothing to wait for.
+        # The process that is being replaced may act until its lease expires, and those before it until the fence. If it
+        # has left, `leave` has ended its lease, and there is nothing to wait for.
         fence_ms = max(node.fence_until_ms, node.lease_until_ms)
         joined = NodeRecord(node_id, incarnation, until_ms, fence_ms, False, False, previous)
     _put(step, joined._replace(lease_index=_lease_index(step), lost_index=_lost_index(step, node)))
@@ -85,9 +85,9 @@ def join_again(step: Step, actor: NodeRecord, op: Op) -> Result:
 
 
 def renew_lease(step: Step, actor: NodeRecord, op: Op) -> Result:
-    """Let the lease run in full from the time of the entry.
+    """Restart the lease at its full length, from the time of the entry.
 
-    This has no audit event, because the renewals of all nodes would fill the trail.
+    This has no audit event, because the renewals of all nodes would flood the trail.
     """
     until_ms = max(actor.lease_until_ms, step.now_ms + lease_length_ms(step.machine.params))
     step.nodes[actor.node_id] = actor._replace(
@@ -107,8 +107,8 @@ def _lost_index(step: Step, node: NodeRecord | None) -> int:
 def counts_as_lost(machine: StateMachine, node: NodeRecord, now_ms: int) -> bool:
     """Return whether the node is lost at `now_ms` in a way that ends its "terminate" sessions without a sweep.
 
-    The only member of a cluster, such as a sticky node, never is. No other node could go on without it, so its sessions
-    wait for its return.
+    The only member of a cluster, such as a sticky node, never is. No other node could continue without it, so its
+    sessions wait for its return.
     """
     cluster_map = machine.cluster_map
     if not is_lost(node, now_ms) or cluster_map is None or cluster_map.level < LOSSES_LEVEL:
@@ -132,16 +132,16 @@ def keep_losses(step: Step, lost: list[NodeRecord]) -> None:
 
 
 def _lease_index(step: Step) -> int:
-    """Return the name of a lease that this entry grants, or 0 if the cluster has no short lease."""
+    """Return the id of a lease that this entry grants, or 0 if the cluster has no short lease."""
     index: int = step.index
     return index if step.machine.params["short_lease_ms"] else 0
 
 
 def end_lease(step: Step, _actor: NodeRecord, op: Op) -> Result:
-    """End the lease of a node now, because a majority has withdrawn from it. So its holder has stopped acting.
+    """End a node's lease now. A majority has withdrawn from it, so its holder has stopped acting.
 
     That says nothing about a newer lease, about one from before the last change of the map, or about older processes of
-    the node. So the first two are refused, and the fence stays.
+    the node. The first two are therefore refused, and the fence stays.
     """
     kind, seq, _, node_id, lease_index = op
     node = step.nodes.get(node_id)
@@ -156,7 +156,7 @@ def end_lease(step: Step, _actor: NodeRecord, op: Op) -> Result:
 
 
 def keep_leases_firm(step: Step, before: ClusterMap | None, after: ClusterMap) -> None:
-    """Let the running leases run out in full if a new map changes who grants short leases, or for how long."""
+    """Protect existing leases from an early end if a new map changes who grants short leases, or for how long."""
     if before is None or _short_lease_terms(before) == _short_lease_terms(after):
         return
     has_short_lease = bool(step.machine.params["short_lease_ms"])
@@ -173,21 +173,21 @@ def _short_lease_terms(cluster_map: ClusterMap) -> tuple[object, ...]:
 
 
 def drain(step: Step, actor: NodeRecord, op: Op) -> Result:
-    """Give the node no more sessions, until it takes that back or a new process joins for it."""
+    """Give the node no more sessions, until it undrains or a new process joins for it."""
     _put(step, actor._replace(draining=True))
     step.note("NodeDraining", op[NUMBER_AT], op[SEQ_AT])
     return _OK
 
 
 def undrain(step: Step, actor: NodeRecord, op: Op) -> Result:
-    """Let the node be given sessions again. This moves no session and changes no lease, so it makes nobody an owner."""
+    """Let the node receive sessions again. This moves no session and changes no lease, so it creates no owner."""
     _put(step, actor._replace(draining=False))
     step.note("NodeUndrained", op[NUMBER_AT], op[SEQ_AT])
     return _OK
 
 
 def leave(step: Step, actor: NodeRecord, op: Op) -> Result:
-    """End the lease of the process now, so that nobody has to wait for it before taking its sessions over.
+    """End the process's lease now, so that no node has to wait for it before taking over its sessions.
 
     The process promises that it has stopped acting for every session and never will again.
     """
@@ -197,7 +197,7 @@ def leave(step: Step, actor: NodeRecord, op: Op) -> Result:
 
 
 def change_table(step: Step, _actor: NodeRecord, op: Op) -> Result:
-    """Change some entries at once, if the table still has the version that the operation names."""
+    """Change some entries atomically, if the table still has the version that the operation names."""
     kind, seq, _, expected_version, changes = op
     machine = step.machine
     if expected_version != machine.table.version:
@@ -218,10 +218,10 @@ def change_table(step: Step, _actor: NodeRecord, op: Op) -> Result:
 
 
 def removable(machine: StateMachine, now_ms: int) -> list[str]:
-    """Return the nodes that the machine can forget, because they left the cluster and nothing depends on them any more.
+    """Return the nodes that the machine can forget, because they left the cluster and nothing depends on them.
 
-    To be removed from the map frees nothing. The sessions of such a node can be taken over when its lease has ended, as
-    if it had died. So its record stays until it owns nothing and every lease of it has ended.
+    Removal from the map frees nothing. Such a node's sessions can be taken over once its lease has expired, as if it
+    had died. Its record therefore stays until it owns nothing and all its leases have expired.
     """
     members = machine.nodes if machine.cluster_map is None else machine.cluster_map.node_ids
     return [
@@ -232,23 +232,23 @@ def removable(machine: StateMachine, now_ms: int) -> list[str]:
 
 
 def forget_removed(step: Step) -> None:
-    """Forget all nodes that can be forgotten. Each change of the map and each sweep does this."""
+    """Forget all nodes that can be forgotten. Every map change and every sweep calls this."""
     for node_id in removable(step.machine, step.now_ms):
         del step.nodes[node_id], step.machine.remembered[node_id]
         step.node_changed = True
 
 
 def why_not_current(node: NodeRecord | None, incarnation: int) -> Reason:
-    """Return the reason with which the machine refuses a process that is not the current one of its node."""
+    """Return the reason for refusing a process that is not the current one of its node."""
     return Reason.NODE_FENCED if node is not None and incarnation in node.former else Reason.NODE_NOT_LIVE
 
 
 def rearm(nodes: dict[str, NodeRecord], before_ms: int, now_ms: int, lease_ms: int) -> None:
-    """Start every lease and every fence again that had not ended at `before_ms`. They now run in full from `now_ms`.
+    """Restart every lease and fence that had not expired at `before_ms`, at its full length from `now_ms`.
 
-    This happens when cluster time goes on after all nodes had stopped, or jumps. A process that held a lease may still
-    run, and nobody knows how much of the lease it has used. If more than a full lease was left, what was left counts. A
-    lease that had ended stays ended.
+    This happens when cluster time jumps, or resumes after all nodes were down. A process that held a lease may still be
+    running, and there is no way to know how much of the lease it has used. If more than a full lease was left, that
+    remainder applies instead. An expired lease stays expired.
     """
 
     def again(until_ms: int) -> int:

@@ -1,7 +1,7 @@
-"""The records that make up the replicated state: sessions, nodes, parameters, and the answers to recent operations.
+"""The records that make up the replicated state: sessions, nodes, parameters, and the results of recent operations.
 
-A record never changes. Each transition of a session makes a new one, whose `state_version` is one higher. So an answer
-or a snapshot that holds the old record stays as it was.
+Records are immutable. Each transition of a session creates a new one, whose `state_version` is one higher, so a result
+or a snapshot that holds the old record is unaffected.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ Params = dict[str, int | str]
 
 _CENTURY_MS: Final = 3_153_600_000_000
 
-# The settings of the cluster map that the machine obeys: what each may hold, and its value as long as no map has one.
-# All numbers are integers, because two machines could round a fraction differently.
+# The cluster map settings that the machine obeys, each with its valid range and its default. All numbers are integers,
+# because two machines could round a fraction differently.
 PARAMS: Final[tuple[tuple[Field, int | str], ...]] = (
     (Choice("client_addresses", ADDRESS_CHOICES), ADDRESS_CHOICES[0]),
     (Number("clock_resume_max_ms", 0, _CENTURY_MS), 86_400_000),
@@ -41,29 +41,29 @@ TERMINATED: Final = 4
 _STATES: Final = {int(state): state for state in SessionState}  # much faster than SessionState(number)
 STATE_NAMES: Final[tuple[str | None, ...]] = (None, *(state.name for state in SessionState))
 
-_new: Final = tuple.__new__  # makes a NamedTuple faster than its own constructor does
+_new: Final = tuple.__new__  # creates a NamedTuple faster than its own constructor does
 
-REATTACH_WINDOW: Final = "REATTACH_WINDOW"  # why a session has ended whose client did not come back in time
+REATTACH_WINDOW: Final = "REATTACH_WINDOW"  # the reason for ending a session whose client did not return in time
 
-# So many answers are remembered for each node, for operations that come twice. An older operation gets REQUEST_EXPIRED.
+# This many results per node are remembered for duplicate operations. An older operation gets REQUEST_EXPIRED.
 REMEMBERED_OPS_MAX = 131_072
 
 
 def params_of(cluster_map: ClusterMap) -> Params:
-    """Return the parameters of the machine that stand in the settings of a cluster map.
+    """Return the machine's parameters from the settings of a cluster map.
 
     Each has the name of its setting without the table, such as `lease_ttl_ms` for `timing.lease_ttl_ms`. A setting that
-    is missing or impossible has its default, because the machine must have an answer for whatever the log holds.
+    is missing or invalid gets its default, because the machine must handle whatever the log holds.
     """
     given = {name.rpartition(".")[2]: value for name, value in cluster_map.settings}
     return {p.name: given[p.name] if p.allows(given.get(p.name)) else default for p, default in PARAMS}
 
 
 def lease_length_ms(params: Params) -> int:
-    """Return how long the machine regards a lease as running: its length plus the clock drift, rounded up.
+    """Return how long the machine considers a lease valid: its length plus the clock drift, rounded up.
 
-    The holder of the lease counts from an earlier moment and subtracts the drift. So it stops acting before the machine
-    regards the lease as ended. `docs/never-two.md` has the whole argument.
+    The holder of the lease counts from an earlier moment and subtracts the drift, so it stops acting before the machine
+    considers the lease expired. `docs/never-two.md` has the whole argument.
     """
     ttl_ms = int(params["lease_ttl_ms"])
     drift_ppm = int(params["max_clock_drift_ppm"])
@@ -78,27 +78,28 @@ class SessionRecord(NamedTuple):
     owner: str
     epoch: int
     state_version: int
-    binding: str | None  # "transport_id\nproto\nremote". It counts while ATTACHED, and is the last one known after that
+    binding: str | None  # "transport_id\nproto\nremote". Valid while ATTACHED, and the last known binding afterwards.
     created_at_ms: int
-    expires_at_ms: int  # the end of its TTL; once it is TERMINATED, when the machine may forget it
+    expires_at_ms: int  # when its TTL expires; once it is TERMINATED, when the machine may forget it
     reattach_by_ms: int | None  # while RECOVERING
     freeze_by_ms: int | None  # while FROZEN
     target: str | None  # while FROZEN
     reason: str | None  # why it is detached, frozen or terminated
-    owner_inc: int  # The owner's process that last got, bound, released or froze it. A renewal does not change this.
+    owner_inc: int  # The owner's process that last acquired, bound, released or froze it. A renewal does not change it.
     nonce: int  # the highest nonce that a reattach has named
-    transferred: bool  # while FROZEN: whether the target is the owner already
+    transferred: bool  # while FROZEN: whether the target is already the owner
     policy: str  # what happens when the owner is lost: with "deny" the session waits, with "terminate" it ends
     owned_since: int  # index of the log entry that gave the session its owner
-    # While TERMINATED: until then its last owner may still act, because it may not know of the end. Cluster time counts
-    # without resume batches here (`StateMachine.jumped_ms`), because no lease runs out by what a new leader believes.
+    # While TERMINATED: its last owner may still act until this time, because it may not know that the session has
+    # ended. This is cluster time excluding resume batches (`StateMachine.jumped_ms`), because a new leader's estimate
+    # cannot make a lease expire.
     fence_until_ms: int = 0
-    value: bytes | None = None  # what it carries for its next owner. A packed record without one ends before this.
-    tokens: bytes | None = None  # the digests of its spent tokens, concatenated. The same holds for this field.
+    value: bytes | None = None  # data for its next owner. A packed record without a value ends before this field.
+    tokens: bytes | None = None  # the digests of its spent tokens, concatenated. Likewise omitted when absent.
 
 
 # A record seen as a plain tuple, for speed. Compiled code that reads a number from a SessionRecord and writes it into
-# another one makes a new object. From a plain tuple it passes the same object on.
+# another one allocates a new object. From a plain tuple it passes the same object on.
 Row = tuple[Any, ...]
 EPOCH_AT: Final = 3  # the positions of some fields in a row
 VERSION_AT: Final = 4
@@ -113,7 +114,7 @@ TOKENS_AT: Final = 19
 def stored_fields(record: Row, begin: int = 0) -> Row:
     """Return a record's fields from `begin` on, as they are packed.
 
-    A missing value and missing tokens take no room, so all releases pack such a record alike.
+    A missing value and missing tokens take no space, so all releases pack such a record identically.
     """
     if len(record) > TOKENS_AT and record[TOKENS_AT] is not None:
         return record[begin:]
@@ -166,15 +167,15 @@ class NodeRecord(NamedTuple):
 
     node_id: str
     incarnation: int
-    lease_until_ms: int  # The lease of the current process has ended when cluster time reaches this.
+    lease_until_ms: int  # The current process's lease has expired once cluster time reaches this.
     fence_until_ms: int  # Until then, an older process of this node may still act for its sessions.
-    draining: bool  # The node takes no new sessions.
-    left: bool  # The current process has stopped for good.
-    former: tuple[int, ...]  # the incarnations of the last few older processes, the newest last
+    draining: bool  # The node accepts no new sessions.
+    left: bool  # The current process has stopped permanently.
+    former: tuple[int, ...]  # the incarnations of the last few older processes, newest last
     # These two are 0 in a cluster without a short lease, and then a packed record ends before them.
-    lease_index: int = 0  # the entry that has granted the lease, while that lease can be ended early
-    firm_until_ms: int = 0  # No lease is ended early before this, because the node may go by a former cluster map.
-    lost_index: int = 0  # the last entry that has recorded a loss of the node (`nodes.py`), or 0
+    lease_index: int = 0  # the entry that granted the lease, while that lease can be ended early
+    firm_until_ms: int = 0  # No lease is ended early before this, because the node may be using an older cluster map.
+    lost_index: int = 0  # the last entry that recorded a loss of the node (`nodes.py`), or 0
 
 
 Op = list[Any]  # a well-formed operation: [number, seq, deadline_ms, ...fields], see `raftstore/ops.py`
@@ -183,12 +184,12 @@ Result = tuple[Reason | None, SessionRecord | None]
 
 
 def join_binding(fields: list[str] | tuple[str, ...] | None) -> str | None:
-    """Return the form in which a record keeps a binding, which must be valid."""
+    """Return the stored form of a binding, which must be valid."""
     return None if fields is None else "\n".join(fields)
 
 
 def to_binding(stored: str | None) -> Binding | None:
-    """Return the public form of a binding that a record keeps."""
+    """Return the public form of a stored binding."""
     return None if stored is None else _new(Binding, stored.split("\n"))
 
 
@@ -211,22 +212,22 @@ def to_session(record: SessionRecord) -> Session:
 
 
 def acts_until_ms(node: NodeRecord | None) -> int:
-    """Return when the last lease of all processes of the node ends. From then on none of them can act as an owner."""
+    """Return when the last lease of any process of the node expires. After that, none of them can act as an owner."""
     return 0 if node is None else max(node.lease_until_ms, node.fence_until_ms)
 
 
 def may_act_ms(node: NodeRecord | None, now_ms: int) -> int:
-    """Return for how long the node, or a former process of it, may still act as an owner."""
+    """Return how much longer the node, or a previous process of it, may act as an owner."""
     return max(0, acts_until_ms(node) - now_ms)
 
 
 def is_lost(node: NodeRecord | None, now_ms: int) -> bool:
-    """Return whether no process of the node can act as an owner any more, because all their leases have ended."""
+    """Return whether no process of the node can still act as an owner, because all their leases have expired."""
     return acts_until_ms(node) <= now_ms
 
 
 class Remembered:
-    """The answers to the recent operations of one process, by `seq`. A repeated operation gets the first answer."""
+    """The results of one process's recent operations, by `seq`. A repeated operation gets the original result."""
 
     __slots__ = ("low_seq", "results")
 
@@ -235,7 +236,7 @@ class Remembered:
         self.results: dict[int, Result] = {} if results is None else results
 
     def forget_below(self, low_seq: int) -> None:
-        """Forget all answers below `low_seq`, because the node has received them.
+        """Forget all results below `low_seq`, because the node has received them.
 
         A number that is lower than before comes from an old message, and changes nothing.
         """
@@ -250,7 +251,7 @@ class Remembered:
         self.low_seq = low_seq
 
     def make_room(self) -> None:
-        """Forget the older half of the answers if there are more than REMEMBERED_OPS_MAX. Call this before each group.
+        """Forget the older half of the results if there are more than REMEMBERED_OPS_MAX. Call this before each group.
 
         A forgotten operation that arrives again is refused with REQUEST_EXPIRED, and so it never takes effect twice.
         """

@@ -1,13 +1,15 @@
-"""The state with which a restored cluster begins: what the former cluster knew, without any of its rights.
+"""The initial state of a restored cluster: what the previous cluster knew, but none of its ownership.
 
-A restored cluster may know less than the former one did. So nobody can say which node acts for a session at the moment
-of the restore, or which numbers receivers have seen. `begin_again` changes the state so that neither matters:
+A restored cluster may know less than the previous one did. There is thus no way to know which node is acting for a
+session at the moment of the restore, or which numbers receivers have seen. `begin_again` changes the state so that
+neither matters:
 
-- Every session gets an epoch and a version above all that the former cluster can have used.
+- Every session gets an epoch and a version above any that the previous cluster could have used.
 - No session is bound. Its client may reattach at its owner.
-- The table stays as it was, with such a version too. So no change that somebody has based on a lost one succeeds.
-- Every node of the former cluster counts as able to act for one more lease. Until all these leases have ended, `join`
-  lets nobody in. So nobody can bind, take over or create a session while a former owner may still act.
+- The table keeps its content, but gets such a version too, so a change that is based on a lost version fails.
+- Every node of the previous cluster is assumed to be able to act for one more lease. Until all these leases have
+  expired, `join` admits no node. No session can therefore be bound, taken over or created while a previous owner may
+  still be acting.
 
 docs/never-two.md has the whole argument.
 """
@@ -34,10 +36,10 @@ RESTORED = "RESTORED"  # the reason in the record of each session
 def begin_again(
     previous: StateMachine, cluster_map: ClusterMap, *, wall_ms: int, above: int = 0, end_sessions: bool = False
 ) -> StateMachine:
-    """Return the state with which a restored cluster begins. `previous` must have a cluster map, and does not change.
+    """Return the initial state of a restored cluster. `previous` must have a cluster map, and is not modified.
 
     `cluster_map` is the first map of the new cluster. Every number is greater than `above` and than the wall time in
-    microseconds. With `end_sessions` all sessions have ended.
+    microseconds. With `end_sessions`, all sessions are terminated.
     """
     assert previous.cluster_map is not None
     machine = StateMachine()
@@ -48,7 +50,7 @@ def begin_again(
     machine.event_seq = previous.event_seq
     machine.sessions.had_values = previous.sessions.had_values
     machine.sessions.had_tokens = previous.sessions.had_tokens
-    # Times to live went on while the cluster stood still. The wall clock counts no further than after any other stop.
+    # TTLs kept running while the cluster was down. The wall clock is trusted no further than after any other outage.
     stopped_ms = max(0, wall_ms - previous.last_wall_ms) if previous.last_wall_ms else 0
     machine.clock_ms = previous.clock_ms + min(stopped_ms, int(previous.params["clock_resume_max_ms"]))
     running_ms = [max(node.lease_until_ms, node.fence_until_ms) - previous.clock_ms for node in previous.nodes.values()]
@@ -74,7 +76,7 @@ def begin_again(
 
 
 def _without_owner(record: SessionRecord, number: int, reattach_by_ms: int | None) -> SessionRecord:
-    """Return the session with new numbers and without a transport. Without `reattach_by_ms` it has ended."""
+    """Return the session with new numbers and without a transport. Without `reattach_by_ms` it is terminated."""
     if record.state == TERMINATED:
         return record._replace(epoch=number, state_version=number, fence_until_ms=0)
     return record._replace(
@@ -90,5 +92,5 @@ def _without_owner(record: SessionRecord, number: int, reattach_by_ms: int | Non
         reason=RESTORED,
         owner_inc=FORMER_CLUSTER,
         transferred=False,
-        fence_until_ms=0,  # Until every former lease has ended, no node can join, so nobody can take the session.
+        fence_until_ms=0,  # No node can join, and so take the session, until all previous leases have expired.
     )

@@ -1,20 +1,21 @@
-"""The sessions of a machine, kept so that a million of them cost little.
+"""A machine's sessions, stored compactly enough that a million of them are cheap.
 
 Most records are packed into a few bytes instead of a dozen objects. That needs less than half the memory, and Python's
 garbage collector does not have to visit each record in each of its full passes. Records that changed recently stay
 unpacked, so that busy sessions are not packed on every change.
 
-While somebody reads a frozen state, the packed records must not change. So newly packed records are kept separately,
-and are merged into the others once nobody reads any more. That way freezing copies no packed record.
+While a frozen state is being read, the packed records must not change. Newly packed records are therefore kept
+separately, and merged into the others once there are no readers left. That way, freezing copies no packed records.
 
-A removed session leaves an empty mark among the newly packed records, until its packed record can go.
+A removed session leaves an empty marker among the newly packed records, until its packed record can be deleted.
 
-There is a sum over all sessions, by which replicas compare their states. It does not depend on how the sessions came to
-be, or on what is packed. Only a record that is packed or unpacked changes the part that is kept, so a busy session
-costs nothing.
+Replicas compare their states by a checksum over all sessions. It does not depend on the sessions' history, or on which
+of them are packed. The stored part of it changes only when a record is packed or unpacked, so a busy session costs
+nothing.
 
-Only one thread may change the sessions. Any other thread may read a frozen state, and call `get`. Before a record
-leaves a place, it is in the next place where `get` looks. So nobody is shown an older record after a newer one.
+Only one thread may change the sessions. Any other thread may read a frozen state, and call `get`. A record is added to
+the next place where `get` looks before it is removed from the current one, so a reader never sees an older record after
+a newer one.
 """
 
 from __future__ import annotations
@@ -29,35 +30,35 @@ import msgpack
 
 from raftstore.store.ownership.records import Row, SessionRecord, stored_fields
 
-# Unpacked records, and packed ones that are not merged yet. REMOVED stands for a session that is gone.
+# Unpacked records, and packed ones that are not merged yet. REMOVED marks a deleted session.
 Newer = dict[str, SessionRecord | bytes]
 REMOVED: Final = b""
 
-UNPACKED_KEPT = 4_096  # So many records stay unpacked, those that were unpacked last.
-PACK_MIN = 256  # Packing waits for so many more, because it takes time to find the oldest ones.
-MERGE_MIN = 64  # So many records are merged after each entry.
-MERGE_PER_PACKED = 4  # For each record that was packed after this entry, so many more are merged. So merging ends.
+UNPACKED_KEPT = 4_096  # The most recently unpacked records stay unpacked, up to this many.
+PACK_MIN = 256  # Packing waits for this many more, because finding the oldest ones takes time.
+MERGE_MIN = 64  # This many records are merged after each entry.
+MERGE_PER_PACKED = 4  # This many more are merged for each record packed after the entry, so that merging catches up.
 
 # A packed session is the array of all fields but the id: header, state (one byte), owner ...
-_ARRAY_16: Final = b"\xdc\x00"  # how the header begins. Its last byte is the number of fields.
+_ARRAY_16: Final = b"\xdc\x00"  # the start of the header, whose last byte is the number of fields
 _COUNT_AT: Final = 2
 _FIELD_COUNT: Final = len(SessionRecord._fields)
 _NONES: Final = (None, None)  # for the value and the tokens, which a packed record may lack
 _STATE_AT: Final = 3  # after the header
 _OWNER_AT: Final = 4
 
-_new: Final = tuple.__new__  # makes a NamedTuple faster than its own constructor does
-# All threads share this packer. `batches.py` says why that is safe.
+_new: Final = tuple.__new__  # creates a NamedTuple faster than its own constructor does
+# All threads share this packer. `batches.py` explains why that is safe.
 _pack: Final[Callable[[object], bytes]] = msgpack.Packer(unicode_errors="surrogateescape").pack
 
-PAGE_IDS_MAX = 128  # A page with more ids is divided.
-# If more ids wait for their places, nobody lists sessions any more. The order is dropped, and the next listing sorts
-# all ids again.
+PAGE_IDS_MAX = 128  # A page with more ids is split.
+# If more ids than this are waiting to be sorted in, sessions are evidently no longer being listed. The order is
+# dropped, and the next listing sorts all ids again.
 CHANGED_MAX = 262_144
 
 
 class ReplicaDiverged(Exception):  # noqa: N818 - names what happened
-    """The state of this replica is not the one to which the log leads, so the node must stop serving."""
+    """This replica's state differs from the one that the log produces, so the node must stop serving."""
 
 
 def _record(session_id: str, packed: bytes) -> SessionRecord:
@@ -66,12 +67,12 @@ def _record(session_id: str, packed: bytes) -> SessionRecord:
 
 
 def _term(session_id: str, body: bytes) -> int:
-    """Return what a session adds to the sum. `body` holds its packed fields."""
+    """Return a session's contribution to the checksum. `body` holds its packed fields."""
     return crc32(body, crc32(session_id.encode()))
 
 
 def unpack_bodies(bodies: list[bytes]) -> tuple[Any, ...] | None:
-    """Decode packed sessions from outside, all in one call. Return None unless they hold as many msgpack values.
+    """Decode untrusted packed sessions in one call. Returns None unless they hold as many msgpack values as bodies.
 
     The caller must check the values, and then `are_canonical`.
     """
@@ -94,13 +95,14 @@ def unpack_bodies(bodies: list[bytes]) -> tuple[Any, ...] | None:
 def are_canonical(bodies: list[bytes], rows: Sequence[Row]) -> bool:
     """Return whether each body is exactly what a machine packs for its row.
 
-    msgpack can encode a value in several ways. But the sum covers the bytes, and searches read them at fixed offsets.
+    msgpack can encode a value in several ways. But the checksum covers the bytes, and searches read them at fixed
+    offsets.
     """
     return list(map(_pack, rows)) == bodies
 
 
 class Sessions:
-    """All sessions by id, in the order of their creation."""
+    """All sessions by id, in creation order."""
 
     __slots__ = (
         "_added",
@@ -116,14 +118,14 @@ class Sessions:
 
     def __init__(self) -> None:
         self._packed: dict[str, bytes] = {}
-        self._unmerged: dict[str, bytes] = {}  # newer than `_packed`: packed while somebody read a frozen state
-        self._unpacked: dict[str, SessionRecord] = {}  # newer than both: records that changed lately
+        self._unmerged: dict[str, bytes] = {}  # newer than `_packed`: packed while a frozen state was being read
+        self._unpacked: dict[str, SessionRecord] = {}  # newer than both: records that changed recently
         self._added = 0  # how many more sessions there are than in `_packed`
-        self._packed_sum = 0  # the sum over all sessions that are not unpacked
-        self._readers = 0  # How many frozen states are being read. Until there are none, `_packed` must not change.
-        self.had_values = False  # whether any session has ever carried a value. Remembered answers may still hold it.
+        self._packed_sum = 0  # the checksum of all sessions that are not unpacked
+        self._readers = 0  # the number of frozen states being read. `_packed` must not change while there are any.
+        self.had_values = False  # whether any session has ever carried a value. Remembered results may still hold it.
         self.had_tokens = False  # the same for spent tokens
-        self.order: IdOrder | None = None  # the ids in order; None while nobody lists sessions
+        self.order: IdOrder | None = None  # the sorted ids; None unless sessions are being listed
 
     def get(self, session_id: str) -> SessionRecord | None:
         """Return the session's record, or None if there is no such session. Any thread may call this."""
@@ -162,7 +164,7 @@ class Sessions:
         unpacked[session_id] = record
 
     def __delitem__(self, session_id: str) -> None:
-        """Remove a session, which must be there."""
+        """Remove a session, which must exist."""
         body = None if session_id in self._unpacked else self._body(session_id)
         if body:
             self._packed_sum -= _term(session_id, body)
@@ -173,7 +175,7 @@ class Sessions:
             self._merge(MERGE_PER_PACKED)
 
     def _count(self, session_id: str, by: int) -> None:
-        """Take note that a session was added or removed."""
+        """Record that a session was added or removed."""
         self._added += by
         if self.order is not None:
             self.order.changed.append(session_id)
@@ -203,7 +205,7 @@ class Sessions:
         return (_opened(*found) for found in _all(self._packed, self._newer()))
 
     def sum(self) -> int:
-        """Return the sum over all sessions. This packs those that are unpacked, which takes some milliseconds."""
+        """Return the checksum of all sessions. This packs the unpacked ones, which takes a few milliseconds."""
         return _sum(self._packed_sum, self._unpacked)
 
     # -- many at once ----------------------------------------------------------------------------------------------
@@ -211,7 +213,7 @@ class Sessions:
     def add(self, rows: Iterable[Row]) -> bool:
         """Add many sessions at once, each as a plain tuple of a record's fields.
 
-        Returns False if the id of one is there already, and then adds no more.
+        Returns False, and adds no more, if one of the ids already exists.
         """
         packed = self._packed
         pack = _pack
@@ -225,7 +227,7 @@ class Sessions:
     def add_packed(self, ids: list[str], bodies: list[bytes]) -> bool:
         """Add many packed sessions to a machine that has applied nothing yet. The caller has checked them.
 
-        Returns False if an id is there twice. The sessions are then unusable.
+        Returns False if an id is duplicated. The sessions are then unusable.
         """
         expected = len(self._packed) + len(ids)
         self._packed.update(zip(ids, bodies, strict=True))
@@ -235,7 +237,7 @@ class Sessions:
     def in_state(self, state: int) -> list[SessionRecord]:
         """Return the records of all sessions in that state.
 
-        This looks at all sessions, in the quickest way for a state that few sessions are in.
+        This scans all sessions, and is optimized for a state that few sessions are in.
         """
         newer = self._newer()
         packed = [s for s, body in self._packed.items() if body[_STATE_AT] == state and s not in newer]
@@ -243,9 +245,9 @@ class Sessions:
         return [*(self[s] for s in packed), *(record for record in candidates if record.state == state)]
 
     def may_match(self, owner: str | None, state: int | None) -> Callable[[str], bool]:
-        """Return a quick test for ids. It is False if the session certainly has another owner or state than these.
+        """Return a fast filter for ids. It returns False only if the session has a different owner or state.
 
-        None stands for any owner or any state.
+        None matches any owner or any state.
         """
         mark = (b"" if state is None else bytes((state,))) + (b"" if owner is None else _pack(owner))
         mark_at = _OWNER_AT if state is None else _STATE_AT
@@ -260,7 +262,7 @@ class Sessions:
     def pack_some(self) -> None:
         """Pack the records that have been unpacked for longest, and merge some packed ones. Call this after each entry.
 
-        The work is in proportion to what the entries change, because a follower that catches up applies many of them at
+        The work is proportional to what the entries change, because a follower that catches up applies many of them at
         once.
         """
         moved = self._pack_oldest()
@@ -273,7 +275,7 @@ class Sessions:
         excess = len(unpacked) - UNPACKED_KEPT
         if excess < PACK_MIN:
             return 0
-        # If an older record of the same session still waits to be merged, it must not replace this one later.
+        # If an older record of the same session is still waiting to be merged, it must not replace this one later.
         is_later = bool(self._readers or unmerged)
         for session_id in list(islice(unpacked, excess)):
             body = _pack(stored_fields(unpacked[session_id], 1))
@@ -286,7 +288,7 @@ class Sessions:
         return excess
 
     def _merge(self, count: int) -> None:
-        """Move packed records to where most of them are. Only call this while nobody reads a frozen state."""
+        """Move packed records into the main dict. Call this only while no frozen state is being read."""
         unmerged = self._unmerged
         for session_id in list(islice(unmerged, count)):
             self._put(session_id, unmerged[session_id])
@@ -317,7 +319,7 @@ class Sessions:
 
 
 class FrozenSessions:
-    """The sessions as they were at one moment, in the order of their creation."""
+    """The sessions as they were at one moment, in creation order."""
 
     def __init__(
         self, packed: dict[str, bytes], newer: Newer, count: int, packed_sum: int, on_release: Callable[[], None]
@@ -346,7 +348,7 @@ class FrozenSessions:
     def bodies(self) -> Iterator[tuple[str, bytes]]:
         """Yield the id and the packed fields of each session.
 
-        Raises ReplicaDiverged at the end if the packed sessions do not have the sum any more that they had.
+        Raises ReplicaDiverged at the end if the checksum of the packed sessions has changed.
         """
         found_sum = 0
         for session_id, found in _all(self._packed, self._newer):
@@ -359,18 +361,18 @@ class FrozenSessions:
             raise ReplicaDiverged("a session has changed in the memory of this node, and no operation has changed it")
 
     def sum(self) -> int:
-        """Return the sum over all sessions, as `Sessions.sum` would have returned it at that moment."""
+        """Return the checksum of all sessions, as `Sessions.sum` would have returned it at that moment."""
         return _sum(self._packed_sum, self._newer)
 
     def release(self) -> None:
-        """Say that nobody reads this any more. Call this on the machine's thread. A second call does nothing."""
+        """Release this state once reading is done. Call this on the machine's thread. A second call does nothing."""
         if self._on_release is not None:
             on_release, self._on_release = self._on_release, None
             on_release()
 
 
 def _sum(packed_sum: int, newer: Mapping[str, SessionRecord | bytes]) -> int:
-    """Return the sum over all sessions, of which only those that are unpacked in `newer` are not in `packed_sum`."""
+    """Return the checksum of all sessions. `packed_sum` covers all except the unpacked ones in `newer`."""
     unpacked = (found for found in newer.values() if not isinstance(found, bytes))
     return packed_sum + sum(_term(record.session_id, _pack(stored_fields(record, 1))) for record in unpacked)
 
@@ -395,14 +397,14 @@ def _row(session_id: str, body: bytes) -> bytes:
 
 
 class IdOrder:
-    """The ids of all sessions in alphabetical order, for those who list them.
+    """The ids of all sessions in alphabetical order, for listings.
 
-    It is made when somebody first lists sessions, and is no part of the replicated state. It is empty until `fill` is
-    called. After that, `Sessions` appends new and removed ids to `changed`, which costs next to nothing. Whoever lists
-    puts them in order with `put_in_place`, a few at a time.
+    It is created when sessions are first listed, and is not part of the replicated state. It is empty until `fill` is
+    called. After that, `Sessions` appends new and removed ids to `changed`, which costs next to nothing. A listing
+    sorts them in with `put_in_place`, a few at a time.
 
-    The ids lie in short pages. These are plain tuples, because the garbage collector would go through a million ids in
-    lists in each of its full passes.
+    The ids are stored in short pages. These are plain tuples, because the garbage collector would traverse a million
+    ids in lists in each of its full passes.
     """
 
     __slots__ = ("_firsts", "_pages", "changed")
@@ -410,7 +412,7 @@ class IdOrder:
     def __init__(self) -> None:
         self.changed: list[str] = []  # ids of sessions that were added or removed since
         self._pages: list[tuple[str, ...]] = []
-        self._firsts: list[str] = []  # for each page the lowest id that belongs there
+        self._firsts: list[str] = []  # for each page, the lowest id that belongs in it
 
     @property
     def is_complete(self) -> bool:
@@ -418,12 +420,12 @@ class IdOrder:
         return bool(self._pages)
 
     def fill(self, pages: Iterable[tuple[str, ...]]) -> None:
-        """Take all ids, which come in order and divided into pages."""
+        """Load all ids, which must be sorted and split into pages."""
         self._pages = [*pages] or [()]
         self._firsts = ["", *(page[0] for page in self._pages[1:])]
 
     def put_in_place(self, session_id: str, exists: bool) -> None:
-        """Add an id at its place in the order, or take it out if the session does not exist any more."""
+        """Insert an id at its sorted position, or remove it if the session no longer exists."""
         at = bisect_right(self._firsts, session_id) - 1
         page = self._pages[at]
         begin = bisect_left(page, session_id)

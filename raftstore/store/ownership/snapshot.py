@@ -1,12 +1,13 @@
-"""The whole state of the machine as pieces of bytes, and the way back.
+"""Serializes the machine's whole state into chunks of bytes, and restores it from them.
 
-A `FrozenState` is the state after one log entry. It does not change when the machine goes on, so another thread can
-write it to disk in the meantime. The pieces are msgpack values: a header, then sessions, remembered answers and the
-table in slices, and at the end the numbers of the first two, the sum of the state and its origin. The storage adds
-checksums. `restore` still refuses whatever cannot come from a machine, such as a session that is there twice.
+A `FrozenState` is the state after one log entry. It does not change as the machine advances, so another thread can
+write it to disk in the meantime. The chunks are msgpack values: a header, then slices of the sessions, the remembered
+results and the table, and finally a trailer with the counts of the first two, the state's checksum and its origin. The
+storage layer adds its own checksums. `restore` still rejects anything that no machine could have produced, such as a
+duplicate session.
 
 Up to data format 4, a slice of sessions is a list of rows. In format 5 it is a list of ids and a list of packed
-records, which go from memory to the file and back unchanged. The reader checks the fields of both alike.
+records, which go from memory to the file and back unchanged. The reader checks the fields of both in the same way.
 """
 
 from __future__ import annotations
@@ -40,9 +41,9 @@ from raftstore.store.ownership.sessions import are_canonical, unpack_bodies
 from raftstore.types import POLICIES, Reason, Table
 
 FORMAT_NAME = "raftstore-ownership"
-# So many records are packed in one step of about a millisecond, and then other threads get their turn. On a busy node
-# that turn is several times as long. So smaller slices would make a snapshot slower, and the changes that wait to be
-# merged until its end would take more memory.
+# This many records are packed in one step of about a millisecond, after which other threads get their turn. On a busy
+# node that turn is several times as long. Smaller slices would therefore slow a snapshot down, and the changes that
+# cannot be merged until it finishes would take more memory.
 SLICE_RECORDS = 2_000
 PACKED_LEVEL = 4  # the first protocol level at which all nodes read packed sessions
 VERSION_MAX = 2**63  # Beyond this, an epoch or a version could outgrow what msgpack can hold.
@@ -57,8 +58,8 @@ TRAILER = 3
 TABLE = 4
 PACKED_SESSIONS = 5
 
-# The reasons with which the machine refuses. None stands for success. Snapshots hold the place of a reason in this
-# list, so never change the place of one.
+# The machine's refusal reasons. None means success. Snapshots store a reason's position in this list, so never reorder
+# it.
 REASONS: Final = (None, *list(Reason)[:17])
 CODES: Final = {reason: code for code, reason in enumerate(REASONS)}
 
@@ -66,8 +67,8 @@ CODES: Final = {reason: code for code, reason in enumerate(REASONS)}
 class FrozenState:
     """The state of a machine after one log entry, for another thread to read.
 
-    Making it copies no packed session, so it takes next to no time. Reading it needs no lock and disturbs nobody. Call
-    `release` afterwards.
+    Creating it copies no packed sessions, so it takes next to no time. Reading it needs no lock and blocks nothing.
+    Call `release` afterwards.
     """
 
     def __init__(self, machine: StateMachine) -> None:
@@ -88,11 +89,11 @@ class FrozenState:
         self.remembered = {node_id: memory.copy() for node_id, memory in machine.remembered.items()}
 
     def release(self) -> None:
-        """Say that nobody reads this state any more. Call this on the machine's thread."""
+        """Release this state once reading is done. Call this on the machine's thread."""
         self.sessions.release()
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield the state in pieces, with the sessions in the order of their creation. `restore` takes these pieces."""
+        """Yield the state in chunks, with the sessions in creation order. `restore` accepts these chunks."""
         return self._chunks(self.data_format)
 
     def backup_chunks(self) -> Iterator[bytes]:
@@ -127,7 +128,7 @@ class FrozenState:
             yield b"".join((begin, packer.pack_array_header(len(piece)), *piece))
 
     def _answer(self, reason: Reason | None, record: SessionRecord | None) -> tuple[int, Row | None]:
-        """Return a remembered answer as it is stored. A dead node's answers stay, but a value ends with its session."""
+        """Return the stored form of a result. A dead node's results stay, but a value ends with its session."""
         if record is not None and record.value is not None:
             now = self.sessions.get(record.session_id)
             if now is None or now.state == r.TERMINATED or now.created_at_ms != record.created_at_ms:
@@ -144,7 +145,7 @@ def _lowest_format(machine: StateMachine) -> int:
 
 
 def _later_fields(node: NodeRecord) -> tuple[int, ...]:
-    """Return the last fields of a packed node. Unused ones are left out, so that all releases pack the same."""
+    """Return the last fields of a packed node. Unused ones are omitted, so that all releases pack identically."""
     if node.lost_index:
         return node.lease_index, node.firm_until_ms, node.lost_index
     return (node.lease_index, node.firm_until_ms) if node.lease_index or node.firm_until_ms else ()
@@ -160,7 +161,7 @@ def _header(state: StateMachine | FrozenState) -> tuple[object, ...]:
 
 
 def state_sum(state: StateMachine | FrozenState) -> int:
-    """Return a number that is the same for equal states, and different for others but for a chance of one in 2^32.
+    """Return a checksum that is the same for equal states. Different states collide with a chance of one in 2^32.
 
     It covers the sessions, the table, the nodes with their leases, the cluster map, cluster time and the audit chain.
     """
@@ -169,9 +170,9 @@ def state_sum(state: StateMachine | FrozenState) -> int:
 
 
 def data_format(first_chunk: bytes) -> int | None:
-    """Return the data format that the first piece of a snapshot names, or None if it is no such piece.
+    """Return the data format named in the first chunk of a snapshot, or None if this is not such a chunk.
 
-    The header begins alike in all formats.
+    The header starts the same way in all formats.
     """
     match unpack(first_chunk):
         case [int(kind), str(name), int(version), *_] if (kind, name) == (HEADER, FORMAT_NAME):
@@ -181,9 +182,9 @@ def data_format(first_chunk: bytes) -> int | None:
 
 
 def restore(chunks: Iterable[bytes]) -> StateMachine:
-    """Return a machine with the state that the pieces hold.
+    """Return a machine with the state that the chunks hold.
 
-    Raises ValueError unless they are all pieces of one state, in their order.
+    Raises ValueError unless they are all the chunks of one state, in order.
     """
     machine = StateMachine()
     reader = _Reader(machine)
@@ -208,7 +209,7 @@ _VALUE = Value()
 
 
 class _Reader:
-    """Fills a new machine from the pieces of a snapshot, which must come in their order."""
+    """Fills a new machine from the chunks of a snapshot, which must arrive in order."""
 
     def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
@@ -259,7 +260,7 @@ class _Reader:
         if version >= LEVEL_3_DATA_FORMAT:
             self._field_counts.add(VALUE_AT + 1)
             self._node_field_counts.add(NODE_FIELDS + 2)
-        if version == LEVEL_3_DATA_FORMAT:  # Format 5 says nothing about that, so there the rows decide.
+        if version == LEVEL_3_DATA_FORMAT:  # Format 5 does not imply that, so there the rows decide.
             self._machine.sessions.had_values = True
         _check(type(counters) is list and len(counters) == 7, "number of counters")
         _check(all(is_number(n, 0, NUMBER_MAX) for n in counters), "counter")
@@ -268,7 +269,7 @@ class _Reader:
         machine = self._machine
         machine.index, machine.clock_ms, machine.last_wall_ms = counters[:3]
         machine.event_seq, machine.floor, machine.jumped_ms = counters[3:6]
-        machine.table = Table(counters[6], MappingProxyType(self._table))  # Later pieces hold its entries.
+        machine.table = Table(counters[6], MappingProxyType(self._table))  # Later chunks hold its entries.
         machine.head = head
         if cluster_map is not None:
             machine.cluster_map = read_map(cluster_map)
@@ -347,7 +348,7 @@ class _Reader:
 
 
 def _check_columns(columns: dict[str, Sequence[Any]]) -> None:
-    """Check the fields of sessions. There can be millions, and checking one field of all at a time is much faster."""
+    """Check the fields of sessions. There can be millions, and checking column by column is much faster."""
     for name, types in FIELD_TYPES.items():
         if not types.issuperset(map(type, columns[name])):
             raise ValueError(f"the snapshot holds a session whose {name} has the wrong type")

@@ -1,17 +1,17 @@
 """What happens when time runs out: the rules that end, release and forget sessions, and the index that finds them.
 
 The leader regularly proposes a `sweep` that names sessions which seem overdue, each with the version that the leader
-saw. The machine then judges each session again, by the time of the entry, and only if its version is still the same. So
-a sweep does no harm if it comes late, twice, or from a former leader.
+saw. The machine then re-evaluates each session, by the time of the entry, and only if its version is still the same. A
+sweep is therefore harmless if it arrives late, twice, or from a deposed leader.
 
-A session ends exactly on time all the same, because no operation can change it after its time has passed (check 10 in
-`transitions.py`). The sweep only writes that down.
+A session still ends exactly on time, because no operation can change it after its time has passed (check 10 in
+`transitions.py`). The sweep only records that.
 
-An ended session stays as a tombstone for `sessions.tombstone_keep_ms`. A sweep then forgets it, and its id may begin
-anew. `StateMachine.floor` makes sure that no version and no epoch of the id goes back by that.
+An ended session stays as a tombstone for `sessions.tombstone_keep_ms`. A sweep then forgets it, and its id may be
+reused. `StateMachine.floor` ensures that this never decreases the id's version or epoch.
 
-`DueIndex` finds the sessions to propose. Each node keeps one for itself, and it is no part of the replicated state. A
-mistake in it could end a session late, but never too early.
+`DueIndex` finds the sessions to propose. Each node keeps its own, and it is not part of the replicated state. A bug in
+it could end a session late, but never too early.
 """
 
 from __future__ import annotations
@@ -52,23 +52,23 @@ MOVE_REFUSED = "MOVE_REFUSED"
 # With these reasons a session is without a binding at its owner, although its client has not left.
 LEFT_OVER = frozenset((FREEZE_TIMEOUT, RESUME_TIMEOUT, OWNER_RESTARTED, MOVE_REFUSED))
 
-SLOT_MS = 500  # how exactly the index knows the time of a session; it offers the session up to this much late
-RETRY_SLOTS = 2  # A session that was offered is offered again after so many slots, in case its sweep was lost.
-HELD_SLOTS = 20  # A tombstone that a gateway without a gate holds is looked at again after so many slots.
-PAGE_SESSIONS = 512  # how many ids of a slot lie in one tuple
-# So many records one call of `due` looks at, so that it never holds the event loop up. The next sweep goes on.
+SLOT_MS = 500  # the resolution of the index, which offers a session up to this much late
+RETRY_SLOTS = 2  # A session that was offered is offered again after this many slots, in case its sweep was lost.
+HELD_SLOTS = 20  # A tombstone held by a gateway without a gate is checked again after this many slots.
+PAGE_SESSIONS = 512  # how many of a slot's ids are stored in one tuple
+# How many records one call of `due` examines, so that it never stalls the event loop. The next sweep continues.
 VISITS_MAX = 2_048
 
 
 def overdue(record: SessionRecord, nodes: dict[str, NodeRecord], now_ms: int) -> tuple[int, str] | None:
-    """Return the state that an overdue session must go to, and the reason. Return None if nothing is due.
+    """Return the state that an overdue session must move to, and the reason. Return None if nothing is due.
 
-    The first rule that applies counts:
+    The first matching rule wins:
 
-    1. Its TTL has ended: TERMINATED.
+    1. Its TTL has expired: TERMINATED.
     2. Its client did not reattach in time: TERMINATED.
-    3. Its policy is "terminate", and its owner is lost or has been since it got the session: TERMINATED.
-    4. It is being moved, and the transfer or the resume did not come in time: RECOVERING at its present owner.
+    3. Its policy is "terminate", and its owner is lost, or was lost at some point since it got the session: TERMINATED.
+    4. It is being moved, and the transfer or the resume did not arrive in time: RECOVERING at its current owner.
     5. A new process runs as its owner, and the older one that bound it can no longer act: RECOVERING, because the
        binding has gone with the older process.
 
@@ -115,12 +115,12 @@ def as_swept(machine: StateMachine, record: SessionRecord) -> SessionRecord:
 
 
 def is_crowded(machine: StateMachine) -> bool:
-    """Return whether tombstones fill more than half of the room that living sessions leave."""
+    """Return whether tombstones fill more than half of the capacity left by live sessions."""
     return len(machine.sessions) + machine.tally.ended > int(machine.params["sessions_max"])
 
 
 def has_stopped(record: SessionRecord, now_ms: int, jumped_ms: int) -> bool:
-    """Return whether the last owner of an ended session has certainly stopped acting for it.
+    """Return whether the last owner of an ended session is guaranteed to have stopped acting for it.
 
     Before that, the machine neither revives nor forgets the session. Otherwise the id could get a second owner.
     """
@@ -130,8 +130,8 @@ def has_stopped(record: SessionRecord, now_ms: int, jumped_ms: int) -> bool:
 def sweep(step: Step, _actor: NodeRecord, op: Op) -> Result:
     """Apply a sweep, which also forgets nodes that left the cluster.
 
-    A session that has changed since the leader looked, or is not due, stays as it is and gets no event. All tombstones
-    that are forgotten have one event together.
+    A session that has changed since the leader picked it, or is not due, is left alone and gets no event. All forgotten
+    tombstones share one event.
     """
     _, _, _, candidates = op
     forgotten = 0
@@ -174,11 +174,11 @@ def _sweep_one(step: Step, op: Op, record: SessionRecord, to_state: int, reason:
 def terminated(step: Step, old: SessionRecord, reason: str, owner_has_stopped: bool = False) -> SessionRecord:
     """Return the record of a session that has ended: its tombstone.
 
-    The owner may be cut off. It then does not know of the end, and acts for the session until its lease ends. The
-    tombstone remembers that time, unless `owner_has_stopped`.
+    The owner may be partitioned. It then does not know that the session has ended, and acts for the session until its
+    lease expires. The tombstone remembers that time, unless `owner_has_stopped`.
 
-    From protocol level 2 on, that time is never before the end. So a gateway without a gate can say with one number
-    which of its ended sessions it has released.
+    From protocol level 2 on, that time is never before the session's end, so a gateway without a gate can report with
+    one number which of its ended sessions it has released.
     """
     until_ms = acts_until_ms(step.nodes.get(old.owner))
     if step.machine.level >= UNGATED_LEVEL:
@@ -213,13 +213,13 @@ def next_due_ms(record: SessionRecord) -> int:
 class _Slot:
     """The sessions that are filed under one time.
 
-    Most ids lie in plain tuples of texts, because Python's garbage collector stops tracking such tuples.
+    Most ids are stored in plain tuples of strings, because Python's garbage collector stops tracking such tuples.
     """
 
     __slots__ = ("_last", "_pages", "number")
 
     def __init__(self, number: int) -> None:
-        self.number = number  # `DueIndex` keeps this object for each session of the slot, instead of many equal ones.
+        self.number = number  # `DueIndex` shares this one object among all sessions of the slot.
         self._pages: list[tuple[str, ...]] = []
         self._last: list[str] = []
 
@@ -240,7 +240,7 @@ class _Slot:
 
 
 class _Calendar:
-    """Ids that somebody must look at when their time has come, in slots of SLOT_MS."""
+    """Ids to be checked when they are due, in slots of SLOT_MS."""
 
     __slots__ = ("_heap", "_slots")
 
@@ -262,7 +262,7 @@ class _Calendar:
         return self._heap[0] * SLOT_MS if self._heap else 0
 
     def pop(self, until_ms: int) -> tuple[str, int] | None:
-        """Take out an id whose slot comes up to `until_ms`, with the number of the slot."""
+        """Remove an id whose slot is due by `until_ms`, and return it with the number of the slot."""
         if not self._heap or self.first_ms() > until_ms:
             return None
         slot = self._heap[0]
@@ -275,34 +275,34 @@ class _Calendar:
 
 
 class DueIndex:
-    """Finds overdue sessions without looking at all of them.
+    """Finds overdue sessions without scanning all of them.
 
     Each session is filed in a slot of SLOT_MS, under the time at which it first becomes overdue. If a change makes the
     session due later, it stays in its slot, and is filed again when the slot comes up. So most changes of a session
     cost nothing here.
 
-    Tombstones have a calendar of their own, under the times at which they may be forgotten. So the oldest are found
-    quickly when there are too many.
+    Tombstones have a calendar of their own, under the times at which they may be forgotten. The oldest can thus be
+    found quickly when there are too many.
 
-    When a node restarts or is lost, its sessions can be due at once. Then the index goes through all sessions, a few
-    with each call of `due`. In this way a new index also finds the sessions that were there before it.
+    When a node restarts or is lost, its sessions can become due immediately. The index then scans all sessions, a few
+    with each call of `due`. This is also how a new index finds the sessions that predate it.
     """
 
     def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
         self._living = _Calendar()
         self._ended = _Calendar()
-        self._filed: dict[str, int] = {}  # The slot that counts for each session. Its id may lie in older ones, too.
+        self._filed: dict[str, int] = {}  # Each session's current slot. Its id may also linger in older slots.
         self._seen_nodes: tuple[tuple[object, ...], ...] = ()  # what the last scan knew of restarts and losses
-        # The sessions to look at because a node restarted or was lost. Their ids lie in a plain tuple, because the
-        # garbage collector would go through a list in each of its full passes.
+        # The sessions to check because a node restarted or was lost. Their ids are in a plain tuple, because the
+        # garbage collector would traverse a list in each of its full passes.
         self._scan: Iterator[str] = reversed(())
 
     def note(self, changed: Iterable[SessionRecord]) -> None:
-        """Take note of records that may be overdue earlier than before, or have ended.
+        """File the records that may be overdue earlier than before, or have ended.
 
-        Call this with every `Step.due_earlier`. Other records do no harm. But to look up one session among a million
-        for every transition would make applying a fifth slower.
+        Call this with every `Step.due_earlier`. Other records do no harm. But looking up one session among a million
+        for every transition would make applying about 20% slower.
         """
         for record in changed:
             slot = next_due_ms(record) // SLOT_MS + 1
@@ -316,9 +316,9 @@ class DueIndex:
     def due(self, now_ms: int, limit: int) -> list[tuple[str, int]]:
         """Return up to `limit` sessions that a sweep would change at `now_ms`, with their versions.
 
-        One call looks at no more than VISITS_MAX records, so that it never holds the event loop up. If it returns
-        `limit` sessions, call it again soon. A session that was returned is returned again a little later if it is
-        still due, because its sweep may have been lost.
+        One call examines no more than VISITS_MAX records, so that it never stalls the event loop. If it returns `limit`
+        sessions, call it again soon. A session that was returned is returned again a little later if it is still due,
+        because its sweep may have been lost.
         """
         found: dict[str, int] = {}
         visits = self._visit(self._living, now_ms, now_ms, limit, found, 0)
@@ -331,7 +331,7 @@ class DueIndex:
     def _visit(
         self, calendar: _Calendar, until_ms: int, now_ms: int, limit: int, found: dict[str, int], visits: int
     ) -> int:
-        """Look at the sessions whose slots come up to `until_ms`. Returns how many visits there were with these."""
+        """Check the sessions whose slots are due by `until_ms`. Returns the updated number of visits."""
         while visits < VISITS_MAX and len(found) < limit and (filed := calendar.pop(until_ms)) is not None:
             visits += 1
             session_id, slot = filed
@@ -351,10 +351,10 @@ class DueIndex:
         return visits
 
     def _offer(self, record: SessionRecord, now_ms: int, found: dict[str, int]) -> bool:
-        """Add a session to `found` if it is overdue, and file it for the next look. Returns whether it was added.
+        """Add a session to `found` if it is overdue, and file it for the next check. Returns whether it was added.
 
-        A frozen session of a lost owner stays frozen. Nobody could reattach it there, so the reattach window that
-        begins with the thaw would end it, while the other sessions of that owner wait for a takeover.
+        A frozen session of a lost owner stays frozen. It could not be reattached there, so the reattach window that
+        starts with the thaw would end it, while the other sessions of that owner wait for a takeover.
         """
         nodes = self._machine.nodes
         due = overdue(record, nodes, now_ms)
@@ -367,7 +367,7 @@ class DueIndex:
         return True
 
     def _visit_scan(self, now_ms: int, limit: int, found: dict[str, int], visits: int) -> int:
-        """Go on through all sessions, if a node has restarted or was lost. Returns what `_visit` does."""
+        """Continue the scan of all sessions, if a node has restarted or was lost. Returns the same as `_visit`."""
         if not length_hint(self._scan):
             seen = tuple(
                 (

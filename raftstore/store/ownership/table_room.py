@@ -1,6 +1,6 @@
-"""Room in the shared table, which users' entries share with the cluster's own: gateways' reports and the rotated key.
+"""Space in the shared table, which user entries share with the cluster's own: gateway reports and the rotated key.
 
-A gateway that cannot report serves nobody, so users' entries must not crowd those out. From `RESERVE_LEVEL` on, the
+A gateway that cannot report serves no clients, so users' entries must not crowd those out. From `RESERVE_LEVEL` on, the
 cluster's entries may exceed `TABLE_ENTRIES_MAX` by `TABLE_RESERVE`, which also helps a table that is already full.
 Below that level all replicas must refuse what earlier releases refuse, so the commands leave the reserve free instead.
 """
@@ -14,11 +14,11 @@ from raftstore.members import ClusterMap
 from raftstore.ops import TABLE_ENTRIES_MAX, TABLE_RESERVE
 from raftstore.store.ownership.gateway_reports import GATEWAYS
 
-RESERVE_LEVEL = 4  # the first protocol level at which a full table still takes the cluster's own entries
+RESERVE_LEVEL = 4  # the first protocol level at which a full table still accepts the cluster's own entries
 
 
 def room_needed(entries: Mapping[str, bytes], changes: Mapping[str, bytes | None]) -> int:
-    """Return how many more entries of users the table has after these changes. It is negative if there are fewer."""
+    """Return the net number of user entries that these changes add. It is negative if they remove more."""
     return sum(
         int(value is not None) - int(name in entries)
         for name, value in changes.items()

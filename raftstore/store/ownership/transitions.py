@@ -1,31 +1,31 @@
 """The rules of ownership: which operation may change a session, in which state, and who may ask for it.
 
-`TABLE`, near the end, has one row for each operation that changes an existing session. Above it stand the conditions of
-each operation and the record that it leads to.
+`TABLE`, near the end, has one row for each operation that changes an existing session. Each operation's conditions, and
+the record that it produces, are defined above it.
 
 **Why a session never has two owners.** A session names one owner. Only `transfer`, `failover` and `revive` replace that
 owner, and the old one has stopped acting by then. Before a transfer, the owner stopped before it asked for the freeze.
-Before a failover, the owner's lease has ended, or its process has left. The same must be true before a session that has
-ended is revived or forgotten, because others can end the session of a node that is cut off and does not know of it.
-Every replacement adds one to `epoch`, so that others can refuse what a former owner still sends. The VPN of a gateway
-without a gate outlives its lease, so `failover`, `revive` and `create` also obey `ungated.py`.
+Before a failover, the owner's lease has expired, or its process has left. The same must be true before a session that
+has ended is revived or forgotten, because others can end the session of a node that is partitioned and unaware of it.
+Every replacement increments `epoch`, so that others can reject whatever a previous owner still sends. The VPN of a
+gateway without a gate outlives its lease, so `failover`, `revive` and `create` also obey `ungated.py`.
 
-Every change adds one to `state_version`, and an operation names the version that it expects. So if two nodes ask for a
-change of the same session at once, the first one in the log succeeds, and the other one is refused. All replicas decide
-alike, because they look at nothing but the state and the log entry, which also says what time it is. A refusal changes
-no session. It only leaves an audit event.
+Every change increments `state_version`, and an operation names the version that it expects. If two nodes ask to change
+the same session concurrently, the first one in the log succeeds and the other is refused. All replicas decide
+identically, because they use only the state and the log entry, which also supplies the time. A refusal changes no
+session. It only leaves an audit event.
 
-**The checks.** Each operation meets these checks in this order. The first one that fails is the answer. `machine.py`
-makes checks 1 to 7, and this file makes the others.
+**The checks.** Each operation goes through these checks in order. The first one that fails determines the answer.
+`machine.py` performs checks 1 to 7, and this file performs the rest.
 
-    what must be true                                          else the answer is
+    what must be true                                          otherwise the answer is
      1  The operation is well-formed.                          MALFORMED
      2  It comes from the newest process of its node.          NODE_FENCED from a replaced process, else NODE_NOT_LIVE
      3  It has not been answered before.                       the first answer again, without a new event
      4  Its `seq` is not below the node's `low_seq`.           REQUEST_EXPIRED
      5  Its deadline has not passed, by the entry's time.      REQUEST_EXPIRED
      6  The process has not left.                              NODE_NOT_LIVE
-     7  The node's lease has not ended.                        NODE_NOT_LIVE
+     7  The node's lease has not expired.                      NODE_NOT_LIVE
      8  The session exists.                                    SESSION_NOT_FOUND
      9  It has not been terminated.                            SESSION_TERMINATED
     10  Its TTL and its reattach window have not ended, and    SESSION_EXPIRED
@@ -36,8 +36,8 @@ makes checks 1 to 7, and this file makes the others.
     13  The operation's own conditions are met.                REPLAY_DETECTED, NODE_DRAINING, LIMIT_EXCEEDED ...
 
 A new process passes check 2 with a `join`, and with nothing else. `join` and `renew_lease` skip check 7, because they
-are how a node gets a lease. `create` wants the opposite of check 8. If the session exists, the answer is
-SESSION_TERMINATED, SESSION_EXPIRED or SESSION_EXISTS. `revive` wants the opposite of check 9.
+are how a node gets a lease. `create` requires the opposite of check 8. If the session exists, the answer is
+SESSION_TERMINATED, SESSION_EXPIRED or SESSION_EXISTS. `revive` requires the opposite of check 9.
 
 **Who may ask (check 11).** Each row of `TABLE` names one of these:
 
@@ -45,14 +45,14 @@ SESSION_TERMINATED, SESSION_EXPIRED or SESSION_EXISTS. `revive` wants the opposi
                   process of the owner may still act for the session, the newer one gets OWNER_STILL_LIVE.
     `_operator`   As `_owner`. But if an operator asks, any node may pass the request on, and only the version counts.
     `_successor`  Any node but the owner, which gets INVALID_TRANSITION. While the owner may still act, the answer is
-                  OWNER_STILL_LIVE, or OWNERSHIP_CONFLICT if the version is wrong too, because then somebody else was
+                  OWNER_STILL_LIVE, or OWNERSHIP_CONFLICT if the version is wrong too, because then another node was
                   faster. After that, a wrong version gets VERSION_MISMATCH. If the owner has no gate, the answer is
                   OWNERSHIP_CONFLICT until an operator has ordered the takeover.
 
-A move consists of `freeze`, `transfer` and `resume`, and each of them adds to the version. `Step.commit` is the only
+A move consists of `freeze`, `transfer` and `resume`, and each of them increments the version. `Step.commit` is the only
 way to change a session, so no change lacks its audit event.
 
-Operations of nodes are in `nodes.py`. What happens when time runs out, or an owner is lost, is in `sweep.py`.
+Node operations are in `nodes.py`. What happens when time runs out, or an owner is lost, is in `sweep.py`.
 """
 
 from __future__ import annotations
@@ -94,8 +94,8 @@ _WITH_VALUE: Final = (ops.create_with_value.number, ops.revive_with_value.number
 def standing(machine: StateMachine, record: SessionRecord, now_ms: int) -> Reason | None:
     """Check that the session has not ended: checks 9 and 10. Returns the reason for a refusal, or None.
 
-    This compares the session's times with the time of the entry. So a session ends at the very moment that its TTL
-    says, or that its owner is lost, even if the sweep that terminates it comes later.
+    This compares the session's times with the time of the entry, so a session ends at the exact moment when its TTL
+    expires or its owner is lost, even if the sweep that terminates it comes later.
     """
     if record.state == r.TERMINATED:
         return Reason.SESSION_TERMINATED
@@ -117,7 +117,7 @@ def _owner(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Reas
 def succession(owner: NodeRecord, record: SessionRecord, now_ms: int) -> Reason | None:
     """Refuse a new process of the owner while an older process may still act for the session.
 
-    That a newer process has joined does not prove that the older one is dead. Only the end of the older one's lease
+    The join of a newer process does not prove that the older one is dead. Only the expiry of the older one's lease
     does.
     """
     if record.owner_inc != owner.incarnation and now_ms < owner.fence_until_ms:
@@ -144,7 +144,7 @@ def _successor(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> 
 
 
 def _still_served(step: Step, actor: NodeRecord, record: SessionRecord | None) -> Reason | None:
-    """Refuse a session whose client a gateway without a gate may still serve. None stands for a new session."""
+    """Refuse a session whose client a gateway without a gate may still serve. None means a new session."""
     if step.machine.level < UNGATED_LEVEL:
         return None
     hold = hold_of(step.machine, actor.node_id, record, step.now_ms)
@@ -165,7 +165,7 @@ def _bind(
 ) -> Result:
     """Bind the session to the actor. It becomes ATTACHED with a binding, and RECOVERING without one.
 
-    The epoch grows if the actor was not the owner before.
+    The epoch is incremented if the actor was not the owner before.
     """
     epoch = record.epoch if record.owner == actor.node_id else record.epoch + 1
     stored = r.join_binding(binding)
@@ -179,7 +179,7 @@ def _bind(
 
 def _reattach(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
     _, _, _, _session_id, _version, binding, nonce = op
-    # Each nonce must be greater than all before it, so that nobody can repeat a recorded request of the client.
+    # Each nonce must be greater than all earlier ones, so that a recorded client request cannot be replayed.
     if nonce is None:
         nonce = record.nonce
     elif nonce <= record.nonce:
@@ -213,10 +213,9 @@ def _detach(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Res
 
 
 def _renew(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
-    """Move the end of the session's TTL.
+    """Move the expiry of the session's TTL.
 
-    This leaves `owner_inc` alone. If an older process of the owner made the binding, the sweep must still find that
-    out.
+    This leaves `owner_inc` alone. If an older process of the owner made the binding, the sweep must still detect that.
     """
     _, _, _, _session_id, _version, ttl_ms = op
     if ttl_ms > step.machine.params["ttl_max_ms"]:
@@ -226,7 +225,7 @@ def _renew(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Resu
 
 
 def _set_value(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
-    """Replace the value. Like a renewal, this leaves `owner_inc` alone. The audit event tells nothing of the value."""
+    """Replace the value. Like a renewal, this leaves `owner_inc` alone. The audit event does not reveal the value."""
     _, _, _, _session_id, _version, value = op
     new = record._replace(state_version=record.state_version + 1, value=value)
     return step.commit(op, record, new, "ValueChanged", None, None)
@@ -260,7 +259,7 @@ def _can_take(step: Step, target_id: str) -> Reason | None:
 
 
 def _transfer(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
-    """Make the target the owner. It gets a full freeze timeout of its own to resume the session in."""
+    """Make the target the owner. It gets a full freeze timeout of its own in which to resume the session."""
     target_id = record.target or ""
     refusal = Reason.INVALID_TRANSITION if record.transferred else _can_take(step, target_id)
     if refusal:
@@ -329,7 +328,7 @@ class Transition(NamedTuple):
     admits: tuple[Reason | None, ...]
 
 
-_SAME = ()  # The state stays what it was.
+_SAME = ()  # The state does not change.
 _LIVE = (ATTACHED, RECOVERING)
 _ANY = (ATTACHED, RECOVERING, FROZEN)  # any state but TERMINATED
 
@@ -341,7 +340,7 @@ def _row(
     effect: Effect,
     when_frozen: Reason = Reason.INVALID_TRANSITION,
 ) -> Transition:
-    """Make a row. `when_frozen` is the refusal for a frozen session, if the operation is not possible in that state."""
+    """Create a row. `when_frozen` is the refusal for a frozen session, unless the operation allows that state."""
     refusals = {FROZEN: when_frozen, r.TERMINATED: Reason.SESSION_TERMINATED}
     admits = (None if state in from_states else refusals.get(state, Reason.INVALID_TRANSITION) for state in range(5))
     return Transition(authority, from_states, to_states, effect, tuple(admits))
@@ -386,8 +385,9 @@ def why_refused(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) ->
 def failover_in_bulk(step: Step, actor: NodeRecord, op: Op) -> Result:
     """Apply a `failover` to each of these sessions. One that is attached keeps its binding.
 
-    This adds no way to get a session. Each one meets checks 8 to 13 by itself, and gets the audit event that a single
-    `failover` would write. So a refusal concerns only its own session, and the answer to the whole names none.
+    This adds no way to get a session. Each one goes through checks 8 to 13 individually, and gets the audit event that
+    a single `failover` would write. A refusal thus affects only its own session, and the overall result names no
+    sessions.
     """
     _, seq, deadline_ms, candidates, automatic = op
     for session_id, version in candidates:
@@ -401,8 +401,8 @@ def failover_in_bulk(step: Step, actor: NodeRecord, op: Op) -> Result:
 def move_in_bulk(step: Step, actor: NodeRecord, op: Op) -> Result:
     """Apply a `freeze` for a drain to each of these sessions, and a `transfer` if that succeeds.
 
-    As in `failover_in_bulk`, each session has its own checks and audit events, and the answer names none. The transfer
-    cannot be refused, because the freeze has just passed the same checks at the same time.
+    As in `failover_in_bulk`, each session has its own checks and audit events, and the result names no sessions. The
+    transfer cannot be refused, because the freeze has just passed the same checks at the same time.
     """
     _, seq, deadline_ms, candidates, target = op
     for session_id, version in candidates:
@@ -415,7 +415,7 @@ def move_in_bulk(step: Step, actor: NodeRecord, op: Op) -> Result:
 def create(step: Step, actor: NodeRecord, op: Op) -> Result:
     """Create a session, if the machine knows no session with that id.
 
-    Its version and its epoch begin above the floor. So if the id was used before and forgotten, neither goes back.
+    Its version and epoch start above the floor, so neither decreases if the id was used before and forgotten.
     """
     sid = op[SESSION_ID_AT]
     record = step.sessions.get(sid)
@@ -430,9 +430,9 @@ def create(step: Step, actor: NodeRecord, op: Op) -> Result:
 
 
 def revive(step: Step, actor: NodeRecord, op: Op) -> Result:
-    """Begin an ended session again, if it stands at the expected version and its last owner has certainly stopped.
+    """Revive an ended session, if it has the expected version and its last owner is guaranteed to have stopped.
 
-    A `login` also waits for the next millisecond after the previous life began. So `created_at_ms` names one life.
+    A `login` also waits for the next millisecond after the previous life began, so `created_at_ms` identifies one life.
     """
     _, _, _, sid, _binding, _ttl_ms, _policy, expected_version = op[:8]
     record = step.sessions.get(sid)
@@ -455,8 +455,8 @@ def revive(step: Step, actor: NodeRecord, op: Op) -> Result:
 
 
 def _new_session(step: Step, actor: NodeRecord, op: Op, old: SessionRecord | None, epoch: Any, version: Any) -> Result:
-    """Make the actor the owner of a session that begins. It is ATTACHED with a binding, and RECOVERING without one."""
-    _, _, _, sid, binding, ttl_ms, policy = op[:7]  # `revive` has its expected version behind these.
+    """Make the actor the owner of a new session. It is ATTACHED with a binding, and RECOVERING without one."""
+    _, _, _, sid, binding, ttl_ms, policy = op[:7]  # `revive` has its expected version after these.
     value = op[-1] if op[NUMBER_AT] in _WITH_VALUE else None
     if actor.draining:
         return step.refuse(op, Reason.NODE_DRAINING, old, sid)

@@ -1,19 +1,19 @@
 """Which clients a gateway without a gate may still serve, although its node does not act for their sessions.
 
-The end of a lease stops `owns()`, and it shuts a gate. It does not stop a VPN that has no gate. Such a gateway says so
-in its report before it serves anybody. From then on no other node gets one of its sessions by `failover` or `revive`,
-and none of its tombstones is forgotten, until the log holds one of these:
+When a lease expires, `owns()` turns false and the gate closes. That does not stop a VPN that has no gate. Such a
+gateway declares this in its report before it serves any client. From then on no other node gets one of its sessions by
+`failover` or `revive`, and none of its tombstones is forgotten, until the log holds one of these:
 
 - **The node has released the session.** It has ended the session itself, which it does only after the release. Or its
   report says that it has released what others have ended (`GatewayReport.released_ms`).
 - **The node has left,** which it does only with an empty data path.
-- **An operator has ordered the takeover.** The order deletes the report, and says that the VPN has been stopped.
+- **An operator has ordered the takeover.** The order deletes the report, and asserts that the VPN has been stopped.
 
 While such a gateway is lost, no session is created either. The cluster may have forgotten one of its sessions, at
-protocol level 1 or by a restore, and then nobody knows which ids it serves.
+protocol level 1 or by a restore, and then there is no way to know which ids it serves.
 
-From protocol level 2 on, the machine applies these rules, so no time passes between a look and its effect. At level 1
-it must decide as earlier releases do. There each node applies the rules to what it proposes.
+From protocol level 2 on, the machine applies these rules, so no time passes between a check and its effect. At level 1
+it must decide as earlier releases do. At that level, each node applies the rules to what it proposes.
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ if TYPE_CHECKING:
 
 UNGATED_LEVEL = 2  # the first protocol level at which the machine applies these rules
 # At level 1 a gateway does not report its releases. But one that cannot release a session stops well within this time.
-# Then a session that others have ended may begin at another node.
+# Then a session that others have ended may start at another node.
 RELEASE_TIMEOUT_MS = 30_000
 
 
 class Hold(NamedTuple):
-    """Why a session cannot begin at another node: this gateway without a gate may still serve its client."""
+    """Why a session cannot start at another node: this gateway without a gate may still serve its client."""
 
     node_id: str
     reason: Reason  # OWNER_STILL_LIVE while that node holds its lease, and OWNERSHIP_CONFLICT after that
 
 
 class UngatedEntries:
-    """The entries of the table that prove no gate. They follow from the table, so they are no replicated state."""
+    """The table entries that do not prove a gate. They are derived from the table, and are not replicated state."""
 
     def __init__(self) -> None:
         self._table = Table()
@@ -64,13 +64,13 @@ class UngatedEntries:
         return self._found
 
     def follow(self, previous: Table, table: Table, names: Iterable[str]) -> None:
-        """Take note that a change of these names has made a new table. If it concerns no report, all stays true."""
+        """Record that a change to these names produced a new table. The cache stays valid unless a report changed."""
         if previous is self._table and not any(name.startswith(GATEWAYS) for name in names):
             self._table = table
 
 
 def may_serve(machine: StateMachine, node_id: str) -> bool:
-    """Return whether the data path of that node may go on without a lease. Only an operator can know better."""
+    """Return whether the data path of that node may keep running without a lease. Only an operator can know better."""
     node = machine.nodes.get(node_id)  # None if an operator has removed it.
     if node is not None and node.left:
         return False
@@ -78,7 +78,7 @@ def may_serve(machine: StateMachine, node_id: str) -> bool:
 
 
 def ungated_nodes(machine: StateMachine) -> list[str]:
-    """Return all nodes whose data paths may go on without a lease."""
+    """Return all nodes whose data paths may keep running without a lease."""
     found = machine.ungated.of(machine.table).items()
     return [n for n, entry in found if is_report(n, entry, machine.nodes) and may_serve(machine, n)]
 
@@ -112,15 +112,16 @@ def _is_released(machine: StateMachine, ended: SessionRecord) -> bool:
         # The owner has ended it. But level 1 also sets no fence if cluster time has jumped far since the owner's lease.
         return acts_until_ms(owner) > machine.jumped_ms
     if ended.owner_inc == owner.incarnation and report.run and not report.is_from(owner.incarnation):
-        # The process that had the session has never reported, so it is no gateway. The report is of an earlier one.
+        # The process that had the session has never reported, so it is not a gateway. The report is from an earlier
+        # one.
         return not is_lost(owner, machine.clock_ms)
     return machine.level < UNGATED_LEVEL and _has_had_time(machine, owner, report, ended)
 
 
 def _has_had_time(machine: StateMachine, owner: NodeRecord, report: GatewayReport, ended: SessionRecord) -> bool:
-    """Return whether the gateway has lived for so long without this session that it has released the client."""
+    """Return whether the gateway has been running without this session long enough to have released the client."""
     if not report.is_from(owner.incarnation):
-        return False  # Its present process has not looked into the data path yet.
+        return False  # Its current process has not inspected the data path yet.
     if ended.reason == REATTACH_WINDOW and not is_lost(owner, machine.clock_ms):
         return True  # The session had no binding for that whole window.
     return acts_until_ms(owner) - machine.jumped_ms >= ended.fence_until_ms + RELEASE_TIMEOUT_MS

@@ -1,4 +1,4 @@
-"""The Raft protocol: the nodes agree on one log, of which no crash can remove what was acknowledged.
+"""The Raft protocol: the nodes agree on one log, from which no crash can remove an acknowledged entry.
 
 The node is one object, `HardenedSyncObj` in `hardened.py`. It consists of layers, and each is a class in its own file.
 Read them in this order:
@@ -6,13 +6,13 @@ Read them in this order:
 1. `seams.py`: what is left of PySyncObj, under readable names.
 2. `election.py`: who may become leader, and when.
 3. `replication.py`: how entries reach the followers, and when one is committed.
-4. `reads.py`: how a leader answers reads that are never out of date.
+4. `reads.py`: how a leader serves linearizable reads.
 5. `snapshots.py`: how a node that is far behind gets the whole state.
 6. `hardened.py`: the inputs, and the step that calls all the others.
 
-`journal.py` is the log in memory in front of the disk. `messages.py` lists the messages, and holds
-each of them back until the disk has what it promises.
+`journal.py` is the in-memory log in front of the disk. `messages.py` lists the messages, and holds each of them back
+until the disk has what it promises.
 
-Nothing here knows a socket, a file or a thread. So tests and the simulator run the same code as a real node. All of it
-runs on the node's event loop, and the docstring says so where a method may be called from another thread.
+Nothing here uses sockets, files or threads, so tests and the simulator run the same code as a real node. All of it runs
+on the node's event loop, except for methods whose docstrings allow other threads.
 """

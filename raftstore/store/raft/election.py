@@ -1,41 +1,41 @@
 """Decides who may become leader, and when (Raft paper, section 5.2).
 
 A term never has two leaders. A leader needs the votes of a majority of the seats, and two majorities always share a
-seat. Each node votes once per term and stores its vote before the answer leaves, so it cannot vote twice. A node that
-has lost its disk, and with it its votes, has lost its seat too, because the seat belongs to the data directory
+seat. Each node votes once per term and persists its vote before it responds, so it cannot vote twice. A node that has
+lost its disk, and with it its votes, has lost its seat too, because the seat belongs to the data directory
 (raftstore/members/__init__.py).
 
-A candidate counts the seats of the newest cluster map in its own log. Whoever is asked votes, whatever its own map
-says, because the map of the candidate may be newer.
+A candidate counts the seats of the newest cluster map in its own log. Any node that is asked votes, regardless of its
+own map, because the candidate's map may be newer.
 
-Three more rules keep a healthy leader in office (dissertation, sections 4.2.3 and 9.6):
+Three more rules keep a healthy leader in place (dissertation, sections 4.2.3 and 9.6):
 
-- **Pre-vote.** A node first asks whether it could win. It begins a new term only if a majority says yes. So a node that
-  was cut off disturbs nobody when it returns.
-- **Stickiness.** A node that has just heard its leader helps no candidate for the minimum election timeout. Reads rely
-  on this too (see reads.py). A node that restarts may have forgotten what it heard, so it waits for the same time. Only
-  the leader itself can free the others from this rule, when it hands the leadership over.
-- **Fitness.** A node does not campaign while it has no seat, while its disk hangs, while its log is being replaced by a
-  snapshot, or while it is not connected to a majority.
+- **Pre-vote.** A node first asks whether it could win, and starts a new term only if a majority says yes. A partitioned
+  node therefore does not disrupt the cluster when it returns.
+- **Leader stickiness.** A node that has just heard from its leader grants no votes for the minimum election timeout.
+  Reads rely on this too (see reads.py). A node that restarts may have forgotten when it last heard from a leader, so it
+  waits just as long. Only the leader itself can exempt the others from this rule, when it transfers leadership.
+- **Fitness.** A node does not campaign while it has no seat, while its disk is stalled, while its log is being replaced
+  by a snapshot, or while it is not connected to a majority.
 
-**Giving way.** If two nodes ask for pre-votes at the same time, each would get the other's yes, and then both would
-vote for themselves. That costs a second election timeout, which a short lease does not outlast. So the one with the
-smaller id gives its round up when it says yes. Not to campaign is always safe.
+**Yielding.** If two nodes request pre-votes at the same time, each would get the other's, and then both would vote for
+themselves. That costs a second election timeout, which a short lease does not outlast. The node with the smaller id
+therefore abandons its round when it grants a pre-vote. Not campaigning is always safe.
 
-**Back-off.** Timeouts that are too short for the network let no leader stay, and only a leader can change them. So a
-node whose elections fail doubles the time for which it waits, up to a limit. Waiting longer is always safe. What a node
-promises to its leader stays as the cluster map says.
+**Backoff.** If the timeouts are too short for the network, no leader lasts, and only a leader can change them. A node
+whose elections keep failing therefore doubles its timeout, up to a limit. Waiting longer is always safe. What a node
+promises its leader is still determined by the cluster map.
 
-**The founding.** A cluster begins with a single entry, the first cluster map. One member, the founder, writes it when
-an operator asks for that, with `bootstrap` or with `init`, and sends it to all others. Each stores it and then connects
-anew, so that its hello names the new cluster. A node whose log ends with this first entry does not campaign. Only the
-founder does, and only when all others have connected like this. So nothing can be committed before every member knows
-to which cluster it belongs.
+**Bootstrap.** A cluster starts with a single entry, the first cluster map. One member, the *founder*, writes it when an
+operator requests that with `bootstrap` or `init`, and sends it to all others. Each of them stores it and then
+reconnects, so that its hello names the new cluster. A node whose log ends with this first entry does not campaign. Only
+the founder does, and only once all others have reconnected in this way. Nothing can therefore be committed before every
+member knows which cluster it belongs to.
 
-A cluster that is restored from a snapshot begins in the same way. There the first map follows the snapshot, and only
-the founder has a seat in it. The others get theirs when they have caught up.
+A cluster that is restored from a snapshot starts in the same way. In that case the first map follows the snapshot, and
+only the founder has a seat in it. The others get theirs when they have caught up.
 
-Marks such as H4 name the holes of PySyncObj that docs/divergence.md lists.
+Labels such as H4 refer to the PySyncObj defects that docs/divergence.md lists.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ from raftstore.store.raft.journal import NEW_MAP, DiskState
 from raftstore.store.raft.messages import Message
 from raftstore.store.raft.seams import CANDIDATE, FOLLOWER, LEADER, InvariantViolation, Seams
 
-LONG_AGO_NS = -(1 << 62)  # before any time that a clock shows
-ORDINARY_FAILURES = 3  # So many elections may fail by chance. A node backs off after them.
-DOUBLINGS_MAX = 12  # They lead from the shortest timeout that a cluster can have to the longest.
-CALM_NS = 10_000_000_000  # A follower forgets failed elections when it hears a leader so long after the last one.
-BOOTSTRAP_INDEX = BOOTSTRAP_TERM = 1  # where the first cluster map stands in the log, and its term
+LONG_AGO_NS = -(1 << 62)  # earlier than any clock reading
+ORDINARY_FAILURES = 3  # This many elections may fail by chance. After that, a node backs off.
+DOUBLINGS_MAX = 12  # enough to get from the shortest timeout that a cluster can have to the longest
+CALM_NS = 10_000_000_000  # A follower forgets failed elections if it hears from a leader this long after the last one.
+BOOTSTRAP_INDEX = BOOTSTRAP_TERM = 1  # the log index and term of the first cluster map
 
 
 class Elections(Seams, ABC):
@@ -62,17 +62,17 @@ class Elections(Seams, ABC):
         """Set the attributes of this layer. PySyncObj's constructor uses some of them, so this must run before it."""
         self._cluster_ms = cluster_ms
         self.is_installing = False  # whether the state is being restored from a received snapshot
-        self._election_deadline_ns = 0  # when this node campaigns, unless it hears a leader before
-        self._refuses_votes_until_ns = LONG_AGO_NS  # until when it has promised its leader to help no candidate
-        self._is_campaigning = False  # whether it has asked for votes, and has known no leader since
-        self._failures = 0  # how many of its campaigns and leaderships have run out of time lately
+        self._election_deadline_ns = 0  # when this node campaigns, unless it hears from a leader first
+        self._refuses_votes_until_ns = LONG_AGO_NS  # until when it has promised its leader to grant no votes
+        self._is_campaigning = False  # whether it has requested votes, and has had no leader since
+        self._failures = 0  # how many of its recent campaigns and terms as leader have timed out
         self._failed_ns = LONG_AGO_NS  # when the last one did
-        self._transfer_vote_ns = LONG_AGO_NS  # when it last took part in an election that a leader had asked for
+        self._transfer_vote_ns = LONG_AGO_NS  # when it last took part in an election for a leadership transfer
         self._pre_vote_round = 0
-        self._pre_votes: set[str] = set()  # who has said yes in this round
-        self._votes: set[str] = set()  # who has voted for this node in this term. A set, so nobody counts twice (H4).
-        # A new leader must know how long the cluster had no leader. Voters that know the cluster time tell it. This is
-        # the latest time that one of them has told, or None if none of them knew it.
+        self._pre_votes: set[str] = set()  # the nodes that granted a pre-vote in this round
+        self._votes: set[str] = set()  # the votes for this node in this term. A set, so none counts twice (H4).
+        # A new leader must know how long the cluster was leaderless, so voters that know the cluster time report it.
+        # This is the latest time that any of them reported, or None if none of them knew it.
         self.voter_time_ms: int | None = None
 
     # --- what the layers above implement --------------------------------------------------------------
@@ -82,7 +82,7 @@ class Elections(Seams, ABC):
     # --- timing -----------------------------------------------------------------------------------------
     @property
     def effective_timeout_ns(self) -> int:
-        """How long this node waits for others at least: the minimum election timeout, or more while elections fail."""
+        """This node's minimum wait for peers: the minimum election timeout, or longer while elections keep failing."""
         timeout_ns = self.timing.election_timeout_min_ns
         doublings = min(self._failures - ORDINARY_FAILURES, DOUBLINGS_MAX)
         if doublings <= 0:
@@ -90,13 +90,13 @@ class Elections(Seams, ABC):
         return max(timeout_ns, min(timeout_ns << doublings, self.timing.backoff_max_ns))
 
     def _note_failure(self, now: int) -> None:
-        """Count a campaign or a leadership that has ended because a majority did not answer in time."""
+        """Count a campaign or a term as leader that ended because a majority did not respond in time."""
         self._is_campaigning = False
         self._failures += 1
         self._failed_ns = now
 
     def _note_leader(self, now: int) -> None:
-        """End the campaign, because a leader is heard. A leader itself keeps its patience for its whole term."""
+        """End the campaign, because this node has heard from a leader. A leader keeps its backoff all term."""
         self._is_campaigning = False
         if now - self._failed_ns > CALM_NS:
             self._failures = 0
@@ -105,7 +105,7 @@ class Elections(Seams, ABC):
         low = self.effective_timeout_ns
         high = self.timing.election_timeout_max_ns
         if self._failures > ORDINARY_FAILURES:
-            high = max(high, 2 * low)  # The two timeouts may be so close that the votes are split each time.
+            high = max(high, 2 * low)  # The two timeouts may be so close that the vote splits every time.
         self._election_deadline_ns = now + self.rng.randint(low, high)
 
     def _tick_election(self, now: int) -> None:
@@ -114,22 +114,22 @@ class Elections(Seams, ABC):
         if self._is_campaigning:
             self._note_failure(now)
         self._reset_election_deadline(now)
-        self._set_role(FOLLOWER, None)  # No leader was heard in time, so this node refuses its callers from now on.
+        self._set_role(FOLLOWER, None)  # No word from a leader in time, so this node refuses its callers from now on.
         if self._may_campaign():
             self._start_pre_vote(now)
 
     def _may_campaign(self) -> bool:
         """Whether this node could win an election and then serve.
 
-        The disk matters because a vote for oneself must be stored too. A node whose disk hangs would begin a new term
-        in memory only. When the disk works again, that term would depose a healthy leader.
+        The disk matters because a vote for oneself must be persisted too. A node with a stalled disk would start a new
+        term in memory only. When the disk recovers, that term would depose a healthy leader.
         """
         is_fit = self.has_seat and not self.is_installing and self.journal.disk < DiskState.STALLED
         if self.is_bootstrapping:
             is_fit = is_fit and self.is_founder and self._all_have_first_map()
         return is_fit and self.sees_majority()
 
-    # --- the founding -----------------------------------------------------------------------------------
+    # --- bootstrap --------------------------------------------------------------------------------------
     @property
     def is_bootstrapping(self) -> bool:
         """Whether the log ends with the first cluster map, so that this cluster has never had a leader."""
@@ -139,15 +139,15 @@ class Elections(Seams, ABC):
 
     @property
     def is_founder(self) -> bool:
-        """Whether this member has founded the cluster, or must finish that. It is the one with the smallest id."""
+        """Whether this member bootstrapped the cluster, or must finish doing so. It is the one with the smallest id."""
         return self.has_seat and self.self_id == min(self.seats)
 
     def _all_have_first_map(self) -> bool:
-        """Whether all other members are connected and know the cluster, so that the founder may begin to lead."""
+        """Whether all other members are connected and know the cluster, so that the founder may campaign."""
         return all(self.is_connected(p) and self.peers[p].cluster_id == self.cluster_id for p in self.peer_ids)
 
     def bootstrap_cluster(self, payload: bytes) -> None:
-        """Begin a new cluster with this map entry. The log of this node must be empty, and the map must seat it."""
+        """Bootstrap a new cluster with this map entry. This node's log must be empty, and the map must seat it."""
         self._store_first_map(payload)
         for peer in self.peer_ids:
             self._continue_bootstrap(peer)
@@ -161,9 +161,9 @@ class Elections(Seams, ABC):
         self._add(NEW_MAP + payload, BOOTSTRAP_INDEX, BOOTSTRAP_TERM)
 
     def _continue_bootstrap(self, peer: str) -> None:
-        """Send the first cluster map to a member that does not know it yet. If all know it, campaign at once.
+        """Send the first cluster map to a member that does not have it yet. If all have it, campaign immediately.
 
-        The founder calls this at each connection. So an interrupted founding goes on after a restart.
+        The founder calls this for each new connection, so an interrupted bootstrap continues after a restart.
         """
         if not self.is_bootstrapping or not self.is_founder or not self.is_connected(peer):
             return
@@ -173,21 +173,21 @@ class Elections(Seams, ABC):
             self._election_deadline_ns = self.clock.now_ns()
 
     def _on_first_map(self, peer: str, message: Message, now: int) -> None:
-        """Store the first cluster map, unless this node has a log already. The next hello of this node tells that."""
+        """Store the first cluster map, unless this node already has a log. Its next hello serves as the response."""
         entry = read_map_entry(message["entry"])
         member = None if entry is None else entry.cluster_map.member(self.self_id)
         if self.journal.last_index == 0 and member is not None and member.store_id in (0, self.store_id):
             self._store_first_map(message["entry"])
 
     def _promise_to_leader(self, now: int, election_timeout_min_ns: int) -> None:
-        """Help no candidate for the minimum election timeout. Every answer to a leader makes this promise.
+        """Grant no votes for the minimum election timeout. Every response to a leader makes this promise.
 
-        The leader relies on it when it answers reads without asking anybody.
+        The leader relies on it when it serves lease reads.
         """
         self._refuses_votes_until_ns = max(self._refuses_votes_until_ns, now + election_timeout_min_ns)
 
     def _may_have_heard_leader(self, now: int) -> None:
-        """At the start, keep the promise that the process before this one may have given to a leader just now.
+        """At startup, honor the promise that the previous process may have just made to a leader.
 
         A leader relies only on nodes that have acknowledged an entry of its term, so one without entries owes nothing.
         """
@@ -195,13 +195,13 @@ class Elections(Seams, ABC):
             self._promise_to_leader(now, self.timing.election_timeout_min_ns)
 
     def _hears_leader(self, now: int) -> bool:
-        """Whether this node must not help a candidate, because a leader relies on it."""
-        # A leader never helps. If it has lost its majority, it steps down by itself.
+        """Whether this node must not grant a vote, because a leader relies on it."""
+        # A leader never grants a vote. If it has lost its majority, it steps down on its own.
         return self.role == LEADER or now < self._refuses_votes_until_ns
 
     # --- campaigning ---------------------------------------------------------------------------------------
     def _start_pre_vote(self, now: int) -> None:
-        """Ask the others whether this node would win. This changes nothing on disk, here or there."""
+        """Ask the others whether this node would win. This changes nothing on disk, on any node."""
         self._is_campaigning = True
         self._pre_vote_round += 1
         self._pre_votes = {self.self_id}
@@ -213,7 +213,7 @@ class Elections(Seams, ABC):
     def _on_pre_vote(self, peer: str, message: Message, now: int) -> None:
         granted = not self._hears_leader(now) and message["term"] > self.term and self._is_up_to_date(message)
         if granted and peer > self.self_id:
-            self._pre_vote_round += 1  # This node gives way. Answers to its own question do not count any more.
+            self._pre_vote_round += 1  # This node yields. Responses to its own request no longer count.
         self._send(peer, "pre_vote_response", granted=granted, round=message["round"])
 
     def _on_pre_vote_response(self, peer: str, message: Message, now: int) -> None:
@@ -226,11 +226,11 @@ class Elections(Seams, ABC):
         if self._is_seated(peer):
             self._pre_votes.add(peer)
         if len(self._pre_votes) >= self.quorum and not self._hears_leader(now):
-            self._pre_vote_round += 1  # Answers that are still on their way must not start another election.
+            self._pre_vote_round += 1  # Responses that are still in flight must not start another election.
             self._campaign(now, transfer=False)
 
     def _campaign(self, now: int, *, transfer: bool) -> None:
-        """Begin a new term, vote for this node, and ask the others for their votes."""
+        """Start a new term, vote for this node, and ask the others for their votes."""
         self._reset_election_deadline(now)
         if transfer:
             self._transfer_vote_ns = now
@@ -244,7 +244,7 @@ class Elections(Seams, ABC):
         self._ask_voters("request_vote", transfer=transfer)
 
     def _ask_voters(self, kind: str, **fields: object) -> None:
-        """Tell all nodes whose votes would count how far this log is."""
+        """Send this log's last index and term to all nodes whose votes would count."""
         for peer in self.peer_ids:
             if self._is_seated(peer):
                 last = {"last_log_index": self.journal.last_index, "last_log_term": self.journal.last_term}
@@ -267,7 +267,7 @@ class Elections(Seams, ABC):
             and self._is_up_to_date(message)
         )
         if granted:
-            self._set_term(self.term, peer)  # The outbox holds the answer back until this vote is on disk.
+            self._set_term(self.term, peer)  # The outbox holds the response back until this vote is on disk.
             self._reset_election_deadline(now)
             if message["transfer"]:
                 self._transfer_vote_ns = now
@@ -288,9 +288,9 @@ class Elections(Seams, ABC):
             self._lead(now)
 
     def _follow_higher_term(self, term: int) -> bool:
-        """Adopt `term` if it is higher than this node's, and follow nobody yet. Returns whether it was higher.
+        """Adopt `term` if it is higher than this node's, with no known leader yet. Returns whether it was higher.
 
-        Every node does this at once (Raft paper, section 5.1). So an old leader stops when it hears of a new term.
+        Every node does this immediately (Raft paper, section 5.1), so an old leader steps down when it sees a new term.
         """
         if term <= self.term:
             return False

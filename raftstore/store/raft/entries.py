@@ -1,10 +1,11 @@
-"""Tells the log entries that this release can apply from those of another release.
+"""Distinguishes the log entries that this release can apply from those of another release.
 
     entry = kind (one byte) | payload        The payload is a msgpack array whose first item is its *entry format*.
 
-The ownership machine answers whatever it cannot read with the event MalformedBatch, and goes on. That is right for
-garbage, which all replicas skip alike. But other replicas do apply an entry of a format that they know. A node that
-skipped it would have other owners than they have. So whoever feeds the machine asks here first, and stops.
+The ownership machine responds to anything it cannot read with a MalformedBatch event, and continues. That is right for
+garbage, which all replicas skip alike. But other replicas do apply an entry whose format they know, and a node that
+skipped it would disagree with them about the owners. The code that feeds the machine therefore checks here first, and
+stops the node.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from raftstore.store.ownership.batches import BATCH_FORMAT
 from raftstore.store.raft.journal import NEW_MAP, NO_OP, REGULAR
 from raftstore.store.storage.values import Entry
 
-_SHORT_ARRAYS: Final = range(0x90, 0xA0)  # how msgpack begins an array of up to 15 items
+_SHORT_ARRAYS: Final = range(0x90, 0xA0)  # the first byte of a msgpack array of up to 15 items
 _SMALL_NUMBERS: Final = range(0x80)  # the numbers that msgpack writes as one byte
 
 
@@ -43,7 +44,7 @@ def check_entry_formats(path: str, entries: Iterable[Entry]) -> None:
 
 
 def check_entries(path: str, entries: list[Entry]) -> None:
-    """Do what `check_entry_formats` does, and also refuse entries of a protocol level that this release lacks."""
+    """Like `check_entry_formats`, but also reject entries of a protocol level that this release does not support."""
     for command, _, _ in entries:
         if command[:1] == NEW_MAP and (entry := read_map_entry(command[1:])) is not None:
             check_level(path, entry.cluster_map.level, LEVEL_MAX)

@@ -1,16 +1,16 @@
-"""The complete Raft node. It knows no sockets, files or threads, and no other clock than the one that it gets.
+"""The complete Raft node. It uses no sockets, files or threads, and no clock other than the one passed in.
 
-`HardenedSyncObj` is PySyncObj's `SyncObj` with its holes closed. `raftstore/store/core/core.py` uses it like this:
+`HardenedSyncObj` is PySyncObj's `SyncObj` with its defects fixed. `raftstore/store/core/core.py` uses it like this:
 
 - It passes in what happens: `receive` for a message, `on_durable` when something is on disk, `peer_connected` and
   `peer_disconnected` for the connections, and `propose` for a new entry.
-- It calls `step` after each group of such events, and at the latest at `next_deadline_ns`. A step looks at the timers,
+- It calls `step` after each group of such events, and at the latest at `next_deadline_ns`. A step checks the timers,
   sends what the others need, and applies committed entries.
 - It gets the results through what it passed to the constructor: messages through `transport`, changes of the log
   through `journal`, and committed entries through `apply`.
 
 When the node sees something that is impossible in a correct cluster, it raises `InvariantViolation`. The caller must
-stop the node then, because going on could make two owners or lose data.
+stop the node then, because continuing could create two owners or lose data.
 
 All methods run on the node's event loop. The one exception is `holds_read_lease`, which any thread may call.
 """
@@ -31,7 +31,7 @@ from raftstore.store.raft.seams import FOLLOWER, LEADER, RaftPeer, RaftTiming
 from raftstore.store.raft.snapshots import Snapshots, SnapshotStore
 from raftstore.system.clock import Clock
 
-# A peer whose term is further ahead is cut off (MALFORMED_MESSAGE). No member can have missed so many elections,
+# A peer whose term is further ahead is disconnected (MALFORMED_MESSAGE). No member can have missed this many elections,
 # because they would take more than 40 years.
 TERM_LEAP_MAX = 1 << 32
 ROUTINE = frozenset({"append_entries", "next_node_idx", "heartbeat", "heartbeat_response"})  # see `has_work`
@@ -43,8 +43,9 @@ class HardenedSyncObj(Snapshots):
     """One node of a Raft cluster. `store_id` is the random number of its data directory.
 
     `apply` gets each committed entry once and in order, and must never raise. `before_applying` is called before that,
-    so that the caller can send what is ready. `cluster_ms` tells the cluster time, or None while this node does not
-    know it. `timing_of` returns the times and limits that follow from a cluster map, or those before the founding.
+    so that the caller can send what is ready. `cluster_ms` returns the cluster time, or None while this node does not
+    know it. `timing_of` returns the timeouts and limits that follow from a cluster map, or those that apply before
+    bootstrap.
     """
 
     def __init__(
@@ -69,9 +70,9 @@ class HardenedSyncObj(Snapshots):
         self.journal = journal
         self._apply = apply
         self._before_applying = before_applying
-        self._transfer_target: str | None = None  # the member that is to take over the leadership
-        self._transfer_until_ns = 0  # when this node gives that up
-        self._transfer_due_ns = 0  # when it asks that member, or asks it again
+        self._transfer_target: str | None = None  # the target of the leadership transfer in progress
+        self._transfer_until_ns = 0  # when this node aborts the transfer
+        self._transfer_due_ns = 0  # when it next sends `timeout_now` to that member
         self.hides_transfers = False  # whether `has_quorum` stays true during the election of a leadership transfer
         self._seen: tuple[int, int, str | None] | None = None  # role, term and leader at the end of the last step
         self._prepare_elections(cluster_ms)
@@ -84,11 +85,11 @@ class HardenedSyncObj(Snapshots):
 
     # --- inputs ------------------------------------------------------------------------------------------
     def receive(self, peer_id: str, message: Message) -> None:
-        """Take a message of another node, as `decode` in messages.py returned it.
+        """Handle a message from another node, as returned by `decode` in messages.py.
 
-        Only nodes of the same cluster are heard, or those that do not belong to any yet (H4). Call `step` after the
-        last message of a group, if `has_work` says so. Raises MalformedMessage if the term of the message cannot be
-        true. Then the message has had no effect.
+        Messages are accepted only from nodes of the same cluster, or from those that do not belong to any yet (H4).
+        Call `step` after the last message of a group, if `has_work` is true. Raises MalformedMessage if the message's
+        term is impossible, in which case the message has had no effect.
         """
         self._check_term(message)
         peer = self.peers.get(peer_id)
@@ -102,8 +103,8 @@ class HardenedSyncObj(Snapshots):
     def _check_term(self, message: Message) -> None:
         """Refuse a message whose term is absurdly high.
 
-        A node stores the highest term that it hears, and tells it to the others. After the greatest possible term there
-        could be no more elections. So a single wrong message would end the cluster for ever.
+        A node stores the highest term that it sees, and passes it on to the others. After the maximum term there could
+        be no more elections, so a single bad message would disable the cluster forever.
         """
         if message["term"] - self.term > TERM_LEAP_MAX:
             raise MalformedMessage(
@@ -113,10 +114,10 @@ class HardenedSyncObj(Snapshots):
             )
 
     def peer_connected(self, peer_id: str, store_id: int, cluster_id: str) -> None:
-        """Take note of a new connection, and of the data directory and the cluster that the other node named.
+        """Handle a new connection, and record the data directory and the cluster that the peer reported.
 
-        The caller makes sure that no message of the former connection arrives after this call. Otherwise an answer of a
-        former process could count for the new one.
+        The caller guarantees that no message from the previous connection arrives after this call. Otherwise a response
+        from a previous process could be credited to the new one.
         """
         peer = self.peers.setdefault(peer_id, RaftPeer(peer_id))
         peer.store_id = store_id
@@ -126,21 +127,21 @@ class HardenedSyncObj(Snapshots):
         self._continue_bootstrap(peer_id)
 
     def peer_disconnected(self, peer_id: str) -> None:
-        """Take note that a connection has ended."""
+        """Handle a peer disconnect."""
         self._SyncObj__onNodeDisconnected(self.peers[peer_id])
         if peer_id not in self.peer_ids:
             del self.peers[peer_id]
         if self.leader_id == peer_id:
-            self._set_role(self.role, None)  # The leader cannot be reached, so this node refuses its callers at once.
+            self._set_role(self.role, None)  # The leader is unreachable, so this node refuses its callers right away.
 
     def on_durable(self, job: int) -> None:
-        """Take note that storage has everything up to this job on disk. This can commit entries."""
+        """Record that storage has everything up to this job on disk. This can commit entries."""
         self.journal.mark_durable(job)
         self._advance_commit()
 
     # --- the step ------------------------------------------------------------------------------------------
     def step(self) -> None:
-        """Do what is due by now: campaign or send heartbeats, apply committed entries, send entries to followers."""
+        """Do whatever is due: campaign or send heartbeats, apply committed entries, send entries to followers."""
         now = self.clock.now_ns()
         self._tick_election(now)
         if self.role == LEADER:
@@ -148,7 +149,7 @@ class HardenedSyncObj(Snapshots):
             self._tick_transfer(now)
             self._confirm_reads()
         if self.last_applied < self.commit_index and not self.is_installing:
-            # Applying takes a while. The followers can work at the same time if they get their messages first.
+            # Applying takes a while. The followers can work in parallel if they get their messages first.
             self._flush_appends(now)
             self._before_applying()
             self._apply_committed()
@@ -158,11 +159,11 @@ class HardenedSyncObj(Snapshots):
         self._seen = (self.role, self.term, self.leader_id)
 
     def has_work(self, sender: str) -> bool:
-        """Return whether a step is useful after a message of `sender`. Most answers of followers leave nothing to do.
+        """Return whether a step is useful after a message from `sender`. Most follower responses leave nothing to do.
 
         A step is always useful after a message that is not in `ROUTINE`. Timers do not count here, because the caller
-        runs a step at `next_deadline_ns` in any case. An answer that commits nothing changes only what its own
-        sender should get, so this does not look at the other followers.
+        runs a step at `next_deadline_ns` in any case. A response that commits nothing changes only what its own sender
+        should get, so this does not look at the other followers.
         """
         if self._seen != (self.role, self.term, self.leader_id) or self.last_applied < self.commit_index:
             return True
@@ -180,7 +181,7 @@ class HardenedSyncObj(Snapshots):
         return min(until_ns, self._heartbeat_due_ns) if index > self.commit_index else self._heartbeat_due_ns
 
     def _apply_committed(self) -> None:
-        """Apply committed entries in order, each of them once, and not more than one step may."""
+        """Apply committed entries in order, each exactly once, up to the limit for one step."""
         count = min(self.commit_index - self.last_applied, self.timing.apply_entries_max)
         left_bytes = self.timing.apply_bytes_max
         for command, index, term in self._SyncObj__getEntries(self.last_applied + 1, count):
@@ -192,9 +193,9 @@ class HardenedSyncObj(Snapshots):
 
     # --- proposals ------------------------------------------------------------------------------------------
     def propose(self, payload: bytes) -> int | None:
-        """Add an entry to the log if this node leads. Returns its index, or None if `takes_proposals` is False.
+        """Append an entry if this node is the leader. Returns its index, or None if `takes_proposals` is False.
 
-        The entry is not committed yet and can still get lost. It is safe when `apply` gets it. Raises ValueError if
+        The entry is not committed yet and can still be lost. It is safe once `apply` gets it. Raises ValueError if
         `payload` is larger than `RaftTiming.entry_bytes_max`.
         """
         if len(payload) > self.timing.entry_bytes_max:
@@ -207,9 +208,9 @@ class HardenedSyncObj(Snapshots):
         return self._append_own(REGULAR + payload)
 
     def propose_map(self, payload: bytes) -> int | None:
-        """Add an entry with a new cluster map, which is in force at once. Returns what `propose` does.
+        """Append an entry with a new cluster map, which takes effect immediately. Returns the same as `propose`.
 
-        The caller has asked `raftstore.members.why_not_change`.
+        The caller has checked `raftstore.members.why_not_change`.
         """
         return self._append_own(NEW_MAP + payload) if self.takes_proposals else None
 
@@ -217,15 +218,15 @@ class HardenedSyncObj(Snapshots):
     def takes_proposals(self) -> bool:
         """Whether `propose` would add an entry now.
 
-        That needs a leader that is up to date, does not hand the leadership over, and has a disk that takes more.
+        That requires a leader that is up to date, is not transferring leadership, and has room on its disk.
         """
         return self.is_leader_ready and self._transfer_target is None and self.journal.has_room
 
     # --- leadership -------------------------------------------------------------------------------------------
     def _step_down(self) -> None:
-        """Give up the leadership or the campaign, and follow nobody.
+        """Stop being leader or candidate, and become a follower with no known leader.
 
-        The role changes first. So whoever asks in the callback of a read that fails finds a node that does not lead.
+        The role changes first, so the callback of a failed read already sees a node that is not the leader.
         """
         super()._step_down()
         self._transfer_target = None
@@ -234,11 +235,11 @@ class HardenedSyncObj(Snapshots):
         self._progress = {}
 
     def transfer_leadership(self, target: str | None = None) -> str | None:
-        """Hand the leadership over to another member (dissertation, section 3.10).
+        """Transfer leadership to another member (dissertation, section 3.10).
 
-        Without `target` this chooses the fit member with the longest log. Returns the id of the chosen member, or None
-        if no member is fit or this node does not lead. This node refuses proposals until the other one has taken over
-        or the maximum election timeout has passed.
+        Without `target`, this chooses the eligible member with the longest log. Returns the id of the chosen member, or
+        None if no member is eligible or this node is not the leader. This node refuses proposals until the target has
+        taken over or the maximum election timeout has passed.
         """
         if self.role != LEADER:
             return None
@@ -252,7 +253,7 @@ class HardenedSyncObj(Snapshots):
         return chosen
 
     def _is_eligible(self, peer: str) -> bool:
-        """Whether a member can take over now: it is connected, has a seat, answers, and says that its disk is fine."""
+        """Whether a member can take over now: it is connected, has a seat, responds, and reports a healthy disk."""
         progress = self._progress[peer]
         is_heard = self.clock.now_ns() - progress.received_ns <= self.effective_timeout_ns
         return self.is_connected(peer) and progress.votes and progress.disk_is_fine and is_heard
@@ -261,12 +262,12 @@ class HardenedSyncObj(Snapshots):
         if self._transfer_target is None or self.role != LEADER:
             return
         if now >= self._transfer_until_ns or self._transfer_target not in self._progress:
-            # The other node did not take over in time, or is no member any more. So this node stays the leader.
+            # The target did not take over in time, or is no longer a member, so this node stays the leader.
             self._transfer_target = None
         elif self._progress[self._transfer_target].match == self.journal.last_index and now >= self._transfer_due_ns:
             self._transfer_due_ns = now + self.timing.heartbeat_interval_ns
-            # Voters help the target although they have heard this leader just now. So it must not answer reads alone
-            # any more, not even if the target does nothing, because the message may arrive at any time.
+            # Voters will vote for the target even though they have just heard from this leader. It must therefore stop
+            # serving lease reads, even if the target does nothing, because the message may arrive at any time.
             self._has_sent_timeout_now = True
             self.read_lease_until_ns = 0
             self._send(self._transfer_target, "timeout_now")
@@ -279,23 +280,24 @@ class HardenedSyncObj(Snapshots):
     # --- what the node shows ------------------------------------------------------------------------------------
     @property
     def is_transferring(self) -> bool:
-        """Whether this leader is handing the leadership over."""
+        """Whether this leader is transferring leadership."""
         return self._transfer_target is not None
 
     @property
     def has_quorum(self) -> bool:
-        """Whether this node knows a leader and is connected to a majority. It may learn of a loss only later."""
+        """Whether this node has a leader and is connected to a majority. It may learn of a loss only later."""
         return (self.leader_id is not None or self._expects_leader()) and self.sees_majority()
 
     def _expects_leader(self) -> bool:
-        """Whether a transfer is about to bring a leader, so that operations can wait for it instead of failing."""
+        """Whether a transfer is about to produce a leader, so that operations can wait for it instead of failing."""
         until_ns = self._transfer_vote_ns + self.timing.election_timeout_min_ns
         return self.hides_transfers and self.clock.now_ns() < until_ns
 
     def caught_up(self) -> set[tuple[str, int]]:
         """Return (node, store id) of all directories that are connected and hold the log of this leader.
 
-        That means that a directory had everything a heartbeat before, at some time within the last election timeout.
+        That means that, at some point within the last election timeout, a directory had everything that was committed
+        one heartbeat earlier.
         """
         self._note_caught_up()
         since_ns = self.clock.now_ns() - self.effective_timeout_ns
@@ -313,9 +315,9 @@ class HardenedSyncObj(Snapshots):
         }
 
     def peer_status(self) -> list[PeerReplication]:
-        """Return one row for each other member, for people and metrics.
+        """Return one row for each other member, for the status and metrics.
 
-        A leader also says how far the member's log is. Other nodes only know whether the member is connected.
+        A leader also reports each member's replication progress. Other nodes only know whether the member is connected.
         """
         now = self.clock.now_ns()
         rows = []

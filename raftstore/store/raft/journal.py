@@ -1,19 +1,20 @@
 """Keeps the Raft log, the term and the vote in memory, and passes every change on to the disk.
 
-Raft must be able to read its log at once, but the disk is slow. So the log is a list in memory, and a thread of storage
-writes the changes behind it. `HardenedJournal` gives each change to storage as a numbered job and never waits for it.
-When storage reports that a job is on disk, `durable_index` moves forward. The list says what this node knows, and
-`durable_index` says what it may promise to others. A message that promises more waits in the outbox (`messages.py`).
+Raft must be able to read its log without delay, but the disk is slow. The log is therefore a list in memory, and a
+storage thread writes the changes in the background. `HardenedJournal` gives each change to storage as a numbered job
+and never waits for it. When storage reports that a job is on disk, `durable_index` moves forward. The list is what this
+node knows, and `durable_index` is what it may promise to others. A message that promises more waits in the outbox
+(`messages.py`).
 
-When a snapshot covers the beginning of the log, the log is cut there. Position 0 of the list always holds the **base**,
-which stands for the last entry that was cut off. Only its index and its term are kept. In a new log both are 0.
+When a snapshot covers a prefix of the log, that prefix is compacted away. Position 0 of the list always holds the
+**base**, which represents the last compacted entry. Only its index and its term are kept. In a new log both are 0.
 
-Some entries hold a new cluster map (raftstore/members/__init__.py). Raft goes by the newest map in its log from the
-moment in which the entry is added, whether or not it is committed. If the entry is removed again, the map before it
-counts. So the journal remembers the maps in the log, and the one that was in force at the base.
+Some entries hold a new cluster map (raftstore/members/__init__.py). Raft uses the newest map in its log as soon as the
+entry is appended, whether or not it is committed. If the entry is removed again, the previous map applies. The journal
+therefore remembers the maps in the log, and the one that was in effect at the base.
 
-PySyncObj calls this class as its own journal, which is why some methods have names in its style. Marks such as H5 name
-the holes of PySyncObj that docs/divergence.md lists.
+PySyncObj calls this class as its own journal, which is why some methods have names in its style. Labels such as H5
+refer to the PySyncObj defects that docs/divergence.md lists.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ REGULAR = b"\x00"
 NO_OP = b"\x01"
 NEW_MAP = b"\x02"
 
-ENTRY_OVERHEAD_BYTES = 32  # the most that an entry takes in a message or in the log, besides its own bytes
+ENTRY_OVERHEAD_BYTES = 32  # the maximum overhead of an entry in a message or in the log
 
 
 def entry_bytes(entry: Entry) -> int:
@@ -43,19 +44,19 @@ def entry_bytes(entry: Entry) -> int:
 
 
 class DiskState(IntEnum):
-    """How far a node can rely on the disk of its log. Each state forbids more than the one before it."""
+    """How far a node can rely on its log's disk. Each state forbids more than the one before it."""
 
     FINE = 0
-    SHORT = 1  # Little space is left. The node takes no operations from callers, and nobody hands leadership to it.
-    STALLED = 2  # The disk answers too slowly or not at all. In addition, the node does not campaign.
-    FULL = 3  # No more data may wait for the disk. In addition, the node takes no entries, not even from its leader.
+    SHORT = 1  # Space is low. The node accepts no operations from callers, and is never chosen as a transfer target.
+    STALLED = 2  # The disk responds too slowly or not at all. In addition, the node does not campaign.
+    FULL = 3  # The write backlog is full. In addition, the node accepts no entries, not even from its leader.
 
 
 class LogStorage(Protocol):
     """What the journal needs from storage.
 
-    Each of the three methods queues a job, returns at once, and returns the number of the job. Numbers grow. Storage
-    performs the jobs in their order, so a crash can only lose the last ones.
+    Each of the three methods queues a job and immediately returns its number. Numbers increase. Storage performs the
+    jobs in order, so a crash can lose only the last ones.
     """
 
     @property
@@ -63,10 +64,10 @@ class LogStorage(Protocol):
         """How far the disk can be relied on now."""
 
     def append(self, entries: Sequence[Entry]) -> int:
-        """Write entries behind the end of the log."""
+        """Append entries to the log."""
 
     def truncate_from(self, index: int) -> int:
-        """Remove the entry `index` and everything behind it."""
+        """Remove the entry `index` and everything after it."""
 
     def set_hard_state(self, term: int, voted_for: str | None) -> int:
         """Store the term, and the vote in this term."""
@@ -75,8 +76,8 @@ class LogStorage(Protocol):
 class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no type information
     """The persistent state of Raft (paper, figure 2). It also knows how much of the log is on disk.
 
-    The arguments are what storage has found at the start: the snapshot that covers the beginning of the log, the
-    entries after it, and the term with the vote. `base_map` is the cluster map in that snapshot, or None in a new log.
+    The arguments are what storage found at startup: the snapshot that covers the beginning of the log, the entries
+    after it, and the term with the vote. `base_map` is the cluster map in that snapshot, or None in a new log.
     """
 
     def __init__(
@@ -94,10 +95,10 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
         self._note_ends()
         self._maps: list[tuple[int, ClusterMap | None]] = [(base_index, base_map)]  # (entry, map) from the base on
         self._maps += [(index, _map_in(command)) for command, index, _ in entries if command[:1] == NEW_MAP]
-        self.on_new_map: Callable[[], None] = lambda: None  # called when another map is in force
+        self.on_new_map: Callable[[], None] = lambda: None  # called when a different map takes effect
         self.term, self.voted_for = state or HardState(0, None)
         self.durable_index = self.last_index  # Storage has read these entries from the disk, so they are on it.
-        self.unsubmitted: list[Entry] = []  # entries that storage does not know yet
+        self.unsubmitted: list[Entry] = []  # entries that have not been submitted to storage yet
         self._waiting: deque[tuple[int, int]] = deque()  # (number of a job, last entry that is durable after it)
         self.submitted = 0  # the number of the last job
         self.hard_state_job = 0  # the number of the last job that stored the term and the vote
@@ -110,7 +111,7 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
 
     @property
     def map(self) -> ClusterMap | None:
-        """The newest cluster map in the log, or None before the cluster was founded."""
+        """The newest cluster map in the log, or None before bootstrap."""
         return self._maps[-1][1]
 
     @property
@@ -119,13 +120,13 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
         return LEVEL_MIN if self.map is None else self.map.level
 
     def level_at(self, index: int) -> int:
-        """Return the protocol level that is in force behind the entry `index`. The log must not begin after it."""
+        """Return the protocol level in effect after entry `index`. The log must not start after that entry."""
         found = next(cluster_map for begin, cluster_map in reversed(self._maps) if begin <= index)
         return LEVEL_MIN if found is None else found.level
 
     @property
     def map_index(self) -> int:
-        """The entry that brought the newest map, or the base if that is older."""
+        """The index of the entry with the newest map, or the base if that map is older."""
         return self._maps[-1][0]
 
     @property
@@ -141,7 +142,7 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
         return None
 
     def entries_from(self, index: int, bytes_max: int) -> list[Entry]:
-        """Return the entries from `index` on, as many as fit `bytes_max`.
+        """Return the entries from `index` on, as many as fit in `bytes_max`.
 
         The first entry is returned even if it is larger, because a log with a large entry must still reach followers.
         """
@@ -159,14 +160,14 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
         return log[position:end]
 
     def entries_between(self, after: int, last: int) -> list[Entry]:
-        """Return the entries behind `after`, up to and including `last`. The log must not begin after `after`."""
+        """Return the entries after `after`, up to and including `last`. The log must not start after `after`."""
         return self._log[after + 1 - self.base_index : last + 1 - self.base_index]
 
     def base_that_keeps(self, last: int, entries_max: int, bytes_max: int) -> int:
-        """Return where to cut the log so that the newest entries up to `last` stay, as many as both limits allow.
+        """Return where to compact the log so that the newest entries up to `last` stay, as many as both limits allow.
 
         `last` is the end of a snapshot that was just written. If a newer snapshot from the leader has replaced the log
-        in the meantime, `last` lies before the base, and the answer is the present base.
+        in the meantime, `last` is before the base, and the result is the current base.
         """
         position = max(0, last - self._log[0][1])
         lowest = max(0, position - entries_max)
@@ -194,7 +195,7 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
         return len(self._log)
 
     def __getitem__(self, item: Any) -> Any:
-        """Return an entry or a slice, by the position in the list. PySyncObj reads the log in this way."""
+        """Return an entry or a slice, by position in the list. PySyncObj reads the log in this way."""
         return self._log[item]
 
     # --- writing -------------------------------------------------------------------------------------
@@ -205,9 +206,9 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
 
     @property
     def has_room(self) -> bool:
-        """Whether the disk can take more entries. Callers of `add` must ask first, because `add` does not refuse.
+        """Whether the disk can take more entries. Callers of `add` must check first, because `add` never refuses.
 
-        Only the few empty entries that a leader adds for itself go in without this question.
+        Only the few empty entries that a leader adds for itself skip this check.
         """
         return self._storage.disk < DiskState.FULL
 
@@ -224,16 +225,16 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
             self.on_new_map()
 
     def truncate_from(self, index: int) -> None:
-        """Remove the entry `index` and everything behind it, because the leader has other entries there.
+        """Remove entry `index` and everything after it, because the leader has conflicting entries there.
 
-        The caller makes sure that the log holds the entry, and that it is not committed.
+        The caller guarantees that the log holds the entry, and that it is not committed.
         """
         self.submit()  # Storage must learn of the entries before it is told to remove them.
         del self._log[index - self.base_index :]
         self._note_ends()
         self.submitted = self._storage.truncate_from(index)
-        # Jobs that are still under way wrote the removed entries. When they finish, they must not make the new entries
-        # at these places look durable.
+        # Jobs that are still in flight wrote the removed entries. When they finish, they must not make the new entries
+        # at these indexes look durable.
         self.durable_index = min(self.durable_index, index - 1)
         self._waiting = deque((job, min(last, index - 1)) for job, last in self._waiting)
         if self.map_index >= index:
@@ -244,7 +245,7 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
     def compact(self, index: int) -> None:
         """Forget the entries up to `index`, which becomes the base.
 
-        The caller makes sure that a durable snapshot covers them. Storage shortens its files separately.
+        The caller guarantees that a durable snapshot covers them. Storage shortens its files separately.
         """
         position = index - self.base_index
         if position < 1:
@@ -255,7 +256,7 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
             del self._maps[0]
 
     def reset(self, base_index: int, base_term: int, base_map: ClusterMap | None) -> None:
-        """Replace the whole log by a snapshot that was received. Storage has already done the same with its files."""
+        """Replace the whole log with a received snapshot. Storage has already done the same with its files."""
         self.unsubmitted.clear()
         self._waiting.clear()
         self._log = [(NO_OP, base_index, base_term)]
@@ -265,14 +266,14 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
         self.on_new_map()
 
     def clear(self) -> None:
-        """Stop the node. PySyncObj calls this to throw a whole log away at a restart (H6b), which must not happen."""
+        """Stop the node. PySyncObj calls this to discard the whole log on restart (H6b), which must not happen."""
         raise StorageError(
             "something tried to clear the whole Raft log, which only a received snapshot may replace; this is a bug in "
             "raftstore, so keep the log of this node"
         )
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
-        """Change the term and the vote, and have them stored."""
+        """Change the term and the vote, and have them persisted."""
         if (term, votedForNodeId) == (self.term, self.voted_for):
             return
         self.term = term
@@ -289,7 +290,7 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
         return self.submitted
 
     def mark_durable(self, job: int) -> None:
-        """Take note that every job up to and including `job` is on disk."""
+        """Record that every job up to and including `job` is on disk."""
         waiting = self._waiting
         while waiting and waiting[0][0] <= job:
             self.durable_index = max(self.durable_index, min(waiting.popleft()[1], self.last_index))

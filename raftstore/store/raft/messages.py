@@ -1,29 +1,29 @@
-"""The messages that Raft nodes exchange, and when each of them may leave.
+"""The messages that Raft nodes exchange, and when each of them may be sent.
 
 Each entry of `SCHEMAS` is one kind of message with its number and its fields. To change one, add its new form, as
 `raftstore/store/codec.py` explains. Several fields occur in many messages:
 
 - `term` is the term of the sender.
-- `last_log_index` and `last_log_term` say how far the log of a candidate is.
-- `probe` and `sent_ns` number and date a leader's question. The follower sends both back, so the leader knows which
-  question was answered and when it had sent it.
-- `disk_is_fine` says whether the sender could take over the leadership.
+- `last_log_index` and `last_log_term` identify the last entry of a candidate's log.
+- `probe` and `sent_ns` are the round number and the timestamp of a leader's request. The follower echoes both, so the
+  leader knows which request was answered and when it was sent.
+- `disk_is_fine` says whether the sender could take over as leader.
 
 A received message is checked in two steps. `MessageCodec` checks the type of each field, and `decode` checks whether
-the fields make sense together. So the Raft node never sees a message that no correct node would send, as far as the
-message alone can show it.
+the fields make sense together. The Raft node therefore never sees a message that no correct node would send, as far as
+the message alone can show it.
 
 A node must never tell others something that it could forget in a crash. Every message of the Raft node passes through
 the `Outbox`, so this one place enforces the rule. There are two kinds of messages:
 
-- An acknowledgement or a vote promises that this node keeps something. It leaves when storage has written everything
-  that was given to it before the message.
+- An acknowledgement or a vote promises that this node has persisted something. It is sent once storage has written
+  everything that was submitted before the message.
 - The entries and heartbeats of a leader promise nothing about the leader's own log, because the leader counts itself
-  only when its own disk has an entry. They wait only for the term and the vote, which are usually on disk already. So
-  the followers write an entry at the same time as the leader does. `PROMISES_NO_LOG` lists this kind.
+  only when its own disk has an entry. They wait only for the term and the vote, which are usually on disk already. The
+  followers thus write an entry in parallel with the leader. `PROMISES_NO_LOG` lists this kind.
 
-Messages to one peer may overtake each other. The Raft node allows that, because each answer says which term and which
-question it belongs to.
+Messages to one peer may be reordered. The Raft node tolerates that, because each response identifies its term and its
+request.
 """
 
 from __future__ import annotations
@@ -38,58 +38,59 @@ from raftstore.members import LEVEL_MIN, read_map_entry
 from raftstore.store.codec import MalformedMessage, MessageCodec, Schemas, is_bool, is_bytes, is_entries
 from raftstore.store.raft.journal import NEW_MAP, HardenedJournal
 
-# What the fields hold that are no numbers.
+# The types of the fields that are not numbers.
 CHECKS = {
     "entries": is_entries,
     **dict.fromkeys(("anchored", "disk_is_fine", "granted", "success", "transfer"), is_bool),
     **dict.fromkeys(("data", "entry", "sha256"), is_bytes),
 }
 SCHEMAS: Schemas = {
-    # "Would you vote for me?" The term is the one that the sender would begin. `round` tells the answers apart.
+    # "Would you vote for me?" The term is the one that the sender would start. `round` matches responses to requests.
     "pre_vote": (1, "term last_log_index last_log_term round"),
     "pre_vote_response": (2, "term granted round"),
-    # `transfer` says that the present leader has asked the candidate to take over.
+    # `transfer` says that the current leader has asked the candidate to take over.
     "request_vote": (3, "term last_log_index last_log_term transfer"),
-    # A voter that knows the cluster time is `anchored`, and tells the new leader the time.
+    # A voter that knows the cluster time is `anchored`, and reports the time to the new leader.
     "response_vote": (4, "term granted anchored cluster_ms"),
-    # Entries for the log of a follower, or none. They belong behind the entry `prevLogIdx`, which has `prevLogTerm`.
+    # Entries for the log of a follower, or none. They follow the entry `prevLogIdx`, which has `prevLogTerm`.
     "append_entries": (5, "term commit_index prevLogIdx prevLogTerm entries probe sent_ns"),
-    # The answer. With `success` the follower holds everything before `next_node_idx`. Otherwise it lacks the leader's
-    # entry `rejected`, which was `prevLogIdx` in the question, and `next_node_idx` says where the leader should go on.
+    # The response. With `success`, the follower holds everything before `next_node_idx`. Otherwise it lacks the
+    # leader's entry `rejected`, which was `prevLogIdx` in the request, and `next_node_idx` is where the leader should
+    # continue.
     "next_node_idx": (6, "term probe sent_ns disk_is_fine success rejected next_node_idx"),
     "heartbeat": (7, "term commit_index probe sent_ns"),
     "heartbeat_response": (8, "term probe sent_ns disk_is_fine"),
-    # One piece of a snapshot, which ends with the entry `index` of the term `snapshot_term`.
+    # One chunk of a snapshot, which ends with the entry `index` of the term `snapshot_term`.
     "install_snapshot": (9, "term index snapshot_term size sha256 offset data probe sent_ns"),
     # The follower has the first `offset` bytes. A `match` other than 0 says that its log is complete up to there.
     "snapshot_response": (10, "term probe sent_ns disk_is_fine index match offset"),
-    # The leader asks a follower to campaign at once, because it wants to hand the leadership over.
+    # The leader asks a follower to campaign immediately, in order to transfer leadership.
     "timeout_now": (11, "term"),
     # The founder of a new cluster sends the first entry of the log, which holds the cluster map (see election.py). The
-    # receiver answers with its next hello.
+    # receiver responds with its next hello.
     "first_map": (12, "term entry"),
 }
 
 # These messages wait until the sender's term and vote are on disk, but not until its log is. (Dissertation, section
 # 10.2.1.)
 # - A leader may send entries that its own disk does not have yet, because it does not count itself before it has them.
-# - The answer to a heartbeat says nothing about the log. So a follower with a slow disk still confirms its leader.
-# - The answer to a pre-vote is not among them. So a node that waits for its disk encourages nobody to campaign. In a
-#   new cluster nobody begins a term before a majority has stored the first entry.
+# - A heartbeat response says nothing about the log, so a follower with a slow disk still confirms its leader.
+# - A pre-vote response is not among them, so a node that is waiting for its disk encourages no one to campaign. In a
+#   new cluster, no node starts a term before a majority has stored the first entry.
 PROMISES_NO_LOG = frozenset(
     {"append_entries", "heartbeat", "heartbeat_response", "install_snapshot", "pre_vote", "timeout_now"}
 )
 
-# The greatest index that a received snapshot may end with. The log continues from there, and an absurd index would
-# leave no numbers for it, because the state can hold numbers up to 2**53 - 1. With 1,000 entries a second a cluster
-# needs 9,000 years to get this far.
+# The highest index that a received snapshot may end with. The log continues from there, and an absurd index would leave
+# no numbers for it, because the state can hold numbers up to 2**53 - 1. With 1,000 entries a second a cluster needs
+# 9,000 years to get this far.
 SNAPSHOT_INDEX_MAX = 1 << 48
 
 PROTOCOL = MessageCodec(SCHEMAS, CHECKS)
 
 Message = dict[str, Any]  # as decoded: SCHEMAS has the fields of each type, and CHECKS their kinds
 SendBytes = Callable[[str, bytes], bool]
-HELD_MESSAGES_MAX = 65_536  # Beyond this the oldest ones are dropped. Raft repeats every message that matters.
+HELD_MESSAGES_MAX = 65_536  # Beyond this the oldest ones are dropped. Raft retries every message that matters.
 
 
 def encode(message: Mapping[str, object], level: int = LEVEL_MIN) -> bytes:
@@ -130,7 +131,7 @@ def _check_append(message: Message) -> None:
 
 
 class Outbox(Transport):  # type: ignore[misc]  # the library ships no type information
-    """Stands between the Raft node and the connections to its peers.
+    """Sits between the Raft node and the connections to its peers.
 
     PySyncObj uses it as its transport. `send` passes bytes to a peer, and `flush` writes what was passed.
     """
@@ -146,7 +147,7 @@ class Outbox(Transport):  # type: ignore[misc]  # the library ships no type info
         self.dropped = 0  # how many messages were dropped because too many were held
 
     def send(self, node: Any, message: Message) -> bool:
-        """Take a message from the Raft node. It leaves with the next `release`, or later."""
+        """Accept a message from the Raft node. It is sent with the next `release`, or later."""
         data = encode(message, self._journal.level)
         if data:
             self._fresh.append((message["type"] not in PROMISES_NO_LOG, str(node.id), data))
@@ -173,8 +174,8 @@ class Outbox(Transport):  # type: ignore[misc]  # the library ships no type info
     def _send_stream(self, fresh: list[tuple[bool, str, bytes]]) -> list[tuple[bool, str, bytes]]:
         """Send a leader's entries before its own storage gets them. Returns the other messages.
 
-        Only one thread at a time can run Python. The thread that writes the log would run as soon as it has something
-        to do, and the entries would leave later.
+        Only one thread at a time can hold the GIL. The thread that writes the log would take it as soon as it has work,
+        which would delay sending the entries.
         """
         stream = [message for message in fresh if not message[0]]
         if not stream:
@@ -193,7 +194,7 @@ class Outbox(Transport):  # type: ignore[misc]  # the library ships no type info
         self._held.append((barrier, peer, data))
 
     def on_durable(self, job: int) -> None:
-        """Send the messages that waited for storage, because everything up to `job` is on disk now."""
+        """Send the messages that were waiting for storage, because everything up to `job` is on disk now."""
         self._durable_job = max(self._durable_job, job)
         held = self._held
         while held and held[0][0] <= self._durable_job:
@@ -201,9 +202,9 @@ class Outbox(Transport):  # type: ignore[misc]  # the library ships no type info
             self._send(peer, data)
 
     def drop_peer(self, peer: str) -> None:
-        """Forget all messages to `peer`, because its connection has ended.
+        """Forget all messages to `peer`, because its connection has closed.
 
-        A restarted process could otherwise receive an answer that was meant for the process before it.
+        A restarted process could otherwise receive a response that was meant for its predecessor.
         """
         self._held = deque(h for h in self._held if h[1] != peer)
         self._fresh = [f for f in self._fresh if f[1] != peer]

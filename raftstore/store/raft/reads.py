@@ -1,31 +1,32 @@
-"""Lets a leader answer reads that are never out of date, without writing to the log.
+"""Lets a leader serve linearizable reads without writing to the log.
 
-A read must show everything that was acknowledged before it began. The danger is a leader that has been replaced without
-noticing it. There are two ways to exclude that (dissertation, sections 6.4 and 6.4.1).
+A read must reflect everything that was acknowledged before it began. The danger is a leader that has been replaced
+without noticing. There are two ways to rule that out (dissertation, sections 6.4 and 6.4.1).
 
-**Ask a majority.** The leader notes its commit index and sends a heartbeat. When a majority has answered it, and the
-noted entries are applied, the read may look at the state. If another leader had committed anything before the read
+**Read index.** The leader records its commit index and sends a heartbeat. Once a majority has responded and the entries
+up to that index are applied, the read may access the state. If another leader had committed anything before the read
 began, a majority would have been in a newer term by then. One of them would be in the majority that was asked, and it
-would not have confirmed the old leader. The leader begins with this only when it has applied an entry of its own term.
-So its commit index covers what earlier leaders acknowledged.
+would not have confirmed the old leader. The leader serves such reads only after it has applied an entry of its own
+term, so its commit index covers everything that earlier leaders acknowledged.
 
-**The read lease.** Whoever answers a leader helps no candidate for the minimum election timeout (see election.py). So
-after a majority has answered, nobody else can be elected for that time. The leader counts from when it sent what they
-answered, and subtracts the possible drift of two clocks. Until then it answers reads from memory and asks nobody.
+**The read lease.** A node that responds to a leader grants no votes for the minimum election timeout (see election.py).
+Once a majority has responded, no other node can therefore be elected for that long. The leader counts from when it sent
+the message that they responded to, and subtracts the possible drift of two clocks. Until then it serves reads from
+memory without contacting any peer.
 
-The timeout stands in the cluster map and can change. So an answer counts for the lease only if it comes from somebody
-who has acknowledged the leader's newest map and the first entry of its term. Without the first condition the others
-might still promise less than the leader believes. Without the second, a map that an earlier leader left behind the
-entries that both logs share could still count there. After a change of the map, reads ask a majority until a majority
-has the new map.
+The timeout is part of the cluster map and can change. A response therefore counts toward the lease only if its sender
+has acknowledged both the leader's newest map and the first entry of its term. Without the first condition, the others
+might still promise less than the leader believes. Without the second, the sender could still be using a map that an
+earlier leader left after the entries that both logs share. After a map change, reads use the read index until a
+majority has the new map.
 
-During the lease, the state of the leader must also contain everything that anybody else was told. Followers learn only
-from the leader what is committed. So the leader gives the lease up before it tells them of an entry that it has not
-applied itself, and takes it again afterwards. A leader that hands over the leadership frees the others from their
-promise. So it gets no lease for the rest of its term.
+During the lease, the leader's state must also contain everything that any other node has been told. Followers learn
+what is committed only from the leader. The leader therefore gives up the lease before it announces the commit of an
+entry that it has not applied itself, and reacquires the lease afterwards. A leader that transfers leadership releases
+the others from their promise, so it gets no lease for the rest of its term.
 
-A pause of the process does no harm. The reader looks at the lease first and at the state afterwards, and by then the
-state can only be newer.
+A process pause is harmless. The reader checks the lease first and reads the state afterwards, and by then the state can
+only be newer.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from collections.abc import Callable
 from raftstore.store.raft.replication import Replication, quorum_value
 from raftstore.store.raft.seams import LEADER
 
-ReadCallback = Callable[[int | None], None]  # gets the entry to wait for, or None if this node does not lead any more
+ReadCallback = Callable[[int | None], None]  # gets the index to wait for, or None if this node is no longer the leader
 
 
 class Reads(Replication):
@@ -49,9 +50,9 @@ class Reads(Replication):
     def read_index(self, callback: ReadCallback) -> bool:
         """Find out which entry a node must have applied so that a read of its state is linearizable.
 
-        `callback` gets the index of that entry, or None if this node loses the leadership first. It is called once, on
-        the event loop, and possibly before this method returns. If this node is not ready to lead, or `reads_max` reads
-        are waiting, the method returns False and never calls back.
+        `callback` gets the index of that entry, or None if this node loses leadership first. It is called once, on the
+        event loop, and possibly before this method returns. If this node is not ready to lead, or `reads_max` reads are
+        waiting, the method returns False and never calls back.
         """
         if not self.is_leader_ready or len(self._reads) >= self.timing.reads_max:
             return False
@@ -62,17 +63,17 @@ class Reads(Replication):
         return True
 
     def holds_read_lease(self) -> bool:
-        """Return whether a read of this node's state is linearizable now, without asking other nodes.
+        """Return whether a read of this node's state is linearizable now, without contacting other nodes.
 
-        Any thread may call this. The caller must look at the state after this call, and never before.
+        Any thread may call this. The caller must read the state after this call, and never before.
         """
         return self.clock.now_ns() < self.read_lease_until_ns
 
     def _renew_read_lease(self, now: int) -> None:
         """Extend the lease, or end it. Each step calls this after it has applied entries.
 
-        There is no lease while something committed is not applied yet, because a read would not show it. While more
-        than half of the lease is left, the answers are not looked at, because that would gain nothing.
+        There is no lease while something committed is not applied yet, because a read would not reflect it. While more
+        than half of the lease is left, the responses are not examined, because that would gain nothing.
         """
         shows_all = self.is_leader_ready and self.last_applied >= self.commit_index
         if not shows_all or self._has_sent_timeout_now:
@@ -88,13 +89,13 @@ class Reads(Replication):
         self.read_lease_until_ns = 0
 
     def _flush_reads(self, now: int) -> None:
-        """Send one round of heartbeats for all reads that have come since the last round."""
+        """Send one round of heartbeats for all reads that have arrived since the last round."""
         if self._reads and self._reads[-1][0] > self._probe and self.role == LEADER:
             self._broadcast_heartbeat(now)
             self._confirm_reads()
 
     def _confirm_reads(self) -> None:
-        """Answer the reads whose round of heartbeats a majority has answered."""
+        """Answer the reads whose round of heartbeats a majority has acknowledged."""
         if not self._reads:
             return
         probes = [self._probe] + [p.acked_probe for p in self._progress.values() if p.votes]

@@ -1,21 +1,20 @@
-"""Brings the leader's log to its followers, and decides when an entry is committed (Raft paper, section 5.3).
+"""Replicates the leader's log to its followers, and decides when an entry is committed (Raft paper, section 5.3).
 
-An entry is committed when a majority has it on disk. No crash can remove it then. These rules make sure of it:
+An entry is committed when a majority has it on disk. After that, no crash can remove it. These rules guarantee that:
 
 - A follower acknowledges entries only when its own disk has them. The leader counts itself in the same way.
-- An acknowledgement says which term it belongs to and up to which entry both logs are equal. The leader ignores answers
+- An acknowledgement says which term it belongs to and up to which entry the logs match. The leader ignores responses
   from other terms (H3).
 - The leader counts only entries of its own term (paper, figure 8). Earlier entries are committed together with them.
-- A follower keeps entries that it has already, and removes only those that differ (H2a). If a committed entry differed,
-  something impossible would have happened, and the node stops.
-- A follower regards an entry as committed only if the present leader has confirmed that both logs are equal up to there
-  (H1).
+- A follower keeps entries that it already has, and removes only those that conflict (H2a). If a committed entry
+  conflicted, something impossible would have happened, and the node stops.
+- A follower considers an entry committed only if the current leader has confirmed that the logs match up to there (H1).
 
 The leader sends its log to all members of the newest cluster map, but only seats count (raftstore/members/__init__.py).
 What a member has acknowledged belongs to the data directory that it had then. If the member connects with another
 directory, the leader forgets all of it.
 
-Marks such as H3 name the holes of PySyncObj that docs/divergence.md lists.
+Labels such as H3 refer to the PySyncObj defects that docs/divergence.md lists.
 """
 
 from __future__ import annotations
@@ -42,19 +41,19 @@ log = logging.getLogger("raftstore.node")
 
 
 class Progress:
-    """What the leader knows of one follower, and what it may send to it next. Times are those of the leader's clock.
+    """What the leader knows about one follower, and what it may send next. Times are by the leader's clock.
 
-    Two numbers matter most. Up to the entry `match`, the logs of the follower and the leader are surely equal. The
-    entry `next` is the one to send next. The leader decides by `match` what is committed, so `match` grows only when
-    the follower acknowledges something. A follower is always in one of three states:
+    Two numbers matter most. The follower's log is known to match the leader's up to entry `match`, and `next` is the
+    next entry to send. The leader uses `match` to decide what is committed, so `match` grows only when the follower
+    acknowledges something. A follower is always in one of three states:
 
-    - `PROBE`: the leader does not know where the two logs differ. It sends one message and waits for the answer.
-    - `REPLICATE`: the follower takes entries. The leader sends on without waiting, up to a limit.
+    - `PROBE`: the leader does not know where the two logs diverge. It sends one message and waits for the response.
+    - `REPLICATE`: the follower accepts entries. The leader pipelines them without waiting, up to a limit.
     - `SNAPSHOT`: the leader's log no longer holds what the follower lacks, so it sends a snapshot.
 
-    A late rejection, from before the follower acknowledged more, is recognised and ignored (H2b). `next` never falls to
-    `match` or below. So catching up always goes forward. `match` falls only when the follower may have lost something,
-    that is after a new connection.
+    A stale rejection, from before the follower acknowledged more, is recognized and ignored (H2b). `next` never falls
+    to `match` or below, so catching up always makes progress. `match` falls only when the follower may have lost
+    something, that is, after a new connection.
     """
 
     def __init__(self, last_index: int, now_ns: int, store_id: int = 0) -> None:
@@ -62,27 +61,28 @@ class Progress:
         self.previous_match = 0  # what this data directory had acknowledged on earlier connections
         self.next = last_index + 1
         self.state = PROBE
-        self.paused = False  # whether a probe was sent since the last heartbeat and is not answered yet
+        self.paused = False  # whether a probe was sent since the last heartbeat and is still unanswered
         self.probed = 0  # `next` of the last probe. The same probe is repeated without its entries.
         self.inflight: deque[tuple[int, int]] = deque()  # (last entry, bytes) of each unanswered message
         self.inflight_bytes = 0
-        self.moved_ns = now_ns  # when an answer last brought something new
+        self.moved_ns = now_ns  # when a response last showed progress
 
-        # When the leader SENT the newest message that this follower has answered. At that time the follower had not
-        # left the leader's term. A new leader begins with the time of its election, so that others can answer first.
+        # When the leader SENT the newest message that this follower has responded to. At that time the follower had not
+        # left the leader's term. A new leader starts with the time of its election, so that others have time to
+        # respond.
         self.confirmed_ns = now_ns
-        self.received_ns = now_ns  # when the leader last heard of it
+        self.received_ns = now_ns  # when the leader last heard from it
         self.answer_ns = 0  # how long the follower took for its newest acknowledgement
-        self.disk_is_fine = False  # what its latest answer said. Only then may it be asked to lead.
+        self.disk_is_fine = False  # from its latest response. Only if true may it be a transfer target.
 
         self.acked_probe = 0  # the newest round of heartbeats that it has answered
-        self.sent_commit = 0  # how far the follower knows what is committed
-        self.wanted_commit = 0  # Somebody at the follower waits for this entry, so it hears of the commit at once.
+        self.sent_commit = 0  # the commit index that the follower was last sent
+        self.wanted_commit = 0  # The follower is waiting for this entry, so it is sent the commit immediately.
 
         self.store_id = store_id  # the data directory that has acknowledged all this
         self.votes = False  # whether that directory has a seat, so that its acknowledgements count
         self.is_learner = False  # whether its role gives it no seat, so that no commit will ever wait for it
-        self.caught_up_ns = LONG_AGO_NS  # when it last answered and had all that was committed a heartbeat before
+        self.caught_up_ns = LONG_AGO_NS  # when it last responded and had all that was committed a heartbeat earlier
 
         self.snapshot_index = 0  # the last entry of the snapshot that is being sent, or 0
         self.snapshot_sent = 0  # how many of its bytes were sent
@@ -90,11 +90,11 @@ class Progress:
 
     @property
     def is_reliable(self) -> bool:
-        """Whether the follower takes entries as they come, and its acknowledgements count."""
+        """Whether the follower accepts entries as they arrive, and its acknowledgements count."""
         return self.votes and self.state == REPLICATE
 
     def probe(self) -> None:
-        """Begin to look again for the point up to which both logs are equal."""
+        """Start searching again for the point up to which the logs match."""
         self.state = PROBE
         self.paused = False
         self.probed = 0
@@ -102,14 +102,14 @@ class Progress:
         self._clear_inflight()
 
     def relink(self, store_id: int) -> None:
-        """Begin anew with a new connection. The follower may be a new process, so it must acknowledge everything again.
+        """Start over on a new connection. The follower may be a new process, so it must acknowledge everything again.
 
         Otherwise a follower whose disk has lost the end of its log would never get the lost entries. Its rejections
-        would all look late.
+        would all look stale.
         """
         known = self.match
         if store_id != self.store_id:
-            # The answers of one directory say nothing about another one.
+            # The responses from one directory say nothing about another.
             self.store_id = store_id
             known = 0
             self.acked_probe = 0
@@ -124,7 +124,7 @@ class Progress:
         self.next = known + 1 if known else self.next
 
     def sent(self, last_index: int, size: int) -> None:
-        """Note that a message with entries up to `last_index` was sent. `size` is their size in bytes."""
+        """Record that a message with entries up to `last_index` was sent. `size` is their size in bytes."""
         if self.state == PROBE:
             self.paused = True
             self.probed = self.next
@@ -134,7 +134,7 @@ class Progress:
         self.inflight_bytes += size
 
     def accept(self, match: int, now_ns: int) -> bool:
-        """Note that the follower holds the leader's log up to entry `match`. Returns whether that is new."""
+        """Record that the follower holds the leader's log up to entry `match`. Returns whether that is new."""
         inflight = self.inflight
         while inflight and inflight[0][0] <= match:
             self.inflight_bytes -= inflight.popleft()[1]
@@ -151,9 +151,9 @@ class Progress:
         return True
 
     def reject(self, rejected_prev: int, hint_next: int) -> None:
-        """Note that the follower lacks the leader's entry `rejected_prev`, and wants to go on at `hint_next`."""
+        """Record that the follower lacks the leader's entry `rejected_prev`, and wants to continue at `hint_next`."""
         if rejected_prev <= self.match:
-            return  # This answer is late. The follower has acknowledged the entry since.
+            return  # This response is stale. The follower has acknowledged the entry since.
         if self.state == REPLICATE:
             self.probe()
         elif self.state == PROBE and rejected_prev == self.next - 1:
@@ -161,7 +161,7 @@ class Progress:
             self.paused = False
 
     def is_stuck(self, now_ns: int, timeout_ns: int) -> bool:
-        """Return whether messages must have been lost, because no answer has brought anything new for `timeout_ns`."""
+        """Return whether messages must have been lost, because no response has shown progress for `timeout_ns`."""
         return bool(self.inflight) and now_ns - self.moved_ns > timeout_ns
 
     def _clear_inflight(self) -> None:
@@ -170,7 +170,7 @@ class Progress:
 
 
 def quorum_value(values: list[int], quorum: int) -> int:
-    """Return the greatest value that at least `quorum` members have reached, or 0 if there are fewer values."""
+    """Return the highest value that at least `quorum` members have reached, or 0 if there are fewer values."""
     return sorted(values, reverse=True)[quorum - 1] if len(values) >= quorum else 0
 
 
@@ -178,16 +178,16 @@ class Replication(Elections):
     """The layer of the Raft node that sends, stores and commits entries."""
 
     def _prepare_replication(self) -> None:
-        self._progress: dict[str, Progress] = {}  # for each other member, while this node leads
+        self._progress: dict[str, Progress] = {}  # for each other member, while this node is the leader
         self._heartbeat_due_ns = 0
         self._heartbeat_index = 0  # the last entry of the log when the last heartbeat was sent
         self._large_index = 0  # the last entry of this leader that is too large to count as a lone one
         self._recent_commit = 0  # the last committed entry when the last regular heartbeat was sent
         self._probe = 0  # the number of the last round of heartbeats
-        self._lone_entry = (0, 0)  # An entry that only some followers have got, and until when they have time for it.
-        self._verified = (0, 0)  # (term, entry): up to there this log equals that of the leader of this term.
+        self._lone_entry = (0, 0)  # an entry that only some followers were sent, and their deadline to respond
+        self._verified = (0, 0)  # (term, entry): this log matches that of the term's leader up to this entry
         self._noop_index = 0  # the first entry of this leader's term
-        self._has_sent_timeout_now = False  # whether this leader has asked somebody to take over, in this term
+        self._has_sent_timeout_now = False  # whether this leader has told a transfer target to campaign in this term
 
     # --- what the layers above implement ----------------------------------------------------------------
     @abstractmethod
@@ -213,12 +213,12 @@ class Replication(Elections):
         now = self.clock.now_ns()
         if self.role == LEADER:
             self._follow_members(now)
-        # The map may have other timeouts. Nobody must lose patience before the next heartbeat, not even the leader.
+        # The map may have different timeouts. No node must time out before the next heartbeat, not even the leader.
         self._heartbeat_due_ns = min(self._heartbeat_due_ns, now + self.timing.heartbeat_interval_ns)
         self._reset_election_deadline(now)
 
     def _follow_members(self, now: int) -> None:
-        """Feed exactly the members of the newest cluster map, and note whose acknowledgements count."""
+        """Replicate to exactly the members of the newest cluster map, and record whose acknowledgements count."""
         previous, self._progress = self._progress, {}
         for peer in self.peer_ids:
             progress = previous.get(peer) or Progress(self.journal.last_index, now, self.peers[peer].store_id)
@@ -235,19 +235,19 @@ class Replication(Elections):
 
     @property
     def is_leader_ready(self) -> bool:
-        """Whether this node leads and has applied all entries of earlier terms, so that its state is up to date."""
+        """Whether this node is the leader and has applied all entries of earlier terms, so its state is current."""
         return self.role == LEADER and self.last_applied >= self._noop_index
 
     def _quorum_confirmed_ns(self, now: int) -> int:
-        """Return the latest time at which this node surely led: when it sent something that a majority has answered.
+        """Return the latest time at which this node was provably leader: when it sent what a majority responded to.
 
-        Right after an election this is the time of the election, though nobody may have answered since.
+        Right after an election this is the time of the election, even if no node has responded since.
         """
         times = [now] + [p.confirmed_ns for p in self._progress.values() if p.votes]
         return quorum_value(times, self.quorum)
 
     def _tick_leader(self, now: int) -> None:
-        """Send a heartbeat when it is time. Step down if no majority has answered for too long (H10)."""
+        """Send a heartbeat if one is due. Step down if no majority has responded for too long (CheckQuorum, H10)."""
         if self.role != LEADER or now < self._heartbeat_due_ns:
             return
         if now - self._quorum_confirmed_ns(now) > self.effective_timeout_ns:
@@ -266,7 +266,7 @@ class Replication(Elections):
                 progress.probe()
 
     def _note_caught_up(self) -> None:
-        """Note which members have all that was committed a heartbeat before. Silent ones get no later time."""
+        """Record which members have all that was committed a heartbeat earlier. Silent members keep their old time."""
         for peer, progress in self._progress.items():
             if progress.match >= self._recent_commit and self._is_of_cluster(peer):
                 progress.caught_up_ns = progress.received_ns
@@ -279,16 +279,16 @@ class Replication(Elections):
                 self._send_heartbeat(peer, now, self._probe)
 
     def _entries_replace_heartbeat(self, progress: Progress) -> bool:
-        """Whether this step sends a learner entries, which tell it all that a heartbeat would.
+        """Whether this step sends a learner entries, which carry everything that a heartbeat would.
 
-        A voter needs the heartbeat too, because it answers that without waiting for its disk. So does a learner that
+        A voter needs the heartbeat too, because it responds to it without waiting for its disk. So does a learner that
         has not acknowledged its previous entries.
         """
         is_in_step = progress.state == REPLICATE and not progress.inflight
         return progress.is_learner and is_in_step and self.journal.base_index < progress.next <= self.journal.last_index
 
     def _send_heartbeat(self, peer: str, now: int, probe: int) -> None:
-        """Tell a follower that this node leads, and what is committed. The follower answers unless `probe` is 0."""
+        """Send a follower a heartbeat with the commit index. The follower responds unless `probe` is 0."""
         progress = self._progress[peer]
         # A follower may only regard as committed what its log shares with this one.
         progress.sent_commit = min(self.commit_index, progress.match)
@@ -310,14 +310,14 @@ class Replication(Elections):
     def _asked_first(self, now: int) -> list[str] | None:
         """Choose the followers that get a single small entry before the next heartbeat. None means all of them.
 
-        Each message wakes a process, which costs far more than the few bytes that it carries. So while operations come
-        one at a time, an entry goes only to as many followers as a majority needs. Followers where somebody waits for
-        the entry come first, and then those that answered fastest the last time. The others get it with the next
-        heartbeat, which also tells everybody that it is committed.
+        Each message wakes a process, which costs far more than the few bytes that it carries. While operations arrive
+        one at a time, an entry goes only to as many followers as a majority needs. Followers that are waiting for the
+        entry come first, and then those that responded fastest last time. The others get it with the next heartbeat,
+        which also announces that it is committed.
 
-        This changes nothing about safety, because an entry is committed only when a majority has it on disk, whoever
-        they are. If the chosen followers do not answer within `lone_answer_max_ns`, the entry goes to all. If followers
-        usually take longer than that, it goes to all at once.
+        This does not affect safety, because an entry is committed only when a majority has it on disk, whichever nodes
+        those are. If the chosen followers do not respond within `lone_answer_max_ns`, the entry goes to all. If
+        followers usually take longer than that, it goes to all immediately.
         """
         index, until_ns = self._lone_entry
         self._lone_entry = (0, 0)
@@ -341,10 +341,10 @@ class Replication(Elections):
         return [peer for _, peer in first]
 
     def _expected_ns(self, progress: Progress, now: int) -> int:
-        """Return how long a follower will probably take to answer, for a comparison with others.
+        """Return how long a follower will probably take to respond, for ranking it against others.
 
-        A follower where somebody waits gets the entry in any case. So it has an advantage here, and is chosen unless it
-        is much slower.
+        A follower that is waiting for the entry gets it in any case. It therefore has an advantage here, and is chosen
+        unless it is much slower.
         """
         timeout_ns = self.timing.lone_answer_max_ns
         if progress.is_stuck(now, timeout_ns):
@@ -354,7 +354,7 @@ class Replication(Elections):
     def _may_rest(self, progress: Progress) -> bool:
         """Whether a follower can wait for the next heartbeat.
 
-        That is so if it got everything that the log held at the last heartbeat, and if nobody there waits for more.
+        That is the case if it was sent everything that the log held at the last heartbeat, and is not waiting for more.
         """
         return (
             progress.is_reliable
@@ -363,14 +363,15 @@ class Replication(Elections):
         )
 
     def _learner_may_rest(self, progress: Progress) -> bool:
-        """Whether a learner can wait for the next heartbeat, however many small entries are on their way.
+        """Whether a learner can wait for the next heartbeat, however many small entries are in flight.
 
-        Each node renews its lease in the log. If all learners got each renewal at once, the work of an idle leader
-        would grow with the square of the fleet. A learner that hears late gains no right by it, because its lease
-        counts from before its own renewal, which it applies after all earlier entries. `want_commit` ends the rest when
-        somebody waits there, one of its sessions changes, or a node is gone. So no renewal and no takeover waits.
+        Each node renews its lease in the log. If all learners got each renewal immediately, the work of an idle leader
+        would grow with the square of the fleet size. A learner gains no rights from learning late, because its lease is
+        measured from before its own renewal, which it applies after all earlier entries. `want_commit` ends the delay
+        when a caller is waiting there, one of its sessions changes, or a node is gone. No renewal and no takeover is
+        therefore delayed.
 
-        Large entries go out at once, so that a caller at a learner never waits for a long backlog.
+        Large entries go out immediately, so that a caller at a learner never waits for a long backlog.
         """
         return (
             progress.is_learner
@@ -381,7 +382,7 @@ class Replication(Elections):
         )
 
     def _feed(self, peer: str, progress: Progress, now: int, commit_index: int) -> None:
-        """Send a follower what it lacks: a snapshot, entries, or only the news that something is committed."""
+        """Send a follower what it lacks: a snapshot, entries, or only a new commit index."""
         if progress.state != SNAPSHOT and progress.next <= self.journal.base_index:
             progress.state = SNAPSHOT
             progress.snapshot_index = 0
@@ -394,17 +395,16 @@ class Replication(Elections):
             self._send_heartbeat(peer, now, probe=0)
 
     def _must_send_commit(self, progress: Progress) -> bool:
-        """Whether somebody at the follower waits for a commit that can be told now.
+        """Whether the follower is waiting for a commit that can be announced now.
 
-        If nobody waits, the follower hears of a commit with the next message.
+        Otherwise the follower learns of a commit with the next message.
         """
         return progress.sent_commit < min(progress.wanted_commit, progress.match, self.commit_index)
 
     def want_commit(self, peer: str, index: int) -> None:
-        """Tell the leader that somebody at `peer` waits for entry `index`.
+        """Record that `peer` is waiting for entry `index`.
 
-        The leader sends the entry there at once, and also the news that it is committed. On other nodes this has no
-        effect.
+        The leader sends it the entry immediately, and later the commit index. On other nodes this has no effect.
         """
         progress = self._progress.get(peer)
         if progress is not None:
@@ -446,13 +446,13 @@ class Replication(Elections):
 
     # --- following -----------------------------------------------------------------------------------------
     def _follow(self, peer: str, term: int, now: int) -> bool:
-        """Follow the sender of a leader's message, and promise to help no other candidate for a while.
+        """Follow the sender of a leader's message, and promise to grant no votes for a while.
 
-        Returns False if the message is from an earlier term, so that its sender does not lead any more.
+        Returns False if the message is from an earlier term, in which case its sender is no longer the leader.
         """
         if term < self.term:
             return False
-        if term == self.term and self.leader_id not in (None, peer):  # If this node leads, `leader_id` is its own id.
+        if term == self.term and self.leader_id not in (None, peer):  # On the leader, `leader_id` is its own id.
             raise InvariantViolation(f"{peer} and {self.leader_id} are both leader in term {term}")
         self._follow_higher_term(term)
         self._set_role(FOLLOWER, peer)
@@ -462,15 +462,15 @@ class Replication(Elections):
         return True
 
     def _answer(self, peer: str, kind: str, message: Message, **fields: object) -> None:
-        """Answer a leader's message. Each answer has this node's term and says whether its disk is fine.
+        """Respond to a leader's message. Each response has this node's term and says whether its disk is healthy.
 
-        The answer repeats the round and the time of the question. From them the leader learns until when this node
-        followed it. For a question of an earlier term both are 0. The process that asked it may have been restarted,
-        and may lead again now. It would take the old values for an answer to a newer question.
+        The response echoes the round and the timestamp of the request, from which the leader learns until when this
+        node followed it. For a request from an earlier term, both are 0. The process that sent it may have been
+        restarted, and may be the leader again now. It would mistake the old values for a response to a newer request.
         """
         follows = message["term"] == self.term
         if follows:
-            # Since this node has heard the message, it may have got a cluster map with a longer timeout from it.
+            # The message may have delivered a cluster map with a longer timeout since this node last promised.
             self._promise_to_leader(self.clock.now_ns(), self.timing.election_timeout_min_ns)
         self._send(
             peer,
@@ -489,10 +489,10 @@ class Replication(Elections):
         self._answer(peer, "heartbeat_response", message)
 
     def _verified_index(self) -> int:
-        """Return up to which entry this log surely equals the log of the present leader.
+        """Return the entry up to which this log is known to match the current leader's.
 
-        A heartbeat cannot commit anything beyond (H1). What the leader remembers of this member is no proof, because it
-        may remember a former process that had another disk.
+        A heartbeat cannot commit anything beyond that (H1). What the leader remembers about this member proves nothing,
+        because it may remember a previous process with a different disk.
         """
         term, index = self._verified
         return index if term == self.term else 0
@@ -506,7 +506,7 @@ class Replication(Elections):
             self._answer(peer, "next_node_idx", message, success=False, rejected=previous, next_node_idx=1)
             return
         if self.is_installing or (message["entries"] and not self.journal.has_room):
-            return  # This log is being replaced, or the disk takes no more. The leader will send the entries again.
+            return  # This log is being replaced, or the disk backlog is full. The leader will resend the entries.
         hint = self._conflict_hint(previous, message["prevLogTerm"])
         if hint is not None:
             self._answer(peer, "next_node_idx", message, success=False, rejected=previous, next_node_idx=hint)
@@ -518,7 +518,7 @@ class Replication(Elections):
         self._answer(peer, "next_node_idx", message, success=True, rejected=0, next_node_idx=verified + 1)
 
     def _conflict_hint(self, previous: int, previous_term: int) -> int | None:
-        """Return None if this log has the leader's entry `previous`. Otherwise return where the leader should go on."""
+        """Return None if this log has the leader's entry `previous`, and otherwise where the leader should continue."""
         if previous > self.journal.last_index:
             return self.journal.last_index + 1
         if previous < self.journal.base_index:
@@ -529,14 +529,14 @@ class Replication(Elections):
         return max(self.journal.first_index_of_term_at(previous), self.commit_index + 1)
 
     def _check_replaceable(self, index: int) -> None:
-        """Stop this node if the leader has another entry in the place of a committed one."""
+        """Stop this node if the leader has an entry that conflicts with a committed one."""
         if index <= self.commit_index:
             raise InvariantViolation(f"the leader {self.leader_id} has another entry {index} than the committed one")
 
     def _store_entries(self, entries: list[tuple[bytes, int, int]]) -> None:
-        """Add the entries that this log lacks. Remove own entries only if they differ (Raft paper, section 5.3).
+        """Append the entries that this log lacks. Remove existing ones only on a conflict (Raft paper, section 5.3).
 
-        A late message may hold fewer entries than this log. What follows them must stay, because this node may have
+        A delayed message may hold fewer entries than this log. What follows them must stay, because this node may have
         acknowledged it (H2a).
         """
         journal = self.journal
@@ -553,19 +553,19 @@ class Replication(Elections):
                 self._add(*entry)
             return
 
-    # --- answers at the leader ----------------------------------------------------------------------------------
+    # --- responses at the leader --------------------------------------------------------------------------------
     def _hear(self, peer: str, message: Message, now: int) -> Progress | None:
-        """Note what every answer tells of its sender. Returns None if the rest of the answer must be ignored (H3)."""
+        """Record what any response says about its sender. Returns None if the rest of it must be ignored (H3)."""
         if self._follow_higher_term(message["term"]):
             return None
         if self.role != LEADER or message["term"] != self.term:
             return None
         progress = self._progress.get(peer)
         if progress is None:
-            return None  # It is no member any more.
+            return None  # It is no longer a member.
         progress.received_ns = now
         progress.disk_is_fine = message["disk_is_fine"]
-        # The time and the round come back from the follower. So a wrong value must not reach beyond the present.
+        # The time and the round are echoed by the follower, so a wrong value must not point into the future.
         progress.confirmed_ns = max(progress.confirmed_ns, min(message["sent_ns"], now))
         progress.acked_probe = max(progress.acked_probe, min(message["probe"], self._probe))
         return progress
@@ -601,7 +601,7 @@ class Replication(Elections):
     def _advance_commit(self) -> None:
         """Commit what a majority has on disk. Called whenever some member has more on disk than before.
 
-        This happens only if the last such entry is of the present term. An entry of an earlier term could still be
+        This happens only if the last such entry is from the current term. An entry of an earlier term could still be
         replaced by another leader, even if a majority has it (Raft paper, figure 8).
         """
         if self.role != LEADER or self.commit_index == self.journal.last_index:

@@ -1,13 +1,13 @@
 """Connects the Raft node to PySyncObj. No other module reads or writes the private state of that library.
 
-raftstore uses the Raft state and the changes of role of `pysyncobj.SyncObj`, and replaces most of the rest. PySyncObj
+raftstore uses the Raft state and the role transitions of `pysyncobj.SyncObj`, and replaces most of the rest. PySyncObj
 keeps that state in private attributes with names such as `_SyncObj__raftState`. The class `Seams` gives each of them a
-readable name and a type, and switches off the methods that are unsafe. The modules above build on these names,
-except that `hardened.py` calls three private methods itself.
+readable name and a type, and disables the methods that are unsafe. The modules above build on these names, except that
+`hardened.py` calls three private methods itself.
 
-Another version of PySyncObj may use the same names for other things. So this module refuses to be imported with any
-version but the one whose source was read. docs/divergence.md lists every hole of the original, with marks such as H4,
-and what raftstore does instead.
+Another version of PySyncObj may use the same names for other things. This module therefore refuses to be imported with
+any version but the one whose source was reviewed. docs/divergence.md lists every defect of the original, with labels
+such as H4, and what raftstore does instead.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ LEADER = 2
 
 
 class InvariantViolation(Exception):  # noqa: N818 - names what happened
-    """This node has seen something that cannot happen in a correct cluster. The caller must stop the node for good.
+    """This node has seen something that is impossible in a correct cluster. The caller must stop the node permanently.
 
-    A node that went on could acknowledge what the rest of the cluster does not know.
+    A node that continued could acknowledge what the rest of the cluster does not know.
     """
 
 
@@ -50,45 +50,45 @@ class InvariantViolation(Exception):  # noqa: N818 - names what happened
 class RaftTiming:
     """The timeouts and limits of the Raft node. Times are nanoseconds of the local monotonic clock."""
 
-    # A follower that hears no leader campaigns after a random time between these two.
+    # A follower that does not hear from a leader campaigns after a random time between these two.
     election_timeout_min_ns: int = 300_000_000
     election_timeout_max_ns: int = 600_000_000
     heartbeat_interval_ns: int = 75_000_000
-    # While elections fail, a node doubles its shortest timeout up to this (see Elections.effective_timeout_ns).
+    # While elections keep failing, a node doubles its minimum timeout up to this (see Elections.effective_timeout_ns).
     backoff_max_ns: int = 300_000_000
-    # How long a leader answers reads alone after a majority has answered it. It must be shorter than the minimum
-    # election timeout by the possible drift of two clocks, its own and a voter's (see reads.py).
+    # How long a leader serves lease reads after a majority has responded. It must be shorter than the minimum election
+    # timeout by the possible drift of two clocks, its own and a voter's (see reads.py).
     read_lease_ns: int = 294_000_000
 
-    # An entry that comes alone and is no larger than this goes to a bare majority first. The other followers get it at
-    # once only if that majority takes longer than the second value (see Replication._asked_first).
+    # A lone entry that is no larger than this goes to a bare majority first. The other followers get it immediately
+    # only if that majority takes longer than the second value (see Replication._asked_first).
     lone_entry_bytes_max: int = 1024
     lone_answer_max_ns: int = 4_000_000
 
     append_bytes_max: int = 1 << 20  # the size of one append_entries message, unless a single entry is larger
     inflight_appends_max: int = 64  # how many append_entries messages to one follower may be unanswered
-    inflight_bytes_max: int = 8 << 20  # and how many bytes they may have together
+    inflight_bytes_max: int = 8 << 20  # and how many bytes they may have in total
 
-    # How much one step applies at most, so that a node that catches up still answers its peers in time. The second
+    # The most that one step applies, so that a node that is catching up still responds to its peers in time. The second
     # value is about a thousand operations.
     apply_entries_max: int = 256
     apply_bytes_max: int = 256 << 10
 
-    snapshot_chunk_bytes: int = 256 << 10  # the size of one piece of a snapshot, unless append_bytes_max is smaller
-    snapshot_window_chunks: int = 4  # how many pieces may be unanswered
+    snapshot_chunk_bytes: int = 256 << 10  # the size of one snapshot chunk, unless append_bytes_max is smaller
+    snapshot_window_chunks: int = 4  # how many chunks may be unanswered
     reads_max: int = 8192  # how many reads may wait until a majority has confirmed this leader
 
     @property
     def entry_bytes_max(self) -> int:
-        """The largest payload that `propose` takes (H13). The log may hold larger ones from a former configuration."""
-        return max(2 * self.append_bytes_max, 1 << 16)  # A sweep may be from before the limit was lowered.
+        """The largest payload that `propose` accepts (H13). The log may hold larger ones from an earlier setting."""
+        return max(2 * self.append_bytes_max, 1 << 16)  # A sweep may predate a lowering of the limit.
 
 
 class RaftPeer(PeerNode):  # type: ignore[misc]  # the library ships no type information
-    """Another node, as PySyncObj wants to see it, and what its latest hello said.
+    """Another node, as PySyncObj expects it, and what its latest hello said.
 
-    There is one object for each node. So Python may compare objects by identity, which is faster than the comparison of
-    ids that PySyncObj has.
+    There is one object for each node, so Python can compare them by identity, which is faster than PySyncObj's
+    comparison of ids.
     """
 
     __eq__ = object.__eq__
@@ -110,19 +110,19 @@ class RaftState:
     term: int
     commit_index: int
     last_applied: int
-    leader_id: str | None  # the leader that this node follows, or its own id if it leads, or None if it knows no leader
+    leader_id: str | None  # the leader that this node follows, its own id if it is the leader, or None if unknown
 
 
 class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no type information
     """PySyncObj's `SyncObj` with readable names for its state.
 
-    The clock, the randomness and the journal come from outside, so that tests and the simulator control them.
+    The clock, the randomness and the journal are injected, so that tests and the simulator control them.
 
-    Who belongs to the cluster, who votes and which timeouts count follows from the newest cluster map in the log. The
-    method `_use_map` computes it each time that another map is in force.
+    The members, the voters and the timeouts all follow from the newest cluster map in the log. `_use_map` recomputes
+    them whenever a different map takes effect.
     """
 
-    # The private name and our name of an attribute lead to the same slot. So what PySyncObj sets is what we read.
+    # An attribute's private name and our name refer to the same slot, so we read whatever PySyncObj sets.
     _SyncObj__raftState = RaftState.__dict__["role"]
     _SyncObj__raftCurrentTerm = RaftState.__dict__["term"]
     _SyncObj__raftCommitIndex = RaftState.__dict__["commit_index"]
@@ -139,23 +139,23 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
 
     def __init__(self, transport: Transport, timing_of: Callable[[ClusterMap | None], RaftTiming]) -> None:
         self.peers: dict[str, RaftPeer] = {}  # the other members, and every other node that is connected
-        self.received_ns = self.clock.now_ns()  # All entries of the log that are not empty were made before this time.
+        self.received_ns = self.clock.now_ns()  # All non-empty entries in the log were created before this time.
         self._timing_of = timing_of
         self.role = FOLLOWER
         self.leader_id = None
         self._use_map()
         self.journal.on_new_map = self._use_map
-        # Nothing that runs looks at the times in this configuration. Ours are in `timing`.
+        # No code that runs reads the timeouts in this configuration. Ours are in `timing`.
         super().__init__(PeerNode(self.self_id), [], SyncObjConf(autoTick=False), transport=transport)
         self._is_made = True
-        # PySyncObj's constructor made a journal that is in memory only (H21). Ours replaces it before the first step.
+        # PySyncObj's constructor created a memory-only journal (H21). Ours replaces it before the first step.
         self._SyncObj__raftLog = journal = self.journal
         self.term = max(journal.term, journal.last_term)
-        # Only what the snapshot covers is known to be committed. The leader tells the rest again (H23).
+        # Only what the snapshot covers is known to be committed. The leader announces the rest again (H23).
         self.commit_index = self.last_applied = journal.base_index
 
     def __dir__(self) -> Iterable[str]:
-        """Hide all attributes from the constructor of PySyncObj, so that a node is made faster.
+        """Hide all attributes from the constructor of PySyncObj, which speeds up creating a node.
 
         That constructor reads each attribute several times to find replicated methods, and this class has none.
         """
@@ -163,7 +163,7 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
 
     # --- the cluster map --------------------------------------------------------------------------------
     def _use_map(self) -> None:
-        """Go by the newest cluster map in the log. Without any map this node has no peers and can win no election."""
+        """Switch to the newest cluster map in the log. Without a map, this node has no peers and cannot be elected."""
         cluster_map = self.journal.map
         self.timing = self._timing_of(cluster_map)
         self.cluster_id = "" if cluster_map is None else cluster_map.cluster_id
@@ -181,22 +181,22 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
         return self.seats.get(self.self_id) == self.store_id
 
     def _is_seated(self, peer_id: str) -> bool:
-        """Whether what comes over the present connection to this node counts for a majority."""
+        """Whether messages on the current connection to that peer count toward a majority."""
         return self.seats.get(peer_id) == self.peers[peer_id].store_id and self._is_of_cluster(peer_id)
 
     def _is_of_cluster(self, peer_id: str) -> bool:
-        """Whether this node has said that it belongs to the same cluster."""
+        """Whether that peer has reported that it belongs to the same cluster."""
         return self.peers[peer_id].cluster_id == self.cluster_id
 
     def sees_majority(self) -> bool:
-        """Whether this node is connected to so many seats that they are a majority, with its own seat if it has one."""
+        """Whether this node is connected to a majority of the seats, counting its own seat if it has one."""
         others = (peer_id for peer_id in self.seats if peer_id != self.self_id)
         seen = sum(self.is_connected(peer_id) and self._is_seated(peer_id) for peer_id in others)
         return seen + self.has_seat >= self.quorum
 
     # --- the state of PySyncObj ------------------------------------------------------
     def is_connected(self, peer_id: str) -> bool:
-        """Return whether there is a connection to this node."""
+        """Return whether there is a connection to that peer."""
         return self.peers.get(peer_id) in self._SyncObj__connectedNodes
 
     def _set_role(self, role: int, leader_id: str | None) -> None:
@@ -206,7 +206,7 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
     def _set_term(self, term: int, voted_for: str | None) -> None:
         """Change the term and the vote. The outbox holds every later message back until both are on disk.
 
-        Without that a node could vote, crash, forget its vote, and vote for somebody else in the same term.
+        Without that a node could vote, crash, forget its vote, and vote for another candidate in the same term.
         """
         if term < self.term:
             raise InvariantViolation(f"the term of this node would go back from {self.term} to {term}")
@@ -227,7 +227,7 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
         self.commit_index = max(index, self.commit_index)
 
     def _send(self, peer_id: str, kind: str, **fields: object) -> None:
-        """Send a message. It has the term of this node, unless `fields` names another one."""
+        """Send a message. It carries this node's term, unless `fields` overrides that."""
         self._SyncObj__transport.send(self.peers[peer_id], {"type": kind, "term": self.term, **fields})
 
     def _unreachable(self, *_args: object, **_kwargs: object) -> object:
@@ -239,7 +239,7 @@ IN_CONSTRUCTOR = ("__init__", "__generateRaftTimeout", "__getCurrentLogTerm", "_
 STILL_USED = ("__setState", "__setCurrentTerm", "__getEntries", "__onNodeConnected", "__onNodeDisconnected")
 
 # All others raise InvariantViolation. They would unpickle what they receive (H8, H9), lose the log (H6), ignore errors
-# (H15), roll the state back (H20), count the votes of strangers (H4) or give wrong answers to callers (H11).
+# (H15), roll the state back (H20), count the votes of non-members (H4) or give wrong answers to callers (H11).
 for _name, _method in vars(SyncObj).items():
     if callable(_method) and _name.removeprefix("_SyncObj") not in IN_CONSTRUCTOR + STILL_USED:
         setattr(Seams, _name, Seams._unreachable)

@@ -1,13 +1,13 @@
 """Sends a whole snapshot to a follower that is too far behind for the log.
 
-The leader sends a snapshot file in pieces. Each piece says where in the file it belongs, and the follower answers how
-much it has. So a transfer goes on where it was interrupted.
+The leader sends a snapshot file in chunks. Each chunk carries its offset in the file, and the follower responds with
+how much it has, so an interrupted transfer resumes where it left off.
 
-The follower writes the pieces to a file of its own. When it has all of them, it compares the checksum, makes the file
-durable, and restores the state from it. Only then does it acknowledge the snapshot. So a damaged transfer changes
+The follower writes the chunks to a file of its own. When it has all of them, it compares the checksum, makes the file
+durable, and restores the state from it. Only then does it acknowledge the snapshot. A corrupted transfer thus changes
 nothing, and an acknowledged snapshot survives a crash.
 
-A follower can never be set back. If it knows that everything in a snapshot is committed already, it answers that it has
+A follower is never rolled back. If it knows that everything in a snapshot is already committed, it responds that it has
 these entries, and does not install the snapshot (H20 in docs/divergence.md).
 """
 
@@ -32,10 +32,10 @@ class SnapshotStore(Protocol):
         """Return the newest snapshot that is on disk, or None."""
 
     def read(self, snapshot: SnapshotInfo, offset: int, size: int) -> bytes:
-        """Return a piece of a snapshot, or nothing if the file has been deleted in the meantime."""
+        """Return a chunk of a snapshot, or no bytes if the file has been deleted in the meantime."""
 
     def receive(self, snapshot: SnapshotInfo, offset: int, data: bytes) -> int:
-        """Store a piece of an incoming snapshot. Returns how many bytes from its start are there now."""
+        """Store a chunk of an incoming snapshot. Returns how many contiguous bytes have been received so far."""
 
     def install(self, snapshot: SnapshotInfo, done: Callable[[ClusterMap | None], None]) -> None:
         """Check the received snapshot, make it durable and restore the state from it. Another thread does the work.
@@ -55,7 +55,7 @@ class Snapshots(Reads):
 
     # --- leader ------------------------------------------------------------------------------------------
     def _send_snapshot(self, peer: str, progress: Progress) -> None:
-        """Send the next pieces, as many as may be unanswered at a time."""
+        """Send the next chunks, as many as the window allows."""
         if not progress.snapshot_index:
             self._begin_snapshot(peer, progress)
         snapshot = self._sending[peer]
@@ -63,14 +63,14 @@ class Snapshots(Reads):
         if progress.snapshot_sent == progress.snapshot_acked:
             progress.moved_ns = now
         elif now - progress.moved_ns > self.timing.election_timeout_max_ns:
-            progress.snapshot_sent = progress.snapshot_acked  # The pieces were lost, or the follower did not take them.
+            progress.snapshot_sent = progress.snapshot_acked  # The chunks were lost, or the follower ignored them.
             progress.moved_ns = now
         chunk_bytes = min(self.timing.snapshot_chunk_bytes, self.timing.append_bytes_max)
         window_bytes = self.timing.snapshot_window_chunks * chunk_bytes
         while progress.snapshot_sent < min(snapshot.size_bytes, progress.snapshot_acked + window_bytes):
             data = self._snapshots.read(snapshot, progress.snapshot_sent, chunk_bytes)
             if not data:
-                progress.snapshot_index = 0  # The file has been deleted. The next step begins with the newest snapshot.
+                progress.snapshot_index = 0  # The file has been deleted. The next step starts on the newest snapshot.
                 return
             file = {"index": snapshot.index, "snapshot_term": snapshot.term, "sha256": snapshot.sha256}
             piece = {"size": snapshot.size_bytes, "offset": progress.snapshot_sent, "data": data}
@@ -80,8 +80,9 @@ class Snapshots(Reads):
     def _begin_snapshot(self, peer: str, progress: Progress) -> None:
         """Choose the snapshot to send.
 
-        The leader goes on with the one that it had begun, as long as its log still has what follows. If it changed to
-        each newer snapshot, a transfer that takes longer than the time between two snapshots would never end.
+        The leader continues with the snapshot that it started, as long as its log still has the entries that follow. If
+        it switched to each newer snapshot, a transfer that takes longer than the interval between snapshots would never
+        finish.
         """
         chosen = self._sending.get(peer)
         if chosen is None or chosen.index < self.journal.base_index or not self._snapshots.read(chosen, 0, 1):
@@ -104,8 +105,8 @@ class Snapshots(Reads):
             return
         if message["offset"] > progress.snapshot_acked:
             progress.moved_ns = now
-        # The follower may have less than before, because it had to begin again. Pieces that it did not take are sent
-        # again only after a while. Otherwise a follower that cannot take anything would be flooded.
+        # The follower may have less than before, because it had to start over. Chunks that it did not accept are resent
+        # only after a delay. Otherwise a follower that cannot accept anything would be flooded.
         progress.snapshot_acked = message["offset"]
         progress.snapshot_sent = max(progress.snapshot_sent, message["offset"])
 
@@ -115,10 +116,10 @@ class Snapshots(Reads):
             self._answer_snapshot(peer, message, match=0, offset=0)
             return
         if self.is_installing or self.journal.disk >= DiskState.STALLED:
-            return  # The leader will send the piece again.
+            return  # The leader will resend the chunk.
         if message["index"] <= self.commit_index:
-            # This log holds everything up to its commit index, and so does every leader (Raft paper, section 5.4.3). So
-            # both logs are equal up to there, and the leader can go on with entries.
+            # This log holds everything up to its commit index, and so does every leader (Raft paper, section 5.4.3).
+            # The logs therefore match up to there, and the leader can continue with entries.
             self._answer_snapshot(peer, message, match=self.commit_index, offset=0)
             return
         snapshot = SnapshotInfo(message["index"], message["snapshot_term"], message["size"], message["sha256"])
@@ -127,15 +128,15 @@ class Snapshots(Reads):
             self._answer_snapshot(peer, message, match=0, offset=held)
             return
         self.is_installing = True
-        self.journal.submit()  # Storage must know the same log as this node before it replaces it.
+        self.journal.submit()  # Storage must have the same log as this node before it replaces it.
         self._snapshots.install(snapshot, lambda found: self._on_installed(peer, message, snapshot, found))
 
     def _on_installed(self, peer: str, message: Message, snapshot: SnapshotInfo, found: ClusterMap | None) -> None:
         self.is_installing = False
         if found is None:
-            return  # Storage has thrown the damaged pieces away, so the leader begins again with the first one.
+            return  # Storage has discarded the damaged chunks, so the leader starts over with the first one.
         if self.journal.term_at(snapshot.index) == snapshot.term:
-            # The log holds the last entry of the snapshot. So it equals the leader's log up to there, and what follows
+            # The log holds the last entry of the snapshot, so it matches the leader's log up to there. What follows
             # must stay, because this node may have acknowledged it (H6b).
             self.journal.compact(snapshot.index)
         else:
@@ -159,7 +160,7 @@ class Snapshots(Reads):
         self.journal.compact(index)
 
     def _restart_probes(self, peer: str) -> None:
-        """Begin again with this follower, because everything that was on its way to it is lost."""
+        """Start over with this follower, because everything that was in flight to it is lost."""
         progress = self._progress.get(peer)
         if progress is not None:
             progress.state = PROBE

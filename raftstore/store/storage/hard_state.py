@@ -1,14 +1,14 @@
-"""The node's term and its vote, in one small file that no single fault can falsify.
+"""The node's term and its vote, in one small file that no single fault can corrupt.
 
 A node that forgets its vote could vote twice in one term. Then two leaders could be elected and give one session two
-owners. Therefore the file holds two copies of the state, each with a number that grows and a checksum. A new state is
-written to copy 0 and synced, then written to copy 1 and synced, and only then does `store` return. The caller sends its
-vote after that.
+owners. The file therefore holds two copies of the state, each with an increasing sequence number and a checksum. A new
+state is written to copy 0 and synced, then written to copy 1 and synced, and only then does `store` return. The caller
+sends its vote after that.
 
-So while nothing is being written, both copies hold the same state, and copy 0 is never older than copy 1. After a crash
+While nothing is being written, both copies hold the same state, and copy 0 is never older than copy 1. After a crash
 the node reads both copies and finds one of these cases, where `n` is the number of the last acknowledged state:
 
-    copy 0     copy 1     what has happened                                        what the node does
+    copy 0     copy 1     what happened    what the node does
     n          n          Nothing.                                                 It uses n.
     n + 1      n          The machine stopped between the two writes.              It uses n + 1. This was never
                                                                                    acknowledged, so n would do as well.
@@ -21,11 +21,12 @@ the node reads both copies and finds one of these cases, where `n` is the number
 A damaged copy can therefore never hide an acknowledged vote, because the other copy has it too. A flipped bit cannot
 bring an older vote back, because the checksum covers the whole state.
 
-When the node starts, it writes the state that it chose to both copies again and syncs them. What it has read may be in
-the kernel's memory only, if the process before was killed between a write and its sync.
+At startup, the node rewrites the chosen state to both copies and syncs them. What it read may exist only in the page
+cache, if the previous process was killed between a write and its sync.
 
-The last byte of the magic is the format version. A copy of another version is not damaged, so the node neither goes by
-the other copy nor overwrites it. Data format 1 has the same version as today's, and differs by one more field.
+The last byte of the magic is the format version. A copy of another version is not damaged, so the node neither falls
+back to the other copy nor overwrites it. Data format 1 has the same version as the current format, and differs by one
+extra field.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ class HardStateFile:
         self._seq, state, events = read_copies(self._disk, self._directory)
         bad = events[0].offset // SLOT_BYTES if events else 0
         self._file = self._disk.open(self._path)
-        # The damaged copy is written first. If the machine stops on the way, the good copy is still there.
+        # The damaged copy is written first. If the machine crashes in between, the good copy survives.
         self._write(self._file, _encode(self._seq, state), first=bad)
         self.current = state
         return events
@@ -80,7 +81,7 @@ class HardStateFile:
     def store(self, state: HardState) -> None:
         """Replace the state. On return the new state is durable in both copies.
 
-        Raises ValueError if the term is lower than the stored one, because a term never goes back.
+        Raises ValueError if the term is lower than the stored one, because a term never decreases.
         """
         if self.current is not None and state.term < self.current.term:
             raise ValueError(f"term {state.term} is lower than the stored term {self.current.term}")
@@ -88,7 +89,7 @@ class HardStateFile:
             raise ValueError(f"voted_for is longer than {VOTED_FOR_BYTES_MAX} bytes")
         self._seq += 1
         data = _encode(self._seq, state)
-        if self._file is None:  # This is the first state. The file never stands there with less than two copies.
+        if self._file is None:  # This is the first state. The file never exists with fewer than two copies.
             replace_file(self._disk, self._path, data + data)
             self._file = self._disk.open(self._path)
         else:
@@ -96,7 +97,7 @@ class HardStateFile:
         self.current = state
 
     def close(self) -> None:
-        """Close the file. Nothing is lost, because everything in it is durable already."""
+        """Close the file. Nothing is lost, because everything in it is already durable."""
         if self._file is not None:
             file, self._file = self._file, None
             file.close()
@@ -109,10 +110,10 @@ class HardStateFile:
 
 
 def read_copies(disk: Disk, directory: str) -> tuple[int, HardState, list[StorageAlert]]:
-    """Return the number of the state that counts, the state, and an event if one copy was damaged.
+    """Return the sequence number of the valid state, the state, and an event if one copy was damaged.
 
-    The table at the top of this file says which state counts. Nothing on the disk is changed. Raises CorruptionError,
-    or FormatError if another release has written a copy.
+    The table at the top of this file says which state is valid. Nothing on the disk is changed. Raises CorruptionError,
+    or FormatError if another release wrote a copy.
     """
     path = f"{directory}/{FILE_NAME}"
     with closing(disk.open(path, read_only=True)) as file:
@@ -144,8 +145,8 @@ def _encode(seq: int, state: HardState) -> bytes:
 def _check_version(path: str, copy: bytes, twin: bytes) -> None:
     """Raise FormatError if `copy` has another format version. `twin` is the other copy.
 
-    The checksum does not cover the version. So if nothing else differs from a twin of today's version, a bit has
-    flipped, and the twin holds all that the copy does.
+    The checksum does not cover the version. If the copy is otherwise identical to a twin of the current version, a bit
+    has flipped, and the twin holds everything that the copy does.
     """
     if len(copy) < len(MAGIC) or copy.startswith(MAGIC) or not copy.startswith(MAGIC[:_VERSION_AT]):
         return
@@ -156,7 +157,7 @@ def _check_version(path: str, copy: bytes, twin: bytes) -> None:
 
 
 def _intact_body(copy: bytes) -> tuple[int, bytes] | None:
-    """Return the number and the body of a copy of any version, or None if the checksum does not fit them."""
+    """Return the number and the body of a copy of any version, or None if the checksum does not match."""
     if len(copy) < SLOT_BYTES:
         return None
     _, crc, seq, length = _HEAD.unpack_from(copy)

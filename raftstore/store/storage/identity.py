@@ -1,11 +1,11 @@
-"""The file `identity`: to which node a data directory belongs, and the random number that names the directory.
+"""The `identity` file: which node a data directory belongs to, and the random number that identifies the directory.
 
-A node compares this file with its `cluster.conf` and refuses to start if they do not fit. The reason is always the
-same. A log that is used for another node or another strategy could give one session two owners.
+A node compares this file with its `cluster.conf` and refuses to start if they do not match, because a log that is used
+for another node or another strategy could give one session two owners.
 
-When a data directory is set up, this file is written last. So if it exists, the log exists too. If it is missing, the
-setup was interrupted and nobody relies on the directory yet, or the file was lost. The store tells these two cases
-apart by looking whether the log was used (`Store._refuse_unless_untouched`).
+When a data directory is initialized, this file is written last. If it exists, the log exists too. If it is missing,
+either initialization was interrupted and nothing relies on the directory yet, or the file was lost. The store
+distinguishes these two cases by checking whether the log was used (`Store._refuse_unless_untouched`).
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ DEFAULT_STRATEGY = "shared"
 class Identity(NamedTuple):
     """What the file says about a data directory.
 
-    `created_wall_ms` is when the directory was set up, by the wall clock, for people. `store_id` is a random number
-    that no other directory has. The cluster counts the votes of a node only if it knows this number
+    `created_wall_ms` is when the directory was initialized, by the wall clock, and is informational only. `store_id` is
+    a random number that no other directory has. The cluster counts a node's votes only if it knows this number
     (raftstore/members/__init__.py).
     """
 
@@ -49,7 +49,7 @@ def format_version(disk: Disk, directory: str) -> int | None:
 
 
 def check_format(disk: Disk, directory: str) -> None:
-    """Raise FormatError if the directory has another data format than this release reads. Nothing is changed."""
+    """Raise FormatError if this release cannot read the directory's data format. Nothing is changed."""
     version = format_version(disk, directory)
     if version is not None and version != FORMAT_VERSION:
         raise other_data_format(f"{directory}/{FILE_NAME}", "the data directory", version)
@@ -77,7 +77,7 @@ def read_identity(disk: Disk, directory: str) -> Identity | None:
 
 
 def _read_fields(disk: Disk, path: str) -> tuple[int, dict[str, Any]] | None:
-    """Return the format version and the other fields, or None if the file is missing. All formats have this frame."""
+    """Return the format version and the other fields, or None if the file is missing. Works for every format."""
     if not disk.exists(path):
         return None
     try:
@@ -109,7 +109,7 @@ def check_identity(directory: str, found: Identity, wanted: Identity) -> None:
 
     The two strategies keep the same kind of log, but with different meanings. In the shared strategy the log is a copy
     of what a majority has decided for all nodes. In the sticky strategy it is what one node has decided alone. If one
-    were taken for the other, a session could get two owners.
+    were mistaken for the other, a session could get two owners.
     """
     if (found.cluster, found.node_id) != (wanted.cluster, wanted.node_id):
         raise StorageError(

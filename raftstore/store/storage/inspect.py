@@ -1,8 +1,8 @@
-"""Looks into a data directory without changing or locking it, for `raftstore wal` and `wireguard export --local`.
+"""Inspects a data directory without changing or locking it, for `raftstore wal` and `wireguard export --local`.
 
-It reads the files with the same code as a node that starts, so both see the same. The results are plain values, and the
-command line decides how to show them. The node may be running meanwhile. A write that is under way then looks like one
-that a crash has interrupted, and is reported as a NOTE.
+It reads the files with the same code as a starting node, so both see the same thing. The results are plain values, and
+the CLI decides how to show them. The node may be running at the same time. A write in progress then looks like one that
+a crash interrupted, and is reported as a NOTE.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ OK = "ok"
 NOTE = "note"  # the next start repairs it, and nothing that was acknowledged is lost
 BAD = "bad"  # a node may refuse to start because of this
 
-# So often `read_copy` tries to read files that the node changes meanwhile. Then it names the file and fails.
+# How many times `read_copy` tries to read files that the node keeps changing. After that it fails, naming the file.
 READ_ATTEMPTS_MAX = 3
 
 CheckEntries = Callable[[str, list[Entry]], None]  # gets the path of a log and its entries, and may raise FormatError
 
 
 class StorageFinding(NamedTuple):
-    """One thing that `verify` found out. `level` is OK, NOTE or BAD. `offset` is the place in the file, in bytes."""
+    """One finding of `verify`. `level` is OK, NOTE or BAD. `offset` is the position in the file, in bytes."""
 
     level: str
     file: str
@@ -57,7 +57,7 @@ class StorageFinding(NamedTuple):
 
 
 class RecordView(NamedTuple):
-    """One record of the log. `kind` is ENTRY, TRUNCATE or RESET. `offset` is where its group begins in the file."""
+    """One record of the log. `kind` is ENTRY, TRUNCATE or RESET. `offset` is where its group starts in the file."""
 
     file: str
     offset: int
@@ -69,7 +69,7 @@ class RecordView(NamedTuple):
 
 
 class StoredCopy(NamedTuple):
-    """A node's copy of the state: the chunks of a snapshot, its last index and term, and all entries behind it."""
+    """A node's copy of the state: the chunks of a snapshot, its last index and term, and all entries after it."""
 
     chunks: list[bytes]
     base: tuple[int, int]
@@ -77,9 +77,9 @@ class StoredCopy(NamedTuple):
 
 
 def read_copy(disk: Disk, directory: str) -> StoredCopy:
-    """Return the newest intact snapshot and the log behind it. Raises CorruptionError, FormatError or OSError.
+    """Return the newest intact snapshot and the log after it. Raises CorruptionError, FormatError or OSError.
 
-    A node that runs may delete a file or finish a write between two reads. So an error counts only if it comes again.
+    A running node may delete a file or finish a write between two reads, so an error counts only if it recurs.
     """
     identities.check_format(disk, directory)
     for _ in range(READ_ATTEMPTS_MAX - 1):
@@ -112,10 +112,10 @@ def _newest_snapshot(disk: Disk, folder: str) -> tuple[list[bytes], tuple[int, i
 def verify(
     disk: Disk, directory: str, check_entries: CheckEntries = lambda path, entries: None
 ) -> Iterator[StorageFinding]:
-    """Check the identity, the hard state, the snapshots and the log, and whether they fit each other.
+    """Check the identity, the hard state, the snapshots and the log, and whether they are consistent.
 
-    Yields at least one finding for each file. A file of another release ends the check with a finding that says so,
-    because this release cannot tell whether the other files fit it.
+    Yields at least one finding for each file. A file from another release ends the check with a finding to that effect,
+    because this release cannot determine whether the other files are consistent with it.
     """
     try:
         yield from _verify_identity(disk, directory)
@@ -129,8 +129,8 @@ def verify(
 def dump(disk: Disk, directory: str, *, first: int = 0, last: int | None = None) -> Iterator[RecordView]:
     """Yield the records of the log in the order in which they were written, from index `first` to index `last`.
 
-    Entries that were removed later are among them. Where the log is damaged, this goes on behind the damage if it can,
-    so that people see what is left. Raises OSError, and FormatError for a directory or a segment of another release.
+    Entries that were removed later are included. Where the log is damaged, this continues past the damage if it can, to
+    show what is left. Raises OSError, and FormatError for a directory or a segment from another release.
     """
     with suppress(CorruptionError):
         identities.check_format(disk, directory)

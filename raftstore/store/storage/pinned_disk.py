@@ -1,15 +1,15 @@
-"""Keeps a node from using another directory than the one that it has locked.
+"""Keeps a node from using any directory other than the one that it has locked.
 
-A volume that is mounted late, a changed link or a restored backup can put another directory at the same path. The open
-files would stay in the previous one, and new files would go to the new one, so that neither has the whole log.
+A volume that is mounted late, a changed symlink or a restored backup can put another directory at the same path. The
+open files would stay in the previous one, and new files would go to the new one, so that neither has the whole log.
 `PinnedDisk` therefore checks the path before each call that changes a directory, and before `free_bytes`, which the
 node calls twice a second. All of these run on the storage and audit threads, and never on the event loop.
 
 The check compares device and inode of the directory and of `hard_state`. The store keeps that file open, so no other
 file can get its inode. The file `lock` would not do, because people delete lock files.
 
-A stop grants nothing, so it is always safe. But a false alarm could stop all nodes at once. So an error other than "no
-such file" is no finding, and a missing directory has some time to come back.
+Stopping grants nothing, so it is always safe. But a false alarm could stop all nodes at once. Errors other than "no
+such file" are therefore ignored, and a missing directory gets some time to come back.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from raftstore.store.storage import hard_state
 from raftstore.store.storage.identity import read_identity
 from raftstore.system.disk import Disk, File, replace_file
 
-DIRECTORY_CHANGED = "DIRECTORY_CHANGED"  # The path leads to another data directory, on which the node may start again.
-DIRECTORY_COPIED = "DIRECTORY_COPIED"  # It leads to a copy, which has the same seat and may have forgotten votes.
-DIRECTORY_LOST = "DIRECTORY_LOST"  # It leads to no data directory. A restart could meet a half-restored copy.
+DIRECTORY_CHANGED = "DIRECTORY_CHANGED"  # The path now points to another data directory, on which the node may restart.
+DIRECTORY_COPIED = "DIRECTORY_COPIED"  # It points to a copy, which has the same seat and may have forgotten votes.
+DIRECTORY_LOST = "DIRECTORY_LOST"  # It points to no data directory. A restart could find a half-restored copy.
 
 COPY_MARK = "copied"  # Only the existence of this file counts, so it has no format.
-MISSING_CHECKS_MAX = 20  # how often a missing directory is looked for before the node stops
+MISSING_CHECKS_MAX = 20  # how many times a missing directory is checked for before the node stops
 MISSING_PAUSE_S = 0.1
 
 Inode = tuple[int, int]  # with its device
@@ -63,7 +63,7 @@ class PinnedDisk:
         self.has_changed = False
 
     def pin(self, store_id: int) -> None:
-        """End the opening of the store. From now on a change is reported. Raises StorageError after an earlier one."""
+        """Finish opening the store. From now on a change is reported. Raises StorageError if one already happened."""
         path = f"{self._directory}/{hard_state.FILE_NAME}"
         try:
             self._check()
@@ -106,7 +106,7 @@ class PinnedDisk:
         self._check()  # afterwards, because the caller is about to rely on the names in this directory
 
     def free_bytes(self, path: str) -> int:
-        """Return the previous answer after an error. If the disk has really failed, the next write shows it."""
+        """Return the previous result after an error. If the disk has really failed, the next write shows it."""
         self._check()
         with suppress(OSError):
             self._free_bytes = self._disk.free_bytes(path)

@@ -1,7 +1,7 @@
-"""The file `replaced`: the mark that keeps a node from starting, after it has met the successor of its cluster.
+"""The `replaced` file: a marker that keeps a node from starting once it has seen its cluster's successor.
 
-The successor may be out of reach at the next start, and the former nodes could then form a majority again. Only the
-existence of the file counts, so it has no format. Its text is for people, and deleting it undoes it.
+The successor may be unreachable at the next start, and the old nodes could then form a majority again. Only the
+existence of the file matters, so it has no format. Its text is informational, and deleting the file undoes its effect.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ CLUSTER_REPLACED = "CLUSTER_REPLACED"  # the reason with which the node stops, a
 
 
 def remedy(directory: str) -> str:
-    """Return what an operator can do about a node with this mark."""
+    """Return what an operator can do about a node with this marker."""
     return (
         f"to join the new cluster, move {directory} away and start the node again; to go back to the former cluster "
         f"instead, stop all nodes of the new one for good, delete {directory}/{FILE_NAME} and start the node again"
@@ -22,17 +22,17 @@ def remedy(directory: str) -> str:
 
 
 def write_replaced_mark(disk: Disk, directory: str, text: str) -> None:
-    """Leave the mark in the directory. It is durable on return."""
+    """Write the marker to the directory. It is durable on return."""
     replace_file(disk, f"{directory}/{FILE_NAME}", f"{text}\n".encode())
 
 
 def has_replaced_mark(disk: Disk, directory: str) -> bool:
-    """Return whether the directory has the mark."""
+    """Return whether the directory has the marker."""
     return disk.exists(f"{directory}/{FILE_NAME}")
 
 
 def check_not_replaced(disk: Disk, directory: str) -> None:
-    """Raise StorageError if the directory has the mark, so that no node may run on it."""
+    """Raise StorageError if the directory has the marker, in which case no node may run on it."""
     if has_replaced_mark(disk, directory):
         raise StorageError(
             f"{CLUSTER_REPLACED}: {directory} has the data of a cluster that `raftstore recover` or `snapshot restore` "

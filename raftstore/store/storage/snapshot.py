@@ -1,14 +1,15 @@
-"""The snapshots of one node: how they are written, received from another node, read, and which one counts.
+"""One node's snapshots: how they are written, received from another node and read, and which one is used.
 
-A snapshot gets a temporary name first. Only when it is complete and synced is it renamed. So a file with the name of a
-snapshot was complete once, and if it is not now, it has been damaged since.
+A snapshot is written under a temporary name, and renamed only when it is complete and synced. A file with a snapshot's
+name was therefore complete at some point, and if it is not now, it has been damaged since.
 
-Until the rename, a failure costs nothing but the temporary file, because nobody relies on the snapshot yet. For
+Until the rename, a failure costs nothing but the temporary file, because nothing relies on the snapshot yet. For
 example, a disk that is too full for a snapshot must not stop the node. A failure of the rename or later stops the node,
 like any other failed write.
 
 The two newest snapshots are kept. The store decides what to do when the newest one is damaged, and when the log may
-forget the entries that a snapshot covers. A file that this release cannot read is never deleted. It is left to people.
+drop the entries that a snapshot covers. A file that this release cannot read is never deleted. It is left for an
+operator to deal with.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ Guard = Callable[[str], AbstractContextManager[None]]
 
 
 class SnapshotDirectory:
-    """The snapshot files of one node. Any thread may read `latest`. All else is for one thread at a time."""
+    """The snapshot files of one node. Any thread may read `latest`. Everything else is for one thread at a time."""
 
     def __init__(self, disk: Disk, directory: str, cluster: bytes, limits: Limits, guard: Guard) -> None:
         self.disk = disk
@@ -56,9 +57,9 @@ class SnapshotDirectory:
         self.latest: SnapshotInfo | None = None
 
     def tidy(self) -> None:
-        """Remove temporary files of an earlier process, and make the names of the others durable.
+        """Remove temporary files left by an earlier process, and make the names of the others durable.
 
-        The caller has made sure that none of them has another format (survey.py).
+        The caller has verified that none of them has another format (survey.py).
         """
         self.disk.makedirs(self.directory)
         for name in filter(is_temporary, self.disk.listdir(self.directory)):
@@ -75,7 +76,7 @@ class SnapshotDirectory:
         return f"{self.directory}/{snapshot_name(index, term)}"
 
     def set_aside(self, index: int, term: int) -> None:
-        """Rename a damaged snapshot so that it no longer counts. It stays until somebody deletes it."""
+        """Rename a damaged snapshot so that it is ignored. It stays until an operator deletes it."""
         path = self.path_of(index, term)
         aside = path + BAD_SUFFIX
         while self.disk.exists(aside):
@@ -84,7 +85,7 @@ class SnapshotDirectory:
         self.disk.sync_dir(self.directory)
 
     def prune(self) -> None:
-        """Remove all snapshots but the newest KEPT_SNAPSHOTS. One that does not begin like ours is not removed."""
+        """Remove all snapshots but the newest KEPT_SNAPSHOTS. One with an unrecognized header is not removed."""
         for index, term in self.names()[KEPT_SNAPSHOTS:]:
             path = self.path_of(index, term)
             try:
@@ -93,15 +94,15 @@ class SnapshotDirectory:
             except CorruptionError:
                 self.set_aside(index, term)
             except FormatError:
-                continue  # Somebody has put it here since the start. The next start names it.
+                continue  # It was put here since startup. The next start reports it.
             else:
                 self.disk.unlink(path)
         self.disk.sync_dir(self.directory)
 
     def publish(self, temporary: str, info: SnapshotInfo) -> SnapshotInfo:
-        """Give a complete and synced temporary file its name, so that it counts as a snapshot.
+        """Give a complete and synced temporary file its final name, which makes it a snapshot.
 
-        A failure stops the store, because nobody knows then which snapshots are on the disk.
+        A failure stops the store, because it is then unknown which snapshots are on the disk.
         """
         info = replace(info, path=self.path_of(info.index, info.term))
         with self._guard(f"renaming the new snapshot to {info.path}"):
@@ -150,7 +151,7 @@ class _Unfinished:
             file.close()
 
     def _leave_room(self) -> None:
-        """Raise OSError before the log has no room for its next file, because that would stop the node."""
+        """Raise OSError before the log runs out of space for its next segment, because that would stop the node."""
         limits = self._directory.limits
         folder = self._directory.directory
         if self._directory.disk.free_bytes(folder) < limits.segment_bytes + limits.snapshot_unsynced_bytes_max:
@@ -166,7 +167,7 @@ class _Unfinished:
 class SnapshotWriter(_Unfinished):
     """Writes a snapshot of this node. One thread at a time may use it.
 
-    If the disk fails, the temporary file is removed and StorageError is raised. The node can go on without the
+    If the disk fails, the temporary file is removed and StorageError is raised. The node can continue without the
     snapshot.
     """
 
@@ -183,7 +184,7 @@ class SnapshotWriter(_Unfinished):
     def write(self, chunk: bytes) -> None:
         """Add a chunk of 1 to `snapshot_chunk_bytes_max` bytes.
 
-        Now and then this syncs the file. One large sync at the end would hold up the syncs of the log.
+        This syncs the file periodically. One large sync at the end would stall the log's syncs.
         """
         if not 0 < len(chunk) <= self._directory.limits.snapshot_chunk_bytes_max:
             raise ValueError(f"a chunk cannot be {len(chunk)} bytes long")
@@ -224,12 +225,12 @@ class SnapshotWriter(_Unfinished):
 
 
 class SnapshotReceiver(_Unfinished):
-    """Stores a snapshot that another node sends piece by piece. `announced` is what that node has said about it.
+    """Stores a snapshot that another node sends piece by piece. `announced` is that node's description of it.
 
-    The event loop calls `take`, which only keeps a piece in memory. The thread for snapshots calls everything that uses
-    the disk. So a disk that hangs never holds up the event loop.
+    The event loop calls `take`, which only keeps a piece in memory. The snapshot thread calls everything that uses the
+    disk, so a stalled disk never blocks the event loop.
 
-    If the disk fails, what was stored is removed and `problem` says why. The transfer begins again with a new receiver.
+    If the disk fails, what was stored is removed and `problem` says why. The transfer restarts with a new receiver.
     """
 
     def __init__(self, directory: SnapshotDirectory, announced: SnapshotInfo) -> None:
@@ -239,15 +240,15 @@ class SnapshotReceiver(_Unfinished):
         self.announced = announced
         self.taken_bytes = 0
         self.stored_bytes = 0  # how much is durable
-        self.is_storing = False  # whoever asks the other thread to call `store` sets this, and `store` clears it
+        self.is_storing = False  # set by the code that schedules `store` on the other thread, and cleared by `store`
         self.problem: OSError | None = None
-        self._pieces: deque[bytes] = deque()  # what was taken and is not written yet
+        self._pieces: deque[bytes] = deque()  # pieces that were accepted but not written yet
 
     def take(self, offset: int, data: bytes) -> int:
-        """Take the piece that begins at `offset`, and return how many bytes of the snapshot have been taken so far.
+        """Accept the piece that starts at `offset`, and return how many bytes have been accepted so far.
 
         The piece is ignored if it is not the next one, or if it goes beyond the announced size. It is also ignored
-        while twice `snapshot_unsynced_bytes_max` wait for the disk. The sender sends it again.
+        while twice `snapshot_unsynced_bytes_max` are waiting for the disk. The sender then resends it.
         """
         has_room = self._waiting_bytes < 2 * self._directory.limits.snapshot_unsynced_bytes_max
         if has_room and offset == self.taken_bytes and offset + len(data) <= self.announced.size_bytes:
@@ -257,7 +258,7 @@ class SnapshotReceiver(_Unfinished):
 
     @property
     def wants_storing(self) -> bool:
-        """Whether so much waits for the disk that the other thread should call `store`, and nobody has asked it to."""
+        """Whether enough data is waiting that the other thread should call `store`, and no call is scheduled yet."""
         return not self.is_storing and self._waiting_bytes >= self._directory.limits.snapshot_unsynced_bytes_max
 
     @property
@@ -265,8 +266,8 @@ class SnapshotReceiver(_Unfinished):
         return self.taken_bytes - self.stored_bytes
 
     def store(self) -> None:
-        """Make durable what has been taken, so that little waits in memory and `finish` has less to do."""
-        if self.problem is None:  # Otherwise a piece was taken in the moment in which the disk failed.
+        """Make the accepted pieces durable, so that little is buffered in memory and `finish` has less to do."""
+        if self.problem is None:  # Otherwise a piece was accepted just as the disk failed.
             try:
                 self._leave_room()
                 self._store()
@@ -286,14 +287,16 @@ class SnapshotReceiver(_Unfinished):
         self.stored_bytes = written_bytes
 
     def finish(self, load: Callable[[Iterator[bytes]], object] = lambda _: None) -> SnapshotInfo | None:
-        """Check the snapshot against what was announced, make it durable and give it its name.
+        """Check the snapshot against what was announced, make it durable and give it its final name.
 
-        Returns None if the bytes are not the announced snapshot or if the disk failed. Then they have been removed, and
-        the transfer begins again with a new receiver. Also returns None, and does nothing, if some pieces are missing.
+        Returns None if the bytes are not the announced snapshot or if the disk failed. In that case they have been
+        removed, and the transfer restarts with a new receiver. Also returns None, and does nothing, if some pieces are
+        missing.
 
         `load` gets the chunks before the file gets its name. If it raises an error, the file is removed and the error
-        is passed on. So a snapshot that this node cannot load never replaces a good one, with which the node can still
-        start. The same happens with the FormatError for a snapshot of another release, whose sender keeps the original.
+        propagates. A snapshot that this node cannot load thus never replaces a good one, with which the node can still
+        start. The same happens with the FormatError for a snapshot from another release, whose sender keeps the
+        original.
         """
         if self.problem is not None or self.taken_bytes != self.announced.size_bytes:
             return None
@@ -315,7 +318,7 @@ class SnapshotReceiver(_Unfinished):
         try:
             return self._directory.check(self.announced.index, self.announced.term, self._path) == self.announced
         except FormatError:
-            raise  # Another transfer would bring the same bytes.
+            raise  # Another transfer would deliver the same bytes.
         except StorageError:
             return False
 
@@ -330,8 +333,8 @@ class SnapshotReader:
     def read(self, info: SnapshotInfo, offset: int, size: int) -> bytes:
         """Return up to `size` bytes of the file at `offset`, to be sent to another node.
 
-        Returns no bytes at the end of the file. Returns none either if the file is gone or if this process has no file
-        descriptor left. The sender tries again later.
+        Returns no bytes at the end of the file, if the file is gone, or if this process is out of file descriptors. The
+        sender retries later.
         """
         if self._open is None or self._open[0] != info:
             self.close()

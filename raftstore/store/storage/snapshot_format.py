@@ -1,14 +1,14 @@
-"""The bytes of a snapshot file, and the check that a file must pass before anybody uses it.
+"""The bytes of a snapshot file, and the check that a file must pass before it is used.
 
     header    magic, checksum, format version, index and term of the last covered entry, digest of the cluster's name
     chunk     length, checksum | bytes              (any number of chunks, none of them empty)
     trailer   0, magic, checksum, number of chunks, sum of their lengths, SHA-256 of everything before the trailer
 
-The 0 at the beginning of the trailer stands where a further chunk would have its length. Nodes compare snapshots by the
-SHA-256 of the whole file, trailer included.
+The 0 at the start of the trailer is where the next chunk's length would be. Nodes compare snapshots by the SHA-256 of
+the whole file, trailer included.
 
-This frame has a format version, and so has the content of the chunks (ownership/snapshot.py). Every version of the
-frame must keep the header's size and its first three fields. Otherwise this release would take its files for damaged
+This frame has a format version, and so does the content of the chunks (ownership/snapshot.py). Every version of the
+frame must keep the header's size and its first three fields. Otherwise this release would mistake its files for damaged
 ones. Backups must stay at frame version 1, with chunks of at most `Limits.snapshot_chunk_bytes_max`, because the frame
 is all that `snapshot save` of an earlier release can check.
 """
@@ -31,16 +31,16 @@ FORMAT_VERSION = 1
 MAGIC = b"RSTSNAP\x01"
 TRAILER_MAGIC = b"RSTSEND\x01"
 SUFFIX = ".snap"
-OWN_SUFFIX = ".own.tmp"  # behind the name, while the file is written
-PEER_SUFFIX = ".peer.tmp"  # behind the name, while the file is received
+OWN_SUFFIX = ".own.tmp"  # appended to the name while the file is being written
+PEER_SUFFIX = ".peer.tmp"  # appended to the name while the file is being received
 _HEADER = struct.Struct("<8sIIQQ16s")
 _CHUNK = struct.Struct("<II")
 _TRAILER = struct.Struct("<I8sIQQ32s")
 HEADER_BYTES = _HEADER.size
 TRAILER_BYTES = _TRAILER.size
 CHUNK_HEADER_BYTES = _CHUNK.size
-_CRC_END = 12  # the header's checksum covers the bytes from here on, behind the magic and the checksum itself
-_TRAILER_CRC_END = 16  # the same for the trailer, which begins with a 0
+_CRC_END = 12  # the header's checksum covers the bytes from here on, after the magic and the checksum itself
+_TRAILER_CRC_END = 16  # the same for the trailer, which starts with a 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,13 +67,13 @@ def parse_name(name: str) -> tuple[int, int] | None:
 
 
 def is_temporary(name: str) -> bool:
-    """Return whether this is the file name of a snapshot that is not complete."""
+    """Return whether this is the file name of a snapshot that is incomplete."""
     suffixes = (OWN_SUFFIX, PEER_SUFFIX)
     return any(name.endswith(end) and parse_name(name.removesuffix(end)) is not None for end in suffixes)
 
 
 class Encoder:
-    """Makes the bytes of one snapshot file: first `header`, then each chunk, and the trailer at the end."""
+    """Produces the bytes of one snapshot file: first `header`, then each chunk, and the trailer at the end."""
 
     def __init__(self, header: SnapshotHeader) -> None:
         body = _HEADER.pack(MAGIC, 0, FORMAT_VERSION, header.index, header.term, header.cluster)[_CRC_END:]
@@ -119,13 +119,13 @@ def read_header(file: ReadOnlyFile, path: str) -> SnapshotHeader:
 
 
 def has_trailer(file: ReadOnlyFile) -> bool:
-    """Return whether the file ends like a snapshot, whatever its beginning is."""
+    """Return whether the file ends like a snapshot, regardless of how it starts."""
     end = file.pread(TRAILER_BYTES, max(0, file.size() - TRAILER_BYTES))
     return len(end) == TRAILER_BYTES and _TRAILER.unpack(end)[1] == TRAILER_MAGIC
 
 
 def check_format(file: ReadOnlyFile, path: str) -> None:
-    """Raise FormatError if the frame or the content has another version, and CorruptionError if that cannot be told.
+    """Raise FormatError if the frame or the content has another version, and CorruptionError if that is unreadable.
 
     This reads only the header and the first chunk.
     """
@@ -155,7 +155,7 @@ def read_chunks(file: ReadOnlyFile, path: str, chunk_bytes_max: int) -> Iterator
 def check_file(file: ReadOnlyFile, path: str, chunk_bytes_max: int) -> tuple[SnapshotHeader, bytes]:
     """Read the whole file, and return its header and its SHA-256. Raises CorruptionError if anything is damaged.
 
-    This is about the frame alone. The content may have any data format.
+    This checks only the frame. The content may have any data format.
     """
     header = read_header(file, path)
     encoder = Encoder(header)

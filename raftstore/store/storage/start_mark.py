@@ -1,7 +1,7 @@
-"""The file `first_start`: the mark that `raftstore init` leaves in each data directory of a cluster on one machine.
+"""The `first_start` file: a marker that `raftstore init` leaves in each data directory of a single-machine cluster.
 
-The marks of all nodes together stand for the operator's `raftstore bootstrap`. One mark alone means nothing.
-raftstore/store/node/first_start.py says when they count, and why they cannot begin a second cluster.
+Together, the markers of all nodes stand in for the operator's `raftstore bootstrap`. One marker alone means nothing.
+raftstore/store/node/first_start.py explains when they count, and why they cannot bootstrap a second cluster.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ FORMAT_VERSION = 1
 
 
 class StartMark(NamedTuple):
-    """For which node a mark was made, and with which nodes that one may begin a cluster. `nodes` are sorted."""
+    """The node that a marker is for, and the nodes with which it may bootstrap a cluster. `nodes` is sorted."""
 
     node_id: str
     nodes: tuple[str, ...]
 
 
 def write_mark(disk: Disk, directory: str, mark: StartMark) -> None:
-    """Make the directory if it is missing, and leave the mark in it. The caller has asked `is_unused`."""
+    """Create the directory if it is missing, and write the marker to it. The caller has checked `is_unused`."""
     disk.makedirs(directory)
     text = json.dumps({"format_version": FORMAT_VERSION, **mark._asdict()}) + "\n"
     replace_file(disk, f"{directory}/{FILE_NAME}", text.encode())
 
 
 def read_mark(disk: Disk, directory: str) -> StartMark | None:
-    """Return the mark in the directory, or None if there is none. A file of another format is no mark."""
+    """Return the marker in the directory, or None if there is none. A file in another format is not a marker."""
     path = f"{directory}/{FILE_NAME}"
     if not disk.exists(path):
         return None
@@ -47,13 +47,13 @@ def read_mark(disk: Disk, directory: str) -> StartMark | None:
 
 
 def remove_mark(disk: Disk, directory: str) -> None:
-    """Remove the mark, if there is one. This is durable on return."""
+    """Remove the marker, if there is one. This is durable on return."""
     if read_mark(disk, directory) is not None:
         disk.unlink(f"{directory}/{FILE_NAME}")
         disk.sync_dir(directory)
 
 
 def is_unused(disk: Disk, directory: str) -> bool:
-    """Return whether the directory is missing, is empty, or holds nothing but a mark."""
+    """Return whether the directory is missing, is empty, or holds nothing but a marker."""
     names = disk.listdir(directory) if disk.exists(directory) else []
     return not names or (names == [FILE_NAME] and read_mark(disk, directory) is not None)

@@ -1,30 +1,30 @@
 """The data directory of one node. `Store` opens it, recovers what it holds, and is the only way to change it.
 
     DATA/lock            held by the process that uses the directory
-    DATA/identity        to which node the directory belongs (identity.py)
-    DATA/first_start     the mark of `raftstore init`, until the node belongs to a cluster (start_mark.py)
-    DATA/replaced        the mark that a restored cluster has replaced the one of this node (replaced_mark.py)
-    DATA/copied          the mark that this is a copy, which replaced the directory of a running node (pinned_disk.py)
+    DATA/identity        which node the directory belongs to (identity.py)
+    DATA/first_start     the marker of `raftstore init`, until the node belongs to a cluster (start_mark.py)
+    DATA/replaced        a marker: a restored cluster has replaced this node's cluster (replaced_mark.py)
+    DATA/copied          a marker: this is a copy that replaced the directory of a running node (pinned_disk.py)
     DATA/hard_state      term and vote (hard_state.py)
     DATA/wal/*.wal       the log (wal.py)
     DATA/snapshots/*     the newest snapshots (snapshot.py)
 
-The other files of this folder know the bytes. This one knows the order in which things must become durable, because
-each rule about that order concerns two of them:
+The other modules in this package define the formats. This one defines the order in which things must become durable,
+because each rule about that order involves two of them:
 
-- A term is stored before the first log entry of that term. So a log that knows a newer term than the file `hard_state`
+- A term is stored before the first log entry of that term. A log with a newer term than the `hard_state` file therefore
   proves that a vote may be lost, and the node refuses to start.
-- A snapshot is durable before the log forgets the entries that it covers. So there is never a gap between the two.
-- The identity of a new directory is written last. So a directory with an identity must have a log.
+- A snapshot is durable before the log drops the entries that it covers, so there is never a gap between the two.
+- The identity of a new directory is written last, so a directory with an identity must have a log.
 
-At a start the store repairs only what a crash can leave behind. It refuses everything else with a CorruptionError,
+At startup, the store repairs only what a crash can leave behind. It refuses everything else with a CorruptionError,
 because a node that guesses could forget a vote or an acknowledged entry. If any file has the format of another release,
 it refuses with a FormatError before it repairs anything (survey.py).
 
-The first failed write or sync of the log, of the hard state or of a snapshot's name is final. Every later call raises
-the same StorageError, and nothing is tried again. After a failed sync the kernel may report success for the next one
+The first failed write or sync of the log, of the hard state or of a snapshot's name is fatal. Every later call raises
+the same StorageError, and nothing is retried. After a failed sync the kernel may report success for the next one
 although the data never reached the disk. Only a snapshot that is still being written may fail without harm, because
-nobody relies on it yet.
+nothing relies on it yet.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class DirectoryInUseError(StorageError):
 
 
 class Store:
-    """What one node has on disk. Make it with `Store.open`.
+    """What one node has on disk. Create it with `Store.open`.
 
     One thread may use it, which is the one that writes the log. Other threads may call the methods about snapshots, and
     may read `latest_snapshot` and `failure`. Each writer, receiver and reader of a snapshot says which threads may use
@@ -91,7 +91,7 @@ class Store:
         self._owner = owner
         self._limits = limits
         self._entropy = entropy
-        self.failure: StorageError | None = None  # After this error the store does nothing more. Any thread may ask.
+        self.failure: StorageError | None = None  # Once set, the store does nothing more. Any thread may read it.
         self._wal_directory = f"{directory}/wal"
         self._wal: Wal | None = None
         self._hard_state = HardStateFile(disk, directory)
@@ -111,10 +111,10 @@ class Store:
         entropy: Callable[[int], bytes] = os.urandom,
         wall_ms: int = 0,
     ) -> tuple[Store, StoredState]:
-        """Lock the data directory, set it up or recover it, and return the store and what it holds.
+        """Lock the data directory, initialize or recover it, and return the store and what it holds.
 
-        Everything that is returned is durable. `entropy` returns random bytes, which tell data directories and files of
-        the log apart. `wall_ms` is the date of a new directory, for people.
+        Everything that is returned is durable. `entropy` returns random bytes, which distinguish data directories and
+        log segments. `wall_ms` is the informational creation time of a new directory.
 
         Raises StorageError if the directory is in use, if it belongs to another node or strategy, or if the disk fails.
         Raises CorruptionError if a file is damaged or missing, and FormatError if another release wrote one.
@@ -146,7 +146,7 @@ class Store:
             self._set_up(identity)
         else:
             identities.check_identity(directory, identity, wanted)
-        disk.sync_dir(directory)  # a process that was killed may have left names that are not on the disk yet
+        disk.sync_dir(directory)  # a killed process may have left directory entries that are not on disk yet
         for needed in (self._wal_directory, self._snapshots.directory):
             if not disk.exists(needed):
                 raise corrupt(needed, 0, "this directory is missing")
@@ -155,7 +155,7 @@ class Store:
         return self._recover(events, identity.store_id)
 
     def _set_up(self, identity: identities.Identity) -> None:
-        """Make a new data directory. First remove what an interrupted setup has left, and write the identity last."""
+        """Initialize a new data directory. Clean up after an interrupted attempt first, and write the identity last."""
         disk = self._disk
         disk.makedirs(self._wal_directory)
         disk.makedirs(self._snapshots.directory)
@@ -171,9 +171,9 @@ class Store:
         identities.write_identity(disk, self.directory, identity)
 
     def _refuse_unless_untouched(self) -> None:
-        """Raise CorruptionError if the directory was in use, so that its identity must have been lost.
+        """Raise CorruptionError if the directory was in use, which means that its identity file was lost.
 
-        A directory whose setup was interrupted has neither a vote nor a snapshot nor any entry. Nobody relies on it.
+        A directory whose initialization was interrupted has no vote, no snapshot and no entries. Nothing relies on it.
         """
         paths = list_segments(self._disk, self._wal_directory)
         used = len(paths) > 1 or not all(_is_empty_segment(read_file(self._disk, path)) for path in paths)
@@ -215,7 +215,7 @@ class Store:
         """Use the older snapshot and the log instead of the newest snapshot, which is damaged.
 
         They can replace it if the log reaches from the older snapshot to the last entry that the newest one covers, and
-        has that entry with the same term. Two logs that have an entry of the same index and term are equal up to it
+        has that entry with the same term. Two logs that have an entry of the same index and term are identical up to it
         (Raft paper, section 5.3). So the entries up to there are the committed ones, and applying them to the older
         snapshot gives the state that the newest one held. If they cannot replace it, this raises `damage`.
         """
@@ -225,15 +225,15 @@ class Store:
         if runs.base_index > older.index or runs.at(index) != term or runs.at(older.index) not in (older.term, None):
             raise damage
         self._snapshots.set_aside(index, term)
-        found = str(damage).removesuffix(f"; {REMEDY}")  # the node goes on, so there is nothing to remedy
+        found = str(damage).removesuffix(f"; {REMEDY}")  # the node keeps running, so there is nothing to remedy
         detail = f"it was renamed to .bad, and the snapshot of entry {older.index} and the log replace it: {found}"
         return StorageAlert(SNAPSHOT_CORRUPT, self._snapshots.path_of(index, term), 0, detail)
 
     def _reconcile(self, snapshot: SnapshotInfo | None, entries: list[Entry]) -> list[Entry]:
-        """Return the log's entries behind the snapshot, after making the log fit the snapshot.
+        """Reconcile the log with the snapshot, and return the log's entries after the snapshot.
 
-        The log does not fit if the machine stopped after a received snapshot had become durable and before the log was
-        told. `install_snapshot` would have thrown the log away then, so this does it now.
+        They are inconsistent if the machine crashed after a received snapshot became durable, but before the log was
+        updated. `install_snapshot` would have discarded the log then, so this does it now.
         """
         wal = self._log
         index, term = (snapshot.index, snapshot.term) if snapshot else (0, 0)
@@ -248,11 +248,11 @@ class Store:
     def _check_hard_state(self, snapshot: SnapshotInfo | None) -> HardState | None:
         """Return the hard state, or None for a new node. Raise CorruptionError if it is older than the log.
 
-        It cannot be older by a crash, because a term is stored before the first entry of that term.
+        A crash cannot make it older, because a term is stored before the first entry of that term.
 
         It may be older than a received snapshot. The snapshot is written by another thread, and may become durable
-        before the term that came with it. Then the node takes over the snapshot's term without a vote. That is right
-        because a node votes only in a term that it has stored.
+        before the term that came with it. The node then adopts the snapshot's term without a vote. That is safe because
+        a node votes only in a term that it has stored.
         """
         path = f"{self.directory}/hard_state"
         state = self._hard_state.current
@@ -272,8 +272,8 @@ class Store:
     def append(self, entries: Sequence[Entry]) -> None:
         """Add entries to the log. They are durable after `sync`.
 
-        Raises ValueError if they do not follow the last entry, if one is too large, or if their term was not stored
-        before.
+        Raises ValueError if they do not follow the last entry, if one is too large, or if their term has not been
+        stored.
         """
         with self._guard("appending to the log"):
             state = self._hard_state.current
@@ -282,7 +282,7 @@ class Store:
             self._log.append(entries)
 
     def truncate_from(self, index: int) -> None:
-        """Remove the entries from `index` on, because the leader has others there. This is durable after `sync`."""
+        """Remove the entries from `index` on, because they conflict with the leader's. This is durable after `sync`."""
         with self._guard("truncating the log"):
             self._log.truncate_from(index)
 
@@ -292,21 +292,21 @@ class Store:
             self._hard_state.store(state)
 
     def sync(self) -> None:
-        """Make everything durable that was added to the log since the last call."""
+        """Make everything that was added to the log since the last call durable."""
         with self._guard("syncing the log"):
             self._log.sync()
 
     def mark(self) -> None:
-        """Write behind the last entries that they are durable. Call this when there is nothing else to write.
+        """Write a mark after the last entries to record that they are durable. Call this when the log is idle.
 
-        With this mark a later start can tell damaged entries from a write that was never acknowledged. `wal_reading.py`
-        explains how. The mark itself is not synced, so this costs little.
+        With this mark a later start can distinguish damaged entries from a write that was never acknowledged.
+        `wal_reading.py` explains how. The mark itself is not synced, so this costs little.
         """
         with self._guard("marking the log"):
             self._log.mark()
 
     def drop_through(self, index: int) -> None:
-        """Delete the files of the log that hold nothing beyond `index`.
+        """Delete the log segments that hold nothing beyond `index`.
 
         A durable snapshot must cover `index`. Pass the index of the snapshot **before** the newest one. Then the node
         can still start if the newest one gets damaged.
@@ -318,7 +318,7 @@ class Store:
             self._log.drop_through(index)
 
     def install_snapshot(self, info: SnapshotInfo) -> None:
-        """Let the log go on after a snapshot that came from the leader. This is durable on return.
+        """Continue the log after a snapshot that came from the leader. This is durable on return.
 
         The log keeps its entries if it has the last entry that the snapshot covers, with the same term. Otherwise they
         may contradict what the cluster has committed, and all of them are removed (Raft paper, section 7).
@@ -331,22 +331,22 @@ class Store:
             if not self._log.runs.holds(info.index, info.term):
                 self._log.reset(info.index, info.term)
 
-    # --- snapshots: also for other threads than the one that writes the log -----------------------------
+    # --- snapshots: also for threads other than the one that writes the log -----------------------------
     @property
     def latest_snapshot(self) -> SnapshotInfo | None:
-        """The newest durable snapshot, or None. Any thread may ask."""
+        """The newest durable snapshot, or None. Any thread may read it."""
         return self._snapshots.latest
 
     def begin_snapshot(self, index: int, term: int) -> SnapshotWriter:
-        """Begin to write the snapshot that covers the log up to `index`. The hard state must have been stored."""
+        """Start writing the snapshot that covers the log up to `index`. The hard state must have been stored."""
         self._check_ready()
         return SnapshotWriter(self._snapshots, index, term)
 
     def begin_receiving(self, announced: SnapshotInfo) -> SnapshotReceiver:
-        """Begin to receive a snapshot from another node, which has announced it like this.
+        """Start receiving a snapshot from another node, as described by `announced`.
 
-        Raises ValueError if it is too large. The hard state must have been stored before. Otherwise a crash could leave
-        a snapshot without a hard state, and the node would refuse to start.
+        Raises ValueError if it is too large. The hard state must already be stored. Otherwise a crash could leave a
+        snapshot without a hard state, and the node would refuse to start.
         """
         self._check_ready()
         return SnapshotReceiver(self._snapshots, announced)
@@ -357,12 +357,12 @@ class Store:
 
     # --- the rest --------------------------------------------------------------------------------------
     def remove_start_mark(self) -> None:
-        """Remove the mark of `raftstore init`, because this node belongs to a cluster now."""
+        """Remove the marker of `raftstore init`, because this node belongs to a cluster now."""
         with self._guard("removing the mark of raftstore init"):
             remove_mark(self._disk, self.directory)
 
     def mark_replaced(self, text: str) -> None:
-        """Keep every node from starting on this directory, because its cluster has a successor. `text` says which."""
+        """Prevent any node from starting on this directory, because its cluster has a successor, which `text` names."""
         with self._guard("storing that the cluster was replaced"):
             write_replaced_mark(self._disk, self.directory, text)
 
@@ -409,14 +409,14 @@ class Store:
 
     @contextmanager
     def _guard(self, doing: str) -> Iterator[None]:
-        """Refuse everything after a failure, and remember an OSError as the failure."""
+        """Refuse everything after a failure, and record any OSError as the failure."""
         self._check_failure()
         try:
             yield
         except OSError as error:
             remedy = "; make room or replace the disk and start the node again; if it then refuses to start, " + REMEDY
             if error.errno in SHORTAGE:
-                remedy = ""  # the disk works, and the error says already how to get more file descriptors
+                remedy = ""  # the disk works, and the error already says how to get more file descriptors
             elif isinstance(error, PermissionError):
                 remedy = "; give the user who runs the node the right to read and write there"
             self.failure = StorageError(f"{self.directory}: {doing} failed: {error}{remedy}")

@@ -1,10 +1,11 @@
-"""Looks at the format version of every file in a data directory, before the store changes any of them.
+"""Checks the format version of every file in a data directory, before the store changes any of them.
 
-A start repairs and tidies. It writes both copies of the hard state again, removes temporary files, and cuts off the
-torn end of the log. Later the node deletes old snapshots and segments. None of this may happen to a file of another
-release, because only that release knows what the file means. So one such file is enough to refuse the whole directory.
+Startup repairs and cleans up. It rewrites both copies of the hard state, removes temporary files, and truncates the
+torn tail of the log. Later the node deletes old snapshots and segments. None of this may happen to a file from another
+release, because only that release knows what the file means. One such file is therefore enough to reject the whole
+directory.
 
-This reads only the beginning of each file, and leaves damage to the readers that come after it.
+This reads only the start of each file, and leaves damage to the readers that come after it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The types that the files of this folder share: what is stored, what was found at a start, and which limits hold.
+"""The types shared by this package: what is stored, what was found at startup, and which limits apply.
 
 Nothing here knows about files or their formats.
 """
@@ -25,7 +25,7 @@ REMEDY = (
 
 
 class HardState(NamedTuple):
-    """What a node must never forget: the newest term that it knows, and for whom it voted in that term."""
+    """What a node must never forget: the newest term that it knows, and whom it voted for in that term."""
 
     term: int
     voted_for: str | None
@@ -47,9 +47,9 @@ class SnapshotInfo:
 
 
 class StorageAlert(NamedTuple):
-    """Something about the disk that the operator must hear of, although the node goes on.
+    """A disk problem that the operator must know about, although the node keeps running.
 
-    `kind` is one of the constants above. Programs may look for it, so it never changes.
+    `kind` is one of the constants above. Programs may match on it, so it never changes.
     """
 
     kind: str
@@ -62,9 +62,9 @@ class StorageAlert(NamedTuple):
 class StoredState:
     """What a data directory contained when the node started.
 
-    `hard_state` is None if the node has never promised anything to anybody from this directory. `entries` have no gaps.
-    They begin right after the snapshot, or with index 1 if there is none. `store_id` is explained at `Identity`.
-    `has_start_mark` says whether the mark of `raftstore init` is in the directory.
+    `hard_state` is None if the node has never made a promise from this directory. `entries` have no gaps. They start
+    right after the snapshot, or with index 1 if there is none. See `Identity` for `store_id`. `has_start_mark` says
+    whether the marker of `raftstore init` is in the directory.
     """
 
     hard_state: HardState | None
@@ -79,15 +79,15 @@ class StoredState:
 class Limits:
     """The limits of what is stored, in bytes.
 
-    - `segment_bytes` is the size of one file of the log. An entry that does not fit gets a larger file.
+    - `segment_bytes` is the size of one log segment. An entry that does not fit gets a larger file.
     - `record_bytes_max` is the largest entry. It equals the largest message between nodes, not the limit in
       cluster.conf. An entry that is already part of the log must be stored, even if cluster.conf has a smaller limit
-      today.
-    - `group_bytes_max` is how much is written before a sync at the latest.
-    - `snapshot_chunk_bytes_max` is the largest piece of a snapshot.
+      now.
+    - `group_bytes_max` is the most that is written before a sync.
+    - `snapshot_chunk_bytes_max` is the largest chunk of a snapshot.
     - `snapshot_bytes_max` is the largest snapshot that this node accepts from another one.
     - `snapshot_unsynced_bytes_max` is how much of a new snapshot may be unsynced. One sync of everything at the end
-      would delay the syncs of the log. Up to twice as much of a received snapshot waits in memory for the disk.
+      would delay the log's syncs. Up to twice as much of a received snapshot is buffered in memory.
     """
 
     segment_bytes: int = 64 * 1024 * 1024

@@ -1,19 +1,20 @@
 """The write-ahead log: every entry of the Raft log is in these files before the node acknowledges it.
 
-The log is a row of files, the *segments*. Records are collected in memory until `sync` writes all of them as one
-*group* and waits for the disk. So one sync serves everything that waits.
+The log is a sequence of files, the *segments*. Records are collected in memory until `sync` writes all of them as one
+*group* and waits for the disk. One sync thus covers everything that is pending.
 
-After a crash, `wal_reading.py` must tell a write that was interrupted from data that were damaged later. It can do so
+After a crash, `wal_reading.py` must distinguish an interrupted write from data that was damaged later. It can do so
 because of the order in which this file writes:
 
 - A group is written only after the group before it is durable.
 - A segment gets its name only after its header and its full length are durable. Everything in the segments before it is
   durable then, too.
-- Nothing that is durable is ever changed or cut off. If the Raft log loses entries to a new leader, a TRUNCATE record
-  says so. If a snapshot replaces the log, a RESET record does. Disk space comes back when a whole segment is deleted.
+- Nothing that is durable is ever changed or truncated. If the Raft log loses entries to a new leader, a TRUNCATE record
+  is appended. If a snapshot replaces the log, a RESET record is. Disk space is reclaimed when a whole segment is
+  deleted.
 
-The callers decide when to sync, and on which thread. After an OSError they must not use the log any more, because
-nobody knows what is on the disk.
+The callers decide when to sync, and on which thread. After an OSError they must stop using the log, because the state
+on disk is unknown.
 """
 
 from __future__ import annotations
@@ -50,8 +51,8 @@ SEGMENT_ID_BYTES = 16
 class Wal:
     """The log of one node. One thread at a time may use it. Every method may raise OSError.
 
-    `contents` is what `read_log` has found in the directory. If that is nothing, call `begin_segment` next, and
-    otherwise `repair`.
+    `contents` is what `read_log` found in the directory. If it is empty, call `begin_segment` next. Otherwise call
+    `repair`.
     """
 
     def __init__(
@@ -74,16 +75,16 @@ class Wal:
         self._file: File | None = None
         self._pending: list[Record] = []
         self._pending_bytes = 0
-        self._written = (contents.runs.last_index, contents.runs.last_term)  # the last entry without what is pending
+        self._written = (contents.runs.last_index, contents.runs.last_term)  # the last entry, excluding pending ones
 
     # --- recovery ------------------------------------------------------------------------------------
     def repair(self, contents: LogContents) -> list[StorageAlert]:
-        """Remove what was never acknowledged, and make durable what was read. Returns an event for each removal.
+        """Remove what was never acknowledged, and make what was read durable. Returns an event for each removal.
 
-        This process may have read bytes that are only in the kernel's memory, because the process before was killed
-        before its sync or because its sync failed. That can be true of the last group only, since all others were
-        durable before it was written. So the last group is written again and synced before anybody relies on it.
-        Writing the same bytes again cannot harm them.
+        This process may have read bytes that are only in the page cache, because the previous process was killed before
+        its sync or because its sync failed. That can be true of the last group only, since all others were durable
+        before it was written. The last group is therefore rewritten and synced before anything relies on it. Writing
+        the same bytes again cannot harm them.
         """
         events: list[StorageAlert] = []
         for path in contents.unfinished:
@@ -139,7 +140,7 @@ class Wal:
         self.runs.truncate_from(index)
 
     def sync(self) -> None:
-        """Make everything durable that was added: one write and one sync."""
+        """Make everything that was added durable, with one write and one sync."""
         if not self._pending:
             return
         size_bytes = self._segments[-1].header.size_bytes  # the configured size may have changed since
@@ -161,34 +162,34 @@ class Wal:
         self._written = (self.runs.last_index, self.runs.last_term)
 
     def mark(self) -> None:
-        """Write the mark behind the last group, which says that this group is durable.
+        """Write the mark after the last group, which records that the group is durable.
 
-        The mark itself is not synced. It only helps to recognise damage at the next start, and nobody waits for it.
+        The mark itself is not synced. It only helps to detect damage at the next start, and nothing waits for it.
         """
         if not self._tail.marked:
             self._write_mark()
 
     def reset(self, index: int, term: int) -> None:
-        """Remove every entry, and go on after the durable snapshot at (`index`, `term`). This is durable on return."""
+        """Remove every entry, and continue after the durable snapshot at (`index`, `term`). Durable on return."""
         self._pending = []
         self._pending_bytes = 0
         self.begin_segment()
         self.runs = TermRuns(index, term)
         self._add(Record(RecordType.RESET, index, term, b""))
-        self.sync()  # before the old segments go, so that a crash leaves the old log or the new one
+        self.sync()  # before the old segments are deleted, so that a crash leaves the old log or the new one
         while len(self._segments) > 1:
             self._drop_oldest()
 
     def drop_through(self, index: int) -> None:
         """Delete the segments that have nothing beyond `index`.
 
-        A durable snapshot must cover `index`. The segment to which groups are added always stays.
+        A durable snapshot must cover `index`. The active segment is always kept.
         """
         while len(self._segments) > 1 and self._segments[0].index_max <= index:
             self._drop_oldest()
 
     def close(self) -> None:
-        """Sync what is left and the mark behind it, and close the file."""
+        """Sync what is left and the mark after it, and close the file."""
         if self._file is not None:
             self.sync()
             self.mark()
@@ -196,14 +197,14 @@ class Wal:
         self.abandon()
 
     def abandon(self) -> None:
-        """Close the file without writing anything. This is all that may be done after the disk has failed."""
+        """Close the file without writing anything. This is the only call allowed after the disk has failed."""
         if self._file is not None:
             file, self._file = self._file, None
             file.close()
 
     # --- inside --------------------------------------------------------------------------------------
     def _add(self, record: Record) -> None:
-        """Add a record to the next group. If the group would get too large, write and sync what is there first."""
+        """Add a record to the next group. If the group would get too large, sync the pending records first."""
         size = RECORD_HEADER_BYTES + len(record.payload)
         room = min(self._limits.group_bytes_max, self._limits.segment_bytes - HEADER_BYTES - 8 * GROUP_HEADER_BYTES)
         if self._pending and self._pending_bytes + size > room:
@@ -225,8 +226,8 @@ class Wal:
     def begin_segment(self) -> None:
         """Create the next segment. It is durable, with its name, before any group goes into it.
 
-        It gets larger than configured if the waiting group would not fit. That happens after the limits in cluster.conf
-        were lowered, because an entry that is part of the log must be stored in any case.
+        It is made larger than configured if the pending group would not fit. That happens after the limits in
+        cluster.conf were lowered, because an entry that is part of the log must be stored in any case.
         """
         before = self._segments[-1].header if self._segments else None
         last_index, last_term = self._written
@@ -255,7 +256,7 @@ class Wal:
         self._tail = Tail(next_seq=self._tail.next_seq)
 
     def _drop_oldest(self) -> None:
-        """Delete the oldest segment, durably, so that a crash between two deletions leaves no gap in the row."""
+        """Delete the oldest segment, durably, so that a crash between two deletions leaves no gap in the sequence."""
         self._disk.unlink(self._segments.pop(0).path)
         self._disk.sync_dir(self._directory)
         self.runs.forget_through(self._segments[0].header.last_index)

@@ -1,15 +1,15 @@
-"""The bytes of the write-ahead log, and the terms of its entries. This file knows no disk and decides nothing.
+"""The bytes of the write-ahead log, and the terms of its entries. This module does no I/O and makes no decisions.
 
-    segment   header of 4096 bytes, then one group behind the other, then zeros to the end of the file
+    segment   header of 4096 bytes, then one group after another, then zeros to the end of the file
     group     magic, checksum, length of its records, number of records, number of the group | records | zeros
     record    length of the payload, checksum, type, index, term | payload
 
-Integers are little-endian, and the zeros fill a group up to a multiple of 8 bytes. One sync makes one group durable. A
-group without records is the *mark*. It stands behind the last group, says that everything before it is durable, and is
+Integers are little-endian, and zeros pad a group to a multiple of 8 bytes. One sync makes one group durable. A group
+without records is the *mark*. It follows the last group, records that everything before it is durable, and is
 overwritten by the next group.
 
 A valid group must be valid in one place only. Otherwise old bytes that were never cleaned up, or a payload that
-contains a copy of a group, could be mistaken for a part of the log. Therefore the checksum of a group also covers the
+contains a copy of a group, could be mistaken for a part of the log. The checksum of a group therefore also covers the
 random id of its segment and its own offset, and the checksum of a record also covers that of its group.
 """
 
@@ -30,7 +30,7 @@ GROUP_MAGIC = b"\xa7WG1"
 ALIGNMENT = 8
 
 _SEGMENT = struct.Struct("<8sIIQ16s16s16s16sQQQQ")
-_SEGMENT_BODY_OFFSET = 12  # the checksum covers the bytes from here on, behind the magic and the checksum itself
+_SEGMENT_BODY_OFFSET = 12  # the checksum covers the bytes from here on, after the magic and the checksum itself
 _GROUP = struct.Struct("<4sIIIQ")
 _GROUP_BODY = struct.Struct("<IIQ")
 _RECORD = struct.Struct("<IIBQQ")
@@ -41,15 +41,15 @@ RECORD_HEADER_BYTES = _RECORD.size
 
 
 class RecordType(IntEnum):
-    """What a record means. The numbers are part of the format, so never use one for something else."""
+    """What a record means. The numbers are part of the format, so never reuse one."""
 
     ENTRY = 1  # the log has this entry at `at`
     TRUNCATE = 2  # the entries from `at` on were removed, because a new leader has others (Raft paper, section 5.3)
-    RESET = 3  # all entries were removed, and the log goes on after the snapshot at (`at`, `term`)
+    RESET = 3  # all entries were removed, and the log continues after the snapshot at (`at`, `term`)
 
 
 class Record(NamedTuple):
-    """One record. `type` is the number of a RecordType, and `at` is the index that it is about."""
+    """One record. `type` is the number of a RecordType, and `at` is the index that it refers to."""
 
     type: int
     at: int
@@ -58,11 +58,11 @@ class Record(NamedTuple):
 
 
 class SegmentHeader(NamedTuple):
-    """Says to which cluster and node a segment belongs, and after which segment it comes.
+    """Identifies the cluster and node that a segment belongs to, and the segment that precedes it.
 
     `cluster` and `node` are digests of the names. `previous_id` is the `segment_id` of the segment before.
-    `last_index`, `last_term` and `group_seq` describe the log when the segment was begun. They are the last entry, its
-    term and the number of the last group, and 0 in a new log. The file has `size_bytes` from its first moment on, so a
+    `last_index`, `last_term` and `group_seq` describe the log when the segment was created. They are the last entry,
+    its term and the number of the last group, and 0 in a new log. The file is preallocated to `size_bytes`, so a
     shorter file has lost something.
     """
 
@@ -88,12 +88,12 @@ class Group(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The offset at which the next group begins."""
+        """The offset at which the next group starts."""
         return aligned(self.offset + GROUP_HEADER_BYTES + self.body_bytes)
 
 
 def digest16(name: str) -> bytes:
-    """Return 16 bytes that stand for a name."""
+    """Return a 16-byte digest of a name."""
     return sha256(name.encode("utf-8")).digest()[:16]
 
 
@@ -113,7 +113,7 @@ def segment_version(data: bytes) -> int | None:
     """Return the format version of a segment from its first bytes, or None if its header is damaged.
 
     Every version must keep the magic, the checksum and the version in their places, and let the checksum cover the same
-    bytes. Otherwise this release would take its segments for damaged ones.
+    bytes. Otherwise this release would mistake its segments for damaged ones.
     """
     if len(data) < _SEGMENT.size:
         return None
@@ -195,7 +195,7 @@ def find_group(data: bytes, start: int, segment_id: bytes, end: int | None = Non
 
 
 def content_end(data: bytes) -> int:
-    """Return the offset behind the last byte that is not zero."""
+    """Return the offset after the last nonzero byte."""
     end = len(data)
     while end > 0:  # compares whole blocks, because a segment may end in many megabytes of zeros
         start = max(0, end - len(_ZEROS))
@@ -212,10 +212,10 @@ def _group_crc(body_bytes: int, records: int, seq: int, offset: int, segment_id:
 
 
 class TermRuns:
-    """Knows the terms of the entries from `base_index + 1` to `last_index`, in a few numbers.
+    """Tracks the terms of the entries from `base_index + 1` to `last_index`, run-length encoded.
 
-    Terms never go down along a log, so a log is a short row of runs: many entries of term 1, then many of term 2, and
-    so on. It is enough to remember where each run begins. The log uses this to check what is appended to it, and to
+    Terms never decrease along a log, so a log is a short sequence of runs: many entries of term 1, then many of term 2,
+    and so on. It is enough to remember where each run starts. The log uses this to check what is appended to it, and to
     find out whether a snapshot belongs to it, without keeping the entries in memory.
 
     The base is the entry before the first one that the log still has. Its term is known in most cases, but not always.
@@ -244,7 +244,8 @@ class TermRuns:
     def holds(self, index: int, term: int) -> bool:
         """Return whether the log has this entry, with this term.
 
-        The base counts as well, if its term is not known. The log was cut there because a snapshot covered that entry.
+        The base counts as well, if its term is not known. The log was compacted there because a snapshot covered that
+        entry.
         """
         return self.at(index) == term or (index == self.base_index and self.base_term is None)
 
@@ -283,12 +284,12 @@ class TermRuns:
     def forget_through(self, index: int) -> None:
         """Forget the entries up to `index`, which becomes the base.
 
-        Does nothing if the base is there already or beyond it.
+        Does nothing if the base is already at or beyond `index`.
         """
         index = min(index, self.last_index)
         if index <= self.base_index:
             return
-        self.base_term = self.at(index)  # This needs the former base.
+        self.base_term = self.at(index)  # This needs the previous base.
         self.base_index = index
         keep = bisect_right(self._firsts, index + 1) - 1 if index < self.last_index else len(self._firsts)
         del self._firsts[:keep], self._terms[:keep]

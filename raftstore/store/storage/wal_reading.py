@@ -1,35 +1,35 @@
-"""Reads the write-ahead log when a node starts, and decides which of its bytes count.
+"""Reads the write-ahead log when a node starts, and decides which of its bytes are valid.
 
-A crash may leave a half-written group of records at the end of the log. Nobody was told that it is durable, so the node
-may cut it off. Damage anywhere else may concern an entry that was acknowledged, and then the node must refuse to start.
-This file tells the two cases apart. It only reads, and `wal.py` makes the repairs.
+A crash may leave a half-written group of records at the end of the log. It was never reported as durable, so the node
+may truncate it. Damage anywhere else may affect an entry that was acknowledged, and then the node must refuse to start.
+This module distinguishes the two cases. It only reads, and `wal.py` makes the repairs.
 
 That is possible because the log is written in a strict order. A group is written only after all groups before it are
-durable. A segment (one file of the log) is begun only after all groups in the segments before it are durable, and it
-gets its name only when its own header and its full length are. So at any moment **at most the last group is not
-durable**, and it is not acknowledged either.
+durable. A segment (one file of the log) is created only after all groups in the segments before it are durable, and it
+gets its name only when its own header and its full length are. At any moment, therefore, **at most the last group is
+not durable**, and it is not acknowledged either.
 
-When no new group comes for a moment, the worker writes a *mark* behind the last one. It says that everything before it
-is durable. The next group overwrites it.
+When no new group arrives for a moment, the worker writes a *mark* after the last one. It records that everything before
+it is durable. The next group overwrites it.
 
 Now suppose that at some offset X there is no intact group where one should be.
 
-1. **Something valid follows**: a mark or the header of a group behind X, or another segment. It was written after X had
+1. **Something valid follows**: a mark or the header of a group after X, or another segment. It was written after X had
    become durable, so what is at X has changed since. The node refuses to start. It also refuses a segment that has no
    valid header or that is shorter than its header says, because both were durable before the segment got its name.
 2. **Nothing valid follows.** Then the group at X was being written when the machine stopped. Its sync had not returned,
-   or had returned just before, because otherwise the mark or the next group would follow. The node cuts the group off.
+   or had returned just before, because otherwise the mark or the next group would follow. The node truncates the group.
 
 An interrupted write never looks like case 1. A crash may leave any part of its bytes, in any order, but one group has
 only one header, and that is at X itself. Old or copied bytes do not count as a header, because its checksum covers the
 segment's random id and the offset.
 
-One gap remains. The last acknowledged group may be damaged while the mark behind it is not on the disk. This looks like
+One gap remains. The last acknowledged group may be damaged while the mark after it is not on the disk. This looks like
 case 2, so the group is lost. It takes a crash and damage together, soon after the group was written: the kernel writes
-the mark to the disk by itself after a while, and a node that stops in good order syncs it.
+the mark back after a while, and a graceful shutdown syncs it.
 
-All this relies on two properties of the disk. What a sync has confirmed stays, and a write changes no bytes but its
-own.
+All this relies on two properties of the disk. Whatever a sync has confirmed persists, and a write changes no bytes but
+its own.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ from raftstore.store.storage.wal_format import (
 from raftstore.system.disk import Disk
 
 SEGMENT_SUFFIX = ".wal"
-UNFINISHED_SUFFIX = ".wal.new"  # the name of a segment ends like this until its header and length are durable
+UNFINISHED_SUFFIX = ".wal.new"  # a segment has this suffix until its header and length are durable
 
 
 class Owner(NamedTuple):
@@ -84,8 +84,8 @@ class Tail:
     """The end of the last segment.
 
     The next group goes to `offset`. There may be bytes of an interrupted write from `offset` to `dirty_end`.
-    `last_group` is where the last intact group begins, or None if the segment has none. `marked` says whether the mark
-    stands at `offset`.
+    `last_group` is where the last intact group starts, or None if the segment has none. `marked` says whether the mark
+    is at `offset`.
     """
 
     offset: int = HEADER_BYTES
@@ -97,7 +97,7 @@ class Tail:
 
 @dataclass(slots=True)
 class LogContents:
-    """Everything that is in the directory of a log. `unfinished` are segments that were being created."""
+    """Everything in a log's directory. `unfinished` lists the segments that were being created."""
 
     runs: TermRuns
     segments: list[Segment] = field(default_factory=list)
@@ -122,19 +122,19 @@ def list_unfinished(disk: Disk, directory: str) -> list[str]:
 
 
 def corrupt(path: str, offset: int, problem: str) -> CorruptionError:
-    """Return the error with which a node refuses to start. It names the file, the place, the problem and what to do."""
+    """Return the error with which a node refuses to start. It names the file, offset, problem and remedy."""
     return CorruptionError(f"{path}: offset {offset}: {problem}; {REMEDY}")
 
 
 def check_segment_format(path: str, data: bytes) -> None:
-    """Raise FormatError if the segment that begins with `data` has an intact header of another format version."""
+    """Raise FormatError if the segment that starts with `data` has an intact header of another format version."""
     version = segment_version(data)
     if version is not None and version != FORMAT_VERSION:
         raise other_format(path, "the segment", version, FORMAT_VERSION)
 
 
 def check_unfinished(disk: Disk, path: str) -> None:
-    """Raise StorageError unless the file is what an interrupted creation of a segment leaves, so that it may go."""
+    """Raise StorageError unless the file is the leftover of an interrupted segment creation, and so safe to delete."""
     data = read_file(disk, path)
     check_segment_format(path, data)
     if content_end(data) > HEADER_BYTES:
@@ -177,7 +177,7 @@ def read_file(disk: Disk, path: str) -> bytes:
 
 
 def _add_segment(contents: LogContents, path: str, header: SegmentHeader) -> None:
-    """Add a segment to `contents`. Raise CorruptionError if it does not begin where the one before it ends."""
+    """Add a segment to `contents`. Raise CorruptionError if it does not start where the previous one ends."""
     if not contents.segments:
         contents.runs = TermRuns(header.last_index, header.last_term or (None if header.last_index else 0))
         contents.tail.next_seq = header.group_seq + 1
@@ -207,7 +207,7 @@ def _check_before_unfinished(contents: LogContents) -> None:
 
 
 def _read_segment(contents: LogContents, data: bytes, keep_after: int) -> None:
-    """Read the groups of the last segment in `contents` up to the first that is not intact, and judge what follows."""
+    """Read the groups of the last segment in `contents` up to the first that is not intact, and check what follows."""
     segment = contents.segments[-1]
     tail = contents.tail
     segment_id = segment.header.segment_id
@@ -237,7 +237,7 @@ def _read_segment(contents: LogContents, data: bytes, keep_after: int) -> None:
 
 
 def _apply(contents: LogContents, segment: Segment, group: Group, record: Record, keep_after: int) -> None:
-    """Change the contents read so far as one record says."""
+    """Apply one record to the contents read so far."""
     runs = contents.runs
     entries = contents.entries
     index = record.at

@@ -1,17 +1,17 @@
 """Writes to the disk on other threads, so that the node's event loop never waits for it.
 
-The event loop submits jobs and gets a number for each. The thread `raftstore-log` takes all jobs that wait, performs
-them in their order and syncs the log once. Then it reports the number of the last one. While it syncs, the next jobs
-gather, so a busy node needs few syncs.
+The event loop submits jobs and gets a number for each. The thread `raftstore-log` takes all queued jobs, performs them
+in order and syncs the log once. Then it reports the number of the last one. While it syncs, the next jobs accumulate,
+so a busy node needs few syncs.
 
 **Durable before visible** relies on this file. A number is reported only after the sync that covers its job. The node
-sends a vote or an acknowledgement only after it has heard that number.
+sends a vote or an acknowledgement only after that number has been reported.
 
 The thread `raftstore-snapshots` writes and checks snapshots, so that no job for the log waits behind one. It works in
-small steps with pauses between them, because all threads share one Python interpreter.
+small steps with pauses between them, because all threads share the GIL.
 
-The node decides what a failure means. It stops if the disk has failed, and refuses new operations (OVERLOADED) if too
-much waits for the disk.
+The node decides what a failure means. It stops if the disk has failed, and refuses new operations (OVERLOADED) if the
+disk backlog is too large.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ Job = Callable[[Store], object]
 Steps = Iterator[None]
 Post = Callable[[Callable[[], None]], object]
 
-BACKLOG_BYTES_MAX = 64 * 1024 * 1024  # When more waits for the disk, the node takes no entries and says OVERLOADED.
+BACKLOG_BYTES_MAX = 64 * 1024 * 1024  # With a larger backlog, the node accepts no entries and returns OVERLOADED.
 JOB_BYTES = 64  # how much a job without payload counts in the backlog
-ASIDE_JOBS_MAX = 16  # So many snapshot jobs may wait. With more, the node stops.
-# After a sync the event loop has answers to send. The mark (see wal_reading.py) waits for so long without a new job, so
-# that writing it takes no time away from the event loop.
+ASIDE_JOBS_MAX = 16  # This many snapshot jobs may be queued. With more, the node stops.
+# After a sync, the event loop has responses to send. The mark (see wal_reading.py) is written only after this long
+# without a new job, so that it takes no time away from the event loop.
 MARK_AFTER_S = 0.01
 CLOSE_MAX_S = 10.0  # how long closing a worker waits for the disk
-SNAPSHOT_PAUSE_S = 0.0005  # between two steps of a snapshot, so that other threads get the interpreter
+SNAPSHOT_PAUSE_S = 0.0005  # between two steps of a snapshot, so that other threads get the GIL
 
 
 class BaseStorageWorker(ABC):
@@ -52,8 +52,8 @@ class BaseStorageWorker(ABC):
     called on that thread:
 
     - `post(f)` makes the event loop call `f()` soon. It keeps the order of its calls.
-    - `on_durable(number)` says that every job up to that number is durable.
-    - `on_failure(error)` says that nothing more will become durable. It is called once at most.
+    - `on_durable(number)` reports that every job up to that number is durable.
+    - `on_failure(error)` reports that nothing more will become durable. It is called at most once.
     - `on_space(free_bytes)` answers `check_space`.
     """
 
@@ -75,7 +75,7 @@ class BaseStorageWorker(ABC):
         self._aside_jobs = 0
         self.backlog_bytes_max = BACKLOG_BYTES_MAX
         self.backlog_bytes = 0
-        self._overshoot_bytes = 0  # by how much the job that filled the backlog has exceeded `backlog_bytes_max`
+        self._overshoot_bytes = 0  # how far the job that filled the backlog exceeded `backlog_bytes_max`
         self.submitted = 0
         self.durable = 0
         self.failure: Exception | None = None
@@ -83,16 +83,16 @@ class BaseStorageWorker(ABC):
     # --- jobs ----------------------------------------------------------------------------------------
     @property
     def is_full(self) -> bool:
-        """Whether `backlog_bytes_max` or more wait for the disk, so that the node should refuse new operations."""
+        """Whether the backlog has reached `backlog_bytes_max`, in which case the node should refuse new operations."""
         return self.backlog_bytes >= self.backlog_bytes_max
 
     def submit(self, job: Job, size_bytes: int = JOB_BYTES) -> int:
-        """Queue a job and return its number. `on_durable` tells when it is durable.
+        """Queue a job and return its number. `on_durable` reports when it is durable.
 
-        The node refuses new operations when `is_full` says so. The job that fills the backlog is always taken, because
-        its entries were accepted while there was room. After it, there is room for another `backlog_bytes_max` of what
-        the node cannot refuse any more. Beyond that, something ignores `is_full`, and a StorageError stops the node
-        before its memory runs out. That error is also raised after a failure.
+        The node refuses new operations when `is_full` is true. The job that fills the backlog is always accepted,
+        because its entries were accepted while there was room. After it, there is room for another `backlog_bytes_max`
+        of work that the node can no longer refuse. Beyond that, something is ignoring `is_full`, and a StorageError
+        stops the node before its memory runs out. That error is also raised after a failure.
         """
         if self.failure is not None:
             raise StorageError(f"storage has failed: {self.failure}") from self.failure
@@ -112,7 +112,7 @@ class BaseStorageWorker(ABC):
         return self.submit(lambda store: store.append(entries), size_bytes)
 
     def check_space(self) -> None:
-        """Ask how much space is free on the disk. `on_space` gets the answer. Until then, another call does nothing."""
+        """Ask how much space is free on the disk. `on_space` gets the answer. Until then, further calls do nothing."""
         if self._asking_space:
             return
         self._asking_space = True
@@ -125,7 +125,7 @@ class BaseStorageWorker(ABC):
         """Write a snapshot on the other thread, which also iterates over `chunks`.
 
         `done` is called on the event loop's thread. It gets the snapshot, or a StorageError if there is none because
-        the disk was too full or `chunks` raised that error. The node can go on without the snapshot.
+        the disk was too full or `chunks` raised that error. The node can continue without the snapshot.
         """
 
         def steps() -> Steps:
@@ -135,19 +135,19 @@ class BaseStorageWorker(ABC):
                     writer.write(chunk)
                     yield
                 self._post(partial(done, writer.commit()))
-            except BaseException:  # also GeneratorExit, when the worker is closed before the snapshot is complete
+            except BaseException:  # includes GeneratorExit, if the worker is closed before the snapshot is done
                 writer.abort()
                 raise
 
         self._aside(self._may_fail(steps(), (StorageError,), done))
 
     def store_received(self, receiver: SnapshotReceiver) -> None:
-        """Store on the other thread what a receiver has taken. Call this when its `wants_storing` is true."""
-        receiver.is_storing = True  # so that a disk that hangs has one such job and not one for each piece that comes
+        """Store a receiver's pending pieces on the other thread. Call this when its `wants_storing` is true."""
+        receiver.is_storing = True  # so that a stalled disk queues one such job, and not one for each piece
         self._aside(_once(receiver.store))
 
     def abort_receiving(self, receiver: SnapshotReceiver) -> None:
-        """Remove on the other thread what a receiver has stored, because the node receives another snapshot instead."""
+        """Remove a receiver's stored data on the other thread, because the node is receiving a different snapshot."""
         self._aside(_once(receiver.abort))
 
     def finish_receiving(
@@ -159,8 +159,8 @@ class BaseStorageWorker(ABC):
         """Check a received snapshot on the other thread, load it and make it one of this node's snapshots.
 
         `load` runs on the other thread and gets the chunks. If it raises ValueError or StorageError, the snapshot is
-        thrown away and `done` gets the error. `done` is called on the event loop's thread. It gets None if the bytes
-        were not the announced snapshot or if the disk failed.
+        discarded and `done` gets the error. `done` is called on the event loop's thread. It gets None if the bytes were
+        not the announced snapshot or if the disk failed.
         """
         steps = _once(lambda: self._post(partial(done, receiver.finish(load))))
         self._aside(self._may_fail(steps, (StorageError, ValueError), done))
@@ -174,7 +174,7 @@ class BaseStorageWorker(ABC):
     def _counted(self, steps: Steps) -> Steps:
         try:
             yield from steps
-        except Exception as error:  # either the code that makes the chunks has a bug, or the disk has failed for good
+        except Exception as error:  # either the code that produces the chunks has a bug, or the disk has failed
             self._post(partial(self._fail, error))
         self._post(self._count_aside)
 
@@ -184,7 +184,7 @@ class BaseStorageWorker(ABC):
     def _may_fail(self, steps: Steps, errors: tuple[type[Exception], ...], done: Callable[[Exception], None]) -> Steps:
         """Run the steps. If they raise one of `errors`, pass it to `done`.
 
-        The node goes on after such an error, unless the disk has failed for good.
+        The node keeps running after such an error, unless the disk has failed permanently.
         """
         try:
             yield from steps
@@ -232,13 +232,13 @@ class BaseStorageWorker(ABC):
     # --- how jobs get to the other threads. The simulator has its own way ---------------------------------
     @abstractmethod
     def start(self) -> None:
-        """Begin to work on jobs."""
+        """Start working on jobs."""
 
     @abstractmethod
     def close(self) -> bool:
         """Perform what is queued for the log and stop. Return False if the disk hangs.
 
-        Then a write is still under way, so the caller must not close the store.
+        In that case a write is still in progress, so the caller must not close the store.
         """
 
     @abstractmethod
@@ -275,9 +275,9 @@ class StorageWorker(BaseStorageWorker):
             thread.start()
 
     def close(self) -> bool:
-        """Perform what is queued for the log, give up unfinished snapshots and end the threads.
+        """Perform what is queued for the log, abort unfinished snapshots and stop the threads.
 
-        Blocks for up to CLOSE_MAX_S. Returns False if a thread still waits for the disk then.
+        Blocks for up to CLOSE_MAX_S. Returns False if a thread is still waiting for the disk after that.
         """
         self._closing.set()
         self._jobs.put(None)
@@ -294,7 +294,7 @@ class StorageWorker(BaseStorageWorker):
         self._asides.put(steps)
 
     def _run(self, work: Callable[[], None]) -> None:
-        """Do this work. If no file descriptor is left, it waits for one, until the worker is closed."""
+        """Run `work`. If the process is out of file descriptors, it waits for one until the worker is closed."""
         with RESERVE.waiting_while(lambda: not self._closing.is_set()):
             work()
 
@@ -304,7 +304,7 @@ class StorageWorker(BaseStorageWorker):
         is_marked = True
         while is_open:
             group = []
-            try:  # take the first job when it comes, and then all that wait already
+            try:  # wait for the first job, and then take all that are already queued
                 item = jobs.get() if is_marked else jobs.get(timeout=MARK_AFTER_S)
                 while item is not None:
                     group.append(item)
@@ -313,7 +313,7 @@ class StorageWorker(BaseStorageWorker):
             except Empty:
                 pass
             if not (self._perform(group) if group else self._mark()):
-                return  # after a failure nothing may be written any more
+                return  # nothing may be written after a failure
             is_marked = not group
 
     def _do_steps(self) -> None:

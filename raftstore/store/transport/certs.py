@@ -1,17 +1,16 @@
-"""Makes the certificates of a cluster, for `raftstore init`, `raftstore cert` and tests.
+"""Creates the certificates of a cluster, for `raftstore init`, `raftstore cert` and tests.
 
-Each cluster has a private certificate authority (CA), which signs all certificates. It may be one that the user has
-made with other tools. A certificate says in one URI what it is for:
+Each cluster has a private certificate authority (CA), which signs all certificates. It may be one that the user created
+with other tools. A single URI in each certificate states its purpose:
 
 - `raftstore://CLUSTER/NODE` is for a node.
 - `raftstore-client://CLUSTER/NAME/ROLE` is for a person or a program that uses the HTTP API. The role says what it may
   do there, see ROLES. Without a role it may only read, unless the cluster is converted
   (`raftstore/store/converted.py`).
-- `raftstore-client://CLUSTER/NAME/gateway/NODE` is for a program that steers the sessions of one node.
+- `raftstore-client://CLUSTER/NAME/gateway/NODE` is for a program that manages the sessions of one node.
 
-The forms differ, so nobody can pretend to be a node with a certificate for the API. A name has no "/", so nobody gets a
-role through a name. `tls.py` reads the URIs.
-Private keys are written so that only their owner can read them.
+The forms differ, so an API certificate cannot be used to impersonate a node. A name has no "/", so a role cannot be
+smuggled in through a name. `tls.py` reads the URIs. Private keys are written so that only their owner can read them.
 """
 
 from __future__ import annotations
@@ -41,8 +40,8 @@ from raftstore.system.text_files import expanded
 
 CA_LIFE = timedelta(days=3_650)
 LEAF_LIFE = timedelta(days=730)
-BACKDATE = timedelta(days=2)  # New certificates are valid from the past on, for nodes whose clock is a day behind.
-ROLES = READ, GATEWAY, OPERATOR = ("read", "gateway", "operator")  # Each may do what the ones before it may.
+BACKDATE = timedelta(days=2)  # New certificates are backdated, for nodes whose clock is a day behind.
+ROLES = READ, GATEWAY, OPERATOR = ("read", "gateway", "operator")  # Each includes the permissions of those before it.
 NODE_URI = re.compile(r"raftstore://([A-Za-z0-9._-]{1,64})/([a-z0-9-]{1,32})\Z")
 CLIENT_URI = re.compile(
     r"raftstore-client://([A-Za-z0-9._-]{1,64})/([A-Za-z0-9._@-]{1,64})(?:/(read|operator)|/gateway/([a-z0-9-]{1,32}))?\Z"
@@ -65,7 +64,7 @@ def client_uri(cluster: str, name: str, role: str, node_id: str | None = None) -
 
 
 def read_revoked(ca_path: str | Path) -> dict[str, float]:
-    """Return whose certificates are revoked. Those count no more that began to be valid before the time of their name.
+    """Return the revoked names, each with a time. A certificate whose `notBefore` is earlier than that is refused.
 
     `revocations.py` describes the list. Raises TransportError if it cannot be read.
     """
@@ -73,14 +72,14 @@ def read_revoked(ca_path: str | Path) -> dict[str, float]:
 
 
 def add_revoked(ca_path: str | Path, names: Iterable[str], now: datetime) -> None:
-    """Add a line for each of these names to the list. Nobody can see a half-written file."""
+    """Add a line for each of these names to the list. The file is replaced atomically."""
     lines = [f"{name} {now:%Y-%m-%dT%H:%M:%SZ}" for name in names]
     _write(revoked_path(ca_path).resolve(), with_lines(ca_path, lines), 0o644)
 
 
 @dataclass(frozen=True, slots=True)
 class Issued:
-    """A certificate and its private key, both in PEM. A CA also knows what is revoked, see `read_revoked`."""
+    """A certificate and its private key, both in PEM. A CA also carries its revocations (see `read_revoked`)."""
 
     cert_pem: bytes
     key_pem: bytes = field(repr=False)
@@ -89,8 +88,8 @@ class Issued:
     def write(self, cert_path: str | Path, key_path: str | Path, *, overwrite: bool = False) -> None:
         """Write both files. Raises FileExistsError if one exists, unless `overwrite` is set.
 
-        Nobody can see a half-written file. But a running node may read one file before the other one is replaced. Then
-        it logs that the two do not match, keeps the former ones, and reads both again for its next connection.
+        Each file is replaced atomically, but a running node may read one of them before the other is replaced. It then
+        logs that the two do not match, keeps the previous pair, and reads both again for its next connection.
         """
         cert_path = expanded(cert_path)
         key_path = expanded(key_path)
@@ -108,7 +107,8 @@ class Issued:
     def read(cls, cert_path: str | Path, key_path: str | Path) -> Issued:
         """Read a certificate and its key, usually those of the CA. Raises TransportError if they cannot be used.
 
-        The file may have several certificates. That of the key becomes the first, and of several the latest.
+        The file may hold several certificates. The one that matches the key is put first, and if several match, the one
+        that expires last.
         """
         certificates = certificates_in(cert_path)
         block = key_block_in(key_path, cert_path)
@@ -121,20 +121,20 @@ class Issued:
 
     @property
     def certificates(self) -> list[x509.Certificate]:
-        """The certificate of the key, and then the others of its file."""
+        """The certificate that matches the key, followed by the others in its file."""
         return x509.load_pem_x509_certificates(self.cert_pem)
 
 
 class _Issuer(NamedTuple):
-    """Who signs a new certificate."""
+    """The signer of a new certificate."""
 
     name: x509.Name
     key: SigningKey
     cert: x509.Certificate | None = None  # None for a new CA, which signs itself
-    intermediates: Sequence[x509.Certificate] = ()  # The holder shows them to those who know only the root.
+    intermediates: Sequence[x509.Certificate] = ()  # The holder presents them to peers that trust only the root.
 
     def identifier(self) -> x509.AuthorityKeyIdentifier:
-        """OpenSSL finds the issuer by what its certificate says, and other tools derive that in other ways."""
+        """Prefer the key id in the CA's certificate: OpenSSL matches on it, and other tools derive it differently."""
         stated = None if self.cert is None else extension_of(self.cert, x509.SubjectKeyIdentifier)
         if stated is None:
             return x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
@@ -142,17 +142,17 @@ class _Issuer(NamedTuple):
 
 
 def create_ca(cluster: str, *, now: datetime | None = None) -> Issued:
-    """Make a new CA for a cluster. It can sign certificates of nodes and users, but no further CAs."""
+    """Create a new CA for a cluster. It can sign certificates of nodes and users, but no further CAs."""
     return _issue(None, cluster + _CA_NAME_END, CA_LIFE, now)
 
 
 def has_name_of_our_ca(cert: x509.Certificate) -> bool:
-    """Return whether the certificate is named as those of `create_ca` are. One of the user's own authority is not."""
+    """Return whether the certificate is named like those from `create_ca`. A user's own CA is not."""
     return is_root(cert) and cert.subject.rfc4514_string().endswith(_CA_NAME_END)
 
 
 def write_certificates(path: Path, certificates: Iterable[x509.Certificate]) -> None:
-    """Replace a file of certificates. Nobody can see a half-written one."""
+    """Replace a file of certificates atomically."""
     _write(path, pem_of(certificates), 0o644)
 
 
@@ -164,7 +164,7 @@ def issue_node(
     *,
     now: datetime | None = None,
 ) -> Issued:
-    """Make the certificate of a node.
+    """Issue a node's certificate.
 
     `hosts` are its host names and addresses. raftstore itself does not look at them, but other clients of the HTTP API
     do, for example curl.
@@ -176,9 +176,9 @@ def issue_node(
 
 
 def issue_client(ca: Issued, cluster: str, name: str, role: str, node_id: str | None = None) -> Issued:
-    """Make a certificate for a person or a program that uses the HTTP API over TCP. Other nodes do not accept it.
+    """Issue a certificate for a person or a program that uses the HTTP API over TCP. Other nodes do not accept it.
 
-    The role GATEWAY needs the id of the node whose sessions the holder may steer.
+    The role GATEWAY needs the id of the node whose sessions the holder may manage.
     """
     uri = x509.UniformResourceIdentifier(client_uri(cluster, name, role, node_id))
     return _leaf(ca, name, [uri], (ExtendedKeyUsageOID.CLIENT_AUTH,))
@@ -225,7 +225,7 @@ def _issue(
     *extensions: x509.ExtensionType,
     not_before: float = 0,
 ) -> Issued:
-    """Make a certificate with a new key. Without a CA it signs itself, and is a CA."""
+    """Issue a certificate with a new key. Without a CA, the result is a self-signed CA certificate."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, subject[:_COMMON_NAME_MAX])])
     issuer = ca or _Issuer(name, key)
@@ -271,5 +271,5 @@ def _host_name(host: str) -> x509.GeneralName:
 
 
 def _write(path: Path, data: bytes, mode: int) -> None:
-    """Replace a file in one step. These are files of whoever types the command, so their umask applies."""
+    """Replace a file atomically. These files belong to the user who runs the command, so their umask applies."""
     write_atomically(path, data, mode, apply_umask=True, sync_directory=False)

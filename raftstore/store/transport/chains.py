@@ -1,6 +1,7 @@
-"""Finds out which authority vouches for a certificate, directly or through intermediate authorities.
+"""Finds the CA that issued a certificate, directly or through intermediate CAs.
 
-In a connection OpenSSL decides that. This is for messages, and for signed heads, whose certificates may have expired.
+For connections, OpenSSL does this. This module is for messages, and for signed heads, whose certificates may have
+expired.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import TypeVar
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
-INTERMEDIATES_MAX = 8  # Further CAs behind a certificate do not count, so it may be refused as not signed.
+INTERMEDIATES_MAX = 8  # Further CAs after a certificate are ignored, so it may be rejected as not signed.
 
 _Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
@@ -19,7 +20,8 @@ _Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 def chain_to(authorities: Sequence[x509.Certificate], shown: Sequence[x509.Certificate]) -> list[x509.Certificate]:
     """Return the chain from the first certificate of `shown` to one of `authorities`. It is empty if there is none.
 
-    The others of `shown` may be links of it, in any order. Only those count that may sign certificates.
+    The other certificates in `shown` may be links in the chain, in any order. Only those that may sign certificates are
+    considered.
     """
     chain = [shown[0]]
     intermediates = list(shown[1 : 1 + INTERMEDIATES_MAX])
@@ -34,7 +36,7 @@ def chain_to(authorities: Sequence[x509.Certificate], shown: Sequence[x509.Certi
 
 
 def may_sign(cert: x509.Certificate, intermediates_below: int = 0) -> bool:
-    """Return whether the extensions of the certificate say that it is an authority."""
+    """Return whether the certificate's extensions mark it as a CA."""
     constraints = extension_of(cert, x509.BasicConstraints)
     usage = extension_of(cert, x509.KeyUsage)
     if constraints is None or not constraints.ca or (usage is not None and not usage.key_cert_sign):
@@ -52,7 +54,7 @@ def has_signed(ca: x509.Certificate, cert: x509.Certificate) -> bool:
 
 
 def is_root(cert: x509.Certificate) -> bool:
-    """Return whether the certificate is its own issuer. Old roots have signatures that nobody verifies any more."""
+    """Return whether the certificate is its own issuer. Old roots have signatures that can no longer be verified."""
     try:
         return cert.subject == cert.issuer
     except (ValueError, TypeError):
@@ -68,6 +70,6 @@ def extension_of(cert: x509.Certificate, kind: type[_Extension]) -> _Extension |
 
 
 def _issuer_of(cert: x509.Certificate, candidates: Sequence[x509.Certificate]) -> x509.Certificate | None:
-    """An authority may have been renewed with the same key. Then the certificate that lasts longest counts."""
+    """Return the issuer. A CA may have been renewed with the same key, so the one that expires last wins."""
     issuers = [ca for ca in candidates if has_signed(ca, cert)]
     return max(issuers, key=lambda ca: ca.not_valid_after_utc, default=None)

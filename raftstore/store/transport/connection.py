@@ -1,11 +1,11 @@
 """One connection between two nodes: first a hello from each side, then messages.
 
 A connection delivers and sends messages only after its owner has accepted the other side, and until it is doomed. It
-never opens again. Its owner, `PeerLinks` in `links.py`, decides whether to talk to the other side. The owner hears
-exactly once that the connection has ended.
+never opens again. Its owner, `PeerLinks` in `links.py`, decides whether to talk to the other side. The owner is
+notified exactly once when the connection closes.
 
 Nothing here waits for the other side. Messages to a peer are collected and written together. If the peer does not read
-them, they may wait up to a limit, and then the connection ends.
+them, they are queued up to a limit, and then the connection is closed.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from raftstore.store.transport.links import PeerLinks
 
 PING_BYTES = 8
-LINGER_S = 1.0  # how long the last bytes may take to leave before the socket is cut
-FRAME_COST_BYTES = 96  # the memory that a waiting message needs besides its bytes, so that tiny ones are limited too
-_PINGS_PER_RTT = 4  # On a busy connection a PING is sent only after so many ping intervals, to measure the delay.
-RTT_SAMPLES = 5  # The shortest of so many round trips shows the network, and not a pause of either process.
+LINGER_S = 1.0  # how long the last bytes may take to be sent before the socket is aborted
+FRAME_COST_BYTES = 96  # the memory overhead of a queued message, so that tiny messages are limited too
+_PINGS_PER_RTT = 4  # On a busy connection, a PING is sent only every this many ping intervals, to measure the RTT.
+RTT_SAMPLES = 5  # The minimum of this many round trips reflects the network, and not a pause of either process.
 
 _MESSAGE = int(FrameType.MESSAGE)
 
@@ -52,7 +52,7 @@ class Connection(Accepted):
         self.opened_ns = self.heard_ns = self.sent_ns = self._pinged_ns = owner.clock.now_ns()
         self.rtt_us: int | None = None
         self._rtts_us: deque[int] = deque(maxlen=RTT_SAMPLES)
-        self.lost: Exception | None = None  # the error with which the socket ended, if there was one
+        self.lost: Exception | None = None  # the error with which the socket was closed, if any
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()  # done when the socket is closed
         self._owner = owner
         self._limits = owner.limits
@@ -60,15 +60,15 @@ class Connection(Accepted):
         self._pending: deque[bytes] = deque()
         self._pending_bytes = 0
         self._queue_bytes_max = owner.limits.send_queue_bytes_max
-        self._paused = False  # whether asyncio has asked not to write more for now
-        self.doomed: LinkEvent | None = None  # why the connection has ended or is about to, see `doom`
+        self._paused = False  # whether asyncio has paused writing
+        self.doomed: LinkEvent | None = None  # why the connection has closed or is about to (see `doom`)
         self.has_asked_back = False  # see `ask_back`
         self._is_closed = False
 
     # --- what asyncio calls
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin the greeting. With TLS the certificate has been verified by now."""
+        """Start the hello exchange. With TLS, the certificate has been verified by now."""
         self._transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
         self.address = f"{peer[0]}:{peer[1]}" if peer else "?"
@@ -97,7 +97,7 @@ class Connection(Accepted):
         """Let asyncio close the connection, because the other side has closed it."""
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Take note that the socket is closed."""
+        """Handle the closing of the socket."""
         self.lost = exc
         self.close(self.doomed or LinkEvent.PEER_CLOSED)
         self.end_greeting()
@@ -105,11 +105,11 @@ class Connection(Accepted):
             self.ended.set_result(None)
 
     def pause_writing(self) -> None:
-        """Let messages wait here, because the other side reads more slowly than this one writes."""
+        """Queue messages here, because the other side reads more slowly than this one writes."""
         self._paused = True
 
     def resume_writing(self) -> None:
-        """Write what has waited."""
+        """Write the queued messages."""
         self._paused = False
         self.flush()
 
@@ -117,19 +117,19 @@ class Connection(Accepted):
 
     @property
     def queued_bytes(self) -> int:
-        """How many bytes wait, here and in asyncio's buffer."""
+        """How many bytes are queued, here and in asyncio's buffer."""
         return self._pending_bytes + self._transport.get_write_buffer_size()
 
     @property
     def rtt_min_us(self) -> int | None:
-        """The shortest of the last RTT_SAMPLES round trips, or None before there were so many."""
+        """The minimum of the last RTT_SAMPLES round trips, or None until there are that many."""
         return min(self._rtts_us) if len(self._rtts_us) == RTT_SAMPLES else None
 
     def send(self, payload: bytes, frame_type: int = _MESSAGE) -> bool:
         """Queue one message for the next `flush`.
 
-        Returns False if the connection is not open, or if too much waits already. In the second case the connection
-        ends (SLOW_PEER).
+        Returns False if the connection is not open, or if the queue is full. In the second case the connection is
+        closed (SLOW_PEER).
         """
         if self.peer is None or self.doomed is not None:
             return False
@@ -147,7 +147,7 @@ class Connection(Accepted):
         return True
 
     def flush(self) -> None:
-        """Write the queued messages together, as far as asyncio takes them."""
+        """Write the queued messages together, as far as asyncio accepts them."""
         if not self._pending or self._paused:
             return
         self.sent_ns = self._owner.clock.now_ns()
@@ -157,7 +157,7 @@ class Connection(Accepted):
             self.doom(LinkEvent.SLOW_PEER)
 
     def beat(self, now_ns: int) -> None:
-        """Send a PING if it is time. The owner calls this several times per ping interval."""
+        """Send a PING if one is due. The owner calls this several times per ping interval."""
         interval_ns = self._limits.ping_interval_ms * 1_000_000
         if now_ns - self.sent_ns >= interval_ns or now_ns - self._pinged_ns >= _PINGS_PER_RTT * interval_ns:
             self._pinged_ns = now_ns
@@ -167,10 +167,10 @@ class Connection(Accepted):
     # --- what the owner calls
 
     def open(self, hello: Hello) -> None:
-        """Accept the other side. Messages may go in both directions from now on.
+        """Accept the other side. Messages may flow in both directions from now on.
 
-        If the other side has dialed, this node's own hello leaves only now. So it tells nothing to those it refuses,
-        except the reason.
+        If the other side dialed, this node sends its own hello only now. It thus reveals nothing to the peers that it
+        refuses, except the reason.
         """
         self.peer = hello
         self.opened_ns = self.heard_ns
@@ -180,21 +180,21 @@ class Connection(Accepted):
             self._write_control(FrameType.HELLO, encode_hello(self._owner.local.hello(self.generation)))
 
     def ask_back(self, hello: Hello) -> None:
-        """Answer a hello without accepting its sender, only to hear why that one refuses this node in turn.
+        """Answer a hello without accepting its sender, only to learn why the sender refuses this node in turn.
 
-        The connection never opens. It ends with the next frame, or when the time for the greeting is over.
+        The connection never opens. It closes with the next frame, or when the handshake times out.
         """
         self.has_asked_back = True
         self._write_control(FrameType.HELLO, encode_hello(self._owner.local.hello(hello.generation)))
 
     def refuse(self, refusal: Refusal) -> None:
-        """Tell the other side why this node does not talk to it, and close the connection."""
+        """Tell the other side why this node refuses it, and close the connection."""
         if not self._is_closed:
             self._write_control(FrameType.REFUSE, encode_refusal(refusal))
             self.leave(LinkEvent.HELLO_REFUSED)
 
     def leave(self, reason: LinkEvent) -> None:
-        """Close the connection in good order. Queued messages still go out, unless the other side reads too slowly."""
+        """Close the connection gracefully. Queued messages still go out, unless the other side reads too slowly."""
         if self._is_closed:
             return
         self.flush()
@@ -203,16 +203,16 @@ class Connection(Accepted):
         asyncio.get_running_loop().call_later(LINGER_S, self._transport.abort)
 
     def close(self, reason: LinkEvent) -> None:
-        """Cut the connection at once. Queued messages are lost. The owner hears of the end before this returns."""
+        """Abort the connection. Queued messages are lost. The owner is notified before this returns."""
         if not self._is_closed:
             self._transport.abort()
             self._finish(reason)
 
     def doom(self, reason: LinkEvent) -> None:
-        """End the connection in the next turn of the event loop. From now on `send` refuses, and nothing is delivered.
+        """Close the connection on the next event loop iteration. From now on `send` fails, and nothing is delivered.
 
-        `send` itself uses this, because a caller that sends must not be told about an end at the same time. A handler
-        may also use it while it gets a message. Then it does not get the others that have arrived with that one.
+        `send` itself uses this, because a caller must not be notified of a disconnect from inside `send`. A handler may
+        also use it while handling a message, and then does not receive the others that arrived with that one.
         """
         if self.doomed is None:
             self.doomed = reason
@@ -237,7 +237,7 @@ class Connection(Accepted):
         return [] if self.peer is None else self._decoder.open()
 
     def _deliver(self, frames: list[tuple[int, bytes]]) -> None:
-        """Pass messages to the handler, and stop as soon as the connection has ended."""
+        """Pass messages to the handler, and stop as soon as the connection has closed."""
         if not frames or self.peer is None:
             return
         handler = self._owner.handler

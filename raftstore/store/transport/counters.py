@@ -1,7 +1,7 @@
-"""Counts what happens to connections, and logs it without flooding the log.
+"""Counts connection events, and logs them without flooding the log.
 
-Nodes that cannot talk to each other try again about once a second. The counters count each attempt, and the metrics
-show them. The log gets a line only when something changes.
+Nodes that cannot talk to each other retry about once a second. The counters count each attempt, and the metrics show
+them. The log gets a line only when something changes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from enum import StrEnum
 log = logging.getLogger("raftstore.transport")
 
 NOTICES_MAX = 256  # how many subjects are remembered. Beyond that, the one that was silent for longest is forgotten.
-# So many lines may be logged in one period, which is about 10 MB a day. The log says how many were left out.
+# This many lines may be logged per period, which is about 10 MB a day. The log reports how many were suppressed.
 LINES_MAX = 60
 PERIOD_S = 60
 
@@ -23,40 +23,40 @@ PERIOD_S = 60
 class LinkEvent(StrEnum):
     """What can happen to a connection. These names stay the same, because metrics and logs show them."""
 
-    # Somebody did not prove who it is, or was not welcome.
+    # The other side failed to authenticate, or was refused.
     UNAUTHENTICATED_PEER = "UNAUTHENTICATED_PEER"  # It has no TLS 1.3, no certificate of this cluster, or a wrong one.
     HELLO_REFUSED = "HELLO_REFUSED"  # This node refused the other one. The reason is counted too.
     REFUSED_BY_PEER = "REFUSED_BY_PEER"  # The other node refused this one.
     HANDSHAKE_TIMEOUT = "HANDSHAKE_TIMEOUT"  # TLS or the first message took too long.
-    HANDSHAKE_ABORTED = "HANDSHAKE_ABORTED"  # The other side left before it said who it is.
-    ACCEPT_LIMIT = "ACCEPT_LIMIT"  # There were too many strangers or unknown nodes, so one connection was closed.
-    # A node sent something that does not fit the protocol.
+    HANDSHAKE_ABORTED = "HANDSHAKE_ABORTED"  # The other side disconnected before it identified itself.
+    ACCEPT_LIMIT = "ACCEPT_LIMIT"  # There were too many unidentified connections or unknown nodes, so one was closed.
+    # A node violated the protocol.
     FRAME_TOO_BIG = "FRAME_TOO_BIG"
     BAD_FRAME = "BAD_FRAME"
-    MALFORMED_MESSAGE = "MALFORMED_MESSAGE"  # The user of the links could not read a message.
-    # A connection began or ended.
+    MALFORMED_MESSAGE = "MALFORMED_MESSAGE"  # The handler could not decode a message.
+    # A connection was opened or closed.
     CONNECTED = "CONNECTED"
     SUPERSEDED = "SUPERSEDED"  # Another connection with the same node has taken its place.
-    SLOW_PEER = "SLOW_PEER"  # Too many bytes waited for the other node.
+    SLOW_PEER = "SLOW_PEER"  # Too many bytes were queued for the other node.
     IDLE_PEER = "IDLE_PEER"  # The other node was silent for too long.
     PEER_CLOSED = "PEER_CLOSED"  # The other node closed it, or the network did.
-    CLOSED_HERE = "CLOSED_HERE"  # This node stops.
+    CLOSED_HERE = "CLOSED_HERE"  # This node is stopping.
     ISOLATED = "ISOLATED"  # A test or a demo cut it.
-    PEER_REMOVED = "PEER_REMOVED"  # The other node is no member of the cluster any more.
-    GREETS_AGAIN = "GREETS_AGAIN"  # This node has learned to which founding it belongs, and must say so in a new hello.
+    PEER_REMOVED = "PEER_REMOVED"  # The other node is no longer a member of the cluster.
+    GREETS_AGAIN = "GREETS_AGAIN"  # This node has learned its cluster id, and must announce it in a new hello.
     UNSENDABLE = "UNSENDABLE"  # A message was too long, so it was not sent.
     DIAL_FAILED = "DIAL_FAILED"  # The other node could not be reached.
-    # This node had trouble with its port.
-    FD_EXHAUSTED = "FD_EXHAUSTED"  # The process had no file descriptor left.
+    # This node had a problem with its port.
+    FD_EXHAUSTED = "FD_EXHAUSTED"  # The process ran out of file descriptors.
     LISTEN_LOST = "LISTEN_LOST"  # The listening socket failed.
 
 
 class Notices:
-    """Logs a text about a subject only if it differs from the last one about this subject.
+    """Logs a message about a subject only if it differs from the last one about that subject.
 
-    Strangers can come from any number of addresses, and each address is a subject. So there is also a limit for all
-    subjects together: `LINES_MAX` lines in `PERIOD_S` seconds. At the end of the period the log says how many lines
-    were left out.
+    Unauthenticated connections can come from any number of addresses, and each address is a subject. There is therefore
+    also an overall limit of `LINES_MAX` lines per `PERIOD_S` seconds. At the end of the period, the log reports how
+    many lines were suppressed.
 
     `later` calls a function after some seconds. By default the running event loop does that.
     """
@@ -86,7 +86,7 @@ class Notices:
             self._last.popitem(last=False)
 
     def clear(self, subject: str) -> None:
-        """Forget the last text about a subject, because the trouble is over. If it comes again, it is logged again."""
+        """Forget the last message about a subject, because the problem is gone. If it recurs, it is logged again."""
         self._last.pop(subject, None)
 
     def _end_period(self) -> None:

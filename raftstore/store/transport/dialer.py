@@ -1,10 +1,10 @@
-"""Keeps this node connected with one other node, and opens a connection whenever there is none.
+"""Keeps this node connected to one other node, and opens a connection whenever there is none.
 
-Both nodes do this for each other, because it may be that only one of them knows where the other one is. Of the two, the
-node with the larger id waits for a while before it dials. So they seldom open two connections at the same moment.
+Both nodes do this for each other, because only one of them may know the other's address. Of the two, the node with the
+larger id waits for a while before it dials, so they seldom open two connections at the same moment.
 
-After each failure the dialer waits a little longer, so that a node that is down costs little. It looks the host names
-up for each attempt, so a node may get a new address while the others run.
+After each failure the dialer waits a little longer, so that a node that is down costs little. It resolves the host
+names for each attempt, so a node may get a new address while the others keep running.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raftstore.system.descriptors import SHORTAGE
 if TYPE_CHECKING:
     from raftstore.store.transport.links import PeerLinks
 
-QUIET_BACKOFFS = 3  # Failures are no news until there has been no connection for so many of the longest backoffs.
+QUIET_BACKOFFS = 3  # Failures are not logged until there has been no connection for this many maximum backoffs.
 INSECURE = "without certificates, nodes may use loopback addresses only (do not set insecure, and use certificates)"
 
 
@@ -48,14 +48,14 @@ class Dialer:
         self.task = asyncio.get_running_loop().create_task(self._run())  # ends soon after `stop`
 
     def move(self, addresses: Sequence[Endpoint]) -> None:
-        """Use other addresses from the next attempt on. It begins at once, unless the other node should dial first."""
+        """Use other addresses from the next attempt on. It starts immediately, unless the peer should dial first."""
         if addresses != self._addresses:
             self._addresses = addresses
             if not self._dial_delay_ms:
                 self._woken.set()
 
     def wake(self) -> None:
-        """Begin the next attempt at once, because it may succeed now."""
+        """Start the next attempt immediately, because it may succeed now."""
         self._woken.set()
 
     def has_failed_for_long(self) -> bool:
@@ -64,7 +64,7 @@ class Dialer:
         return alone_ms >= QUIET_BACKOFFS * self._limits.backoff_max_ms
 
     def stop(self) -> None:
-        """Open no more connections. This does not end a connection that is open."""
+        """Open no more connections. This does not close an open connection."""
         self.task.cancel()
 
     async def _run(self) -> None:
@@ -82,14 +82,13 @@ class Dialer:
             delay_ms = max(self._dial_delay_ms, self.backoff_ms(lasted_ms))
 
     def backoff_ms(self, lasted_ms: int | None) -> float:
-        """Return how many milliseconds to wait before the next attempt. The time doubles, and part of it is random.
+        """Return how many milliseconds to wait before the next attempt, using exponential backoff with jitter.
 
-        Without the random part, nodes that have lost each other at the same moment would also try again at the same
-        moment.
+        Without jitter, nodes that lost each other at the same moment would also retry at the same moment.
 
         `lasted_ms` says how long the last connection was open, or is None if the attempt failed. Only a connection that
-        has lasted for a while makes the wait short again. Otherwise two processes with the same id, which end each
-        other's connections, would reconnect without any pause.
+        has lasted for a while resets the backoff. Otherwise two processes with the same id, which close each other's
+        connections, would reconnect without any pause.
         """
         if lasted_ms is not None and lasted_ms >= self._limits.backoff_max_ms:
             self._backoff_ms = self._limits.backoff_min_ms
@@ -98,7 +97,7 @@ class Dialer:
         return delay_ms * (0.5 + self._links.rng.random() / 2)
 
     async def _pause(self, delay_ms: float) -> None:
-        """Wait until the time is over or somebody calls `wake`."""
+        """Wait until the delay has passed or `wake` is called."""
         with contextlib.suppress(TimeoutError):
             # In Python 3.11 asyncio.wait_for can lose a cancellation, and then `stop` would have no effect.
             async with asyncio.timeout(delay_ms / 1000):
@@ -108,13 +107,13 @@ class Dialer:
     async def _dial(self) -> Connection | None:
         """Try each address until the peer has answered there. Returns None if it has not answered anywhere."""
         failed: tuple[Endpoint, OSError] | None = None
-        has_reached = False  # Then `PeerLinks` has logged what was wrong.
+        has_reached = False  # If so, `PeerLinks` has logged what went wrong.
         for endpoint in self._addresses:
             try:
                 if self._links.tls is None and not endpoint.is_loopback():
                     raise OSError(INSECURE)
                 resolved = await self._links.resolver.resolve(endpoint)
-            except OSError as problem:  # TimeoutError is one
+            except OSError as problem:  # includes TimeoutError
                 failed = (endpoint, problem)
                 continue
             for address in resolved:

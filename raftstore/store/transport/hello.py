@@ -1,18 +1,18 @@
 """Defines the first message on a connection, the hello, and decides whether to accept it.
 
-The node that opens a connection says hello, and the other one answers with its own hello. Each side compares what it
-heard with the certificate of the other one and with the newest cluster map that it has applied. The function `judge`
-makes this decision. So two nodes talk to each other only if they are who they say they are, and belong to the same
-founding of the same cluster.
+The node that opens a connection sends a hello, and the other one responds with its own. Each side compares the hello
+that it received with the peer's certificate and with the newest cluster map that it has applied. The function `judge`
+makes this decision. Two nodes therefore talk to each other only if they are who they say they are, and belong to the
+same cluster, by both name and id.
 
-A node need not know the other one. If a node was off while all others were replaced, its map names none of them, and
-they must be able to reach it all the same.
+A node need not know the other one. If a node was down while all others were replaced, its map names none of them, and
+they must still be able to reach it.
 
-A node that refuses the other one sends the reason before it closes the connection. So the logs of both nodes say what
+A node that refuses the other one sends the reason before it closes the connection, so the logs of both nodes say what
 is wrong, and an operator may read either.
 
-A node of a restored cluster that has led refuses the nodes of the former one as REPLACED, and these stop then.
-Releases that do not know this reason only log it.
+Once a restored cluster has had a leader, its nodes refuse those of the previous cluster as REPLACED, which makes them
+stop. Releases that do not know this reason only log it.
 
 Both nodes may open a connection to each other at the same moment. The function `replaces` decides which one stays.
 """
@@ -38,7 +38,7 @@ from raftstore.system.shell import shell_command
 PROTOCOL_VERSION = 1  # of the hello itself
 REFUSAL_DETAIL_MAX = 400  # how many characters a reason may have
 _MAGIC = "raftstore"
-# The fields of a hello that are texts. All others are numbers.
+# The fields of a hello that are strings. All others are numbers.
 _TEXTS = {"cluster": CLUSTER_NAME, "node_id": NODE_ID, "cluster_id": re.compile(r"([0-9a-f]{32})?\Z")}
 # The release of data format 1 names the same protocol version. Its hello and its refusal have these fields instead.
 _FIRST_HELLO = [str, int, str, str, int, str, bool, int]
@@ -81,8 +81,8 @@ NEEDS_UPGRADE = Refusal(
 class LocalIdentity:
     """What this process says about itself to its peers.
 
-    `incarnation` is a random number that each process chooses, and `store_id` is the one of the data directory. `known`
-    is called for each hello, because the cluster map changes.
+    `incarnation` is a random number that each process chooses, and `store_id` is that of the data directory. `known` is
+    called for each hello, because the cluster map changes.
     """
 
     cluster: str
@@ -101,28 +101,28 @@ class LocalIdentity:
 
 
 def dials_first(node_id: str, peer_id: str) -> bool:
-    """Return whether `node_id` dials `peer_id` at once. Of two nodes the one with the smaller id does.
+    """Return whether `node_id` dials `peer_id` immediately. Of two nodes, the one with the smaller id does.
 
-    The other one dials only after it has had no connection for a while. So they seldom dial at the same moment.
+    The other one dials only after it has had no connection for a while, so they seldom dial at the same moment.
     """
     return node_id < peer_id
 
 
 class Origin(NamedTuple):
-    """What tells a connection from the others between the same two nodes."""
+    """What distinguishes a connection from the others between the same two nodes."""
 
     incarnation: int  # of the process at the other end
-    opener: str  # the id of the node that has opened it
+    opener: str  # the id of the node that opened it
     generation: int  # the number that the opener gave it
 
 
 def replaces(new: Origin, current: Origin) -> bool:
-    """Return whether a new connection to a node takes the place of the current one. If not, the new one must end.
+    """Return whether a new connection to a node replaces the current one. If not, the new one must be closed.
 
-    A new process always wins, because the former one is gone. Between the same two processes both nodes must prefer the
-    same connection, in whatever order they hear of the two. Otherwise each node could end the one that the other node
-    keeps, again and again. So the connection that the node with the smaller id has opened wins. Of two that the same
-    node has opened, the later one wins.
+    A new process always wins, because the previous one is gone. Between the same two processes, both nodes must prefer
+    the same connection, in whatever order they see the two. Otherwise each node could keep closing the one that the
+    other node keeps. The connection opened by the node with the smaller id therefore wins. Of two opened by the same
+    node, the later one wins.
     """
     if new.incarnation != current.incarnation:
         return True
@@ -132,14 +132,14 @@ def replaces(new: Origin, current: Origin) -> bool:
 def encode_hello(hello: Hello) -> bytes:
     """Return the bytes of a hello.
 
-    The protocol version stands near the beginning, in every version. So nodes of different releases can tell that.
+    The protocol version is near the start in every version, so nodes of different releases can detect a mismatch.
     """
     packed: bytes = msgpack.packb([_MAGIC, PROTOCOL_VERSION, *hello])
     return packed
 
 
 def decode_hello(payload: bytes) -> Hello | Refusal:
-    """Return the hello that `payload` holds, or the reason why it holds none."""
+    """Return the hello in `payload`, or the reason why it is not a valid hello."""
     fields = _unpack(payload)
     if fields is None or len(fields) < 2 or fields[0] != _MAGIC or not is_u64(fields[1]):
         return Refusal(RefusalReason.MALFORMED_HELLO, "the first message is no hello of a raftstore node")
@@ -168,7 +168,7 @@ def encode_refusal(refusal: Refusal) -> bytes:
 def decode_refusal(payload: bytes) -> Refusal:
     """Return the refusal that the other node sent.
 
-    Its text goes to this node's log. So it is shortened, and characters that could disturb a terminal are replaced.
+    Its text goes to this node's log, so it is truncated, and characters that could garble a terminal are replaced.
     """
     fields = _unpack(payload)
     if fields is not None and [type(field) for field in fields] == _FIRST_REFUSAL:
@@ -191,7 +191,7 @@ def judge(
     certified: PeerName | None,
     dialed: str | None,
 ) -> Refusal | None:
-    """Decide whether the node `local` may talk to the sender of `hello`. Returns None if it may, or else the reason.
+    """Return why the node `local` must not talk to the sender of `hello`, or None if it may.
 
     `founders` are the other nodes in the `cluster.conf` of `local`. They matter only until there is a cluster map.
     `certified` is the name in the sender's certificate, and is None only if the cluster runs without TLS. `dialed` is
@@ -209,7 +209,7 @@ def judge(
 
 
 def says_replaced(refusal: Refusal, local: LocalIdentity, certified: PeerName | None) -> bool:
-    """Return whether a node of this cluster's name refuses `local` because its cluster has a successor.
+    """Return whether a node with this cluster's name refuses `local` because its cluster has a successor.
 
     `certified` is the name in the sender's certificate. Without one, anybody could stop the cluster.
     """
@@ -265,7 +265,7 @@ def _other_cluster_id(hello: Hello, local: LocalIdentity, known: KnownMap) -> Re
 
 
 def _no_common_level(hello: Hello, local: LocalIdentity, known: KnownMap) -> Refusal | None:
-    """Refuse unless both releases speak the level of the newer map. The node with the older map will have to speak it.
+    """Refuse unless both releases support the level of the newer map, which the other node will have to adopt.
 
     This node may have missed that the level was raised, and then it can learn of it only over a connection.
     """
@@ -280,7 +280,7 @@ def _no_common_level(hello: Hello, local: LocalIdentity, known: KnownMap) -> Ref
 
 
 def _not_a_member(hello: Hello, local: LocalIdentity, known: KnownMap, founders: Collection[str]) -> Refusal | None:
-    """Refuse a node that certainly does not belong to the cluster. If its map may be newer than this one, accept it."""
+    """Refuse a node that is known not to belong to the cluster. If its map may be newer than ours, accept it."""
     node_id = hello.node_id
     add = shell_command("raftstore member add", node_id, "ADDRESS")
     if node_id in known.members:

@@ -2,16 +2,16 @@
 
 A connection becomes the current one of its peer in three steps. TLS proves that the other side has a certificate of
 this cluster. The certificate must name a node. Then the hello of that node must agree with the certificate and with
-what this node knows of the cluster (see hello.py).
+what this node knows about the cluster (see hello.py).
 
-Each peer has one current connection. When another one takes its place, the former one delivers nothing from then on.
-Raft relies on that, because a late message of a former process must not count for the new one.
+Each peer has one current connection. When another one takes its place, the previous one delivers nothing from then on.
+Raft relies on that, because a late message from a previous process must not be credited to the new one.
 
-Messages that `send` has taken arrive complete and in order. They can get lost only together with their connection, and
-then the node hears of it. `send` never waits for a peer. So one slow node cannot delay the others.
+Messages that `send` has accepted arrive complete and in order. They can be lost only together with their connection,
+and then the node is notified. `send` never waits for a peer, so one slow node cannot delay the others.
 
-Both nodes open connections to each other, and try again until one succeeds (see dialer.py). Everything runs on the
-event loop that called `start`.
+Both nodes open connections to each other, and retry until one succeeds (see dialer.py). Everything runs on the event
+loop that called `start`.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from raftstore.system.shell import shell_command
 
 log = logging.getLogger("raftstore.transport")
 
-BEATS_PER_PING_INTERVAL = 4  # how often the node looks whether it must send a PING
+BEATS_PER_PING_INTERVAL = 4  # how often the node checks whether it must send a PING
 _ORDINARY_ENDS = (
     *(LinkEvent.PEER_CLOSED, LinkEvent.CLOSED_HERE, LinkEvent.SUPERSEDED, LinkEvent.ISOLATED),
     *(LinkEvent.PEER_REMOVED, LinkEvent.GREETS_AGAIN),
@@ -63,8 +63,8 @@ class PeerLinks:
 
     `peers` maps the id of each node in `cluster.conf` to its address. These are the peers until `follow` names others.
     `bind` is where this node listens. Without `tls` only addresses of this machine are allowed. `handler` gets the
-    messages and hears of new and ended connections. With `wait_for_address` it is no error if this machine does not
-    have the address of `bind` yet. `revoked_in_cluster` is explained at `TlsContexts`.
+    messages and is notified of connects and disconnects. With `wait_for_address` it is not an error if this machine
+    does not have the address of `bind` yet. See `TlsContexts` for `revoked_in_cluster`.
     """
 
     def __init__(
@@ -85,7 +85,8 @@ class PeerLinks:
         self.limits = limits
         self.handler = handler
         self.node_id = local.node_id
-        # How often each event has happened since the start. `HELLO_REFUSED.REASON` counts the refusals for one reason.
+        # How many times each event has happened since the start. `HELLO_REFUSED.REASON` counts the refusals for one
+        # reason.
         self.counters: Counter[str] = Counter(dict.fromkeys(LinkEvent, 0))
         self.local = local
         self._peers: dict[str, tuple[Endpoint, ...]] = {  # with the addresses to try
@@ -99,7 +100,7 @@ class PeerLinks:
         self.rng = random.Random(local.incarnation)
         self.notices = Notices()
         self.stalls = Stalls()
-        self._stranger_notices = Notices()  # on its own, so that strangers cannot suppress lines about peers
+        self._stranger_notices = Notices()  # separate, so that unauthenticated connections cannot suppress peer lines
         self.resolver = Resolver(limits.handshake_timeout_ms / 1000)
         self._listener: Listener | None = None
         self.tls: TlsContexts | None = None  # for the connections with peers
@@ -107,10 +108,10 @@ class PeerLinks:
         self._revocations = 0  # see `TlsContexts.look_again`
         self._is_dialing = False  # whether there should be a dialer for each peer
         self._dialers: dict[str, Dialer] = {}
-        self._dialer_tasks: set[asyncio.Task[None]] = set()  # also of dialers that were stopped and have not ended yet
-        self._dials = 0  # how many connections this node has opened. The number tells them apart.
+        self._dialer_tasks: set[asyncio.Task[None]] = set()  # includes stopped dialers that have not finished yet
+        self._dials = 0  # how many connections this node has opened, which also numbers them
         self._connections: set[Connection] = set()  # all that have an open socket
-        self.current: dict[str, Connection] = {}  # the one connection of each peer that counts
+        self.current: dict[str, Connection] = {}  # the current connection of each peer
         self._isolated: frozenset[str] = frozenset()  # see `isolate`
         self._beat_timer: asyncio.TimerHandle | None = None
         self._beat_ns = 0
@@ -118,7 +119,7 @@ class PeerLinks:
     # --- what the node calls
 
     async def start(self) -> None:
-        """Listen for other nodes, and begin to connect to them. Does not wait until they are connected.
+        """Listen for other nodes, and start connecting to them. Does not wait until they are connected.
 
         Raises TransportError if this node cannot listen, or if a certificate cannot be used.
         """
@@ -147,10 +148,10 @@ class PeerLinks:
         self._beat()
 
     async def close(self) -> None:
-        """End all connections and stop listening.
+        """Close all connections and stop listening.
 
-        Messages that were sent before still go out to peers that read them. The handler hears of the end of each
-        connection before this returns. If peers hang, that takes about three seconds.
+        Messages that were sent before still go out to peers that read them. The handler is notified of each disconnect
+        before this returns. If peers hang, that takes about three seconds.
         """
         if self._beat_timer is not None:
             self._beat_timer.cancel()
@@ -167,11 +168,11 @@ class PeerLinks:
             await asyncio.wait([connection.ended for connection in self._connections], timeout=2 * LINGER_S)
 
     def send(self, peer_id: str, payload: bytes) -> bool:
-        """Queue a message to a peer. It leaves with the next `flush`. Never blocks and never raises.
+        """Queue a message to a peer. It is sent with the next `flush`. Never blocks and never raises.
 
-        Returns False if the message will certainly not arrive: the peer is not connected, too much waits for it
-        already, or the message is too long. If too much waits, this also ends the connection. True means only that the
-        message may arrive.
+        Returns False if the message will definitely not arrive: the peer is not connected, its queue is full, or the
+        message is too long. If the queue is full, this also closes the connection. True means only that the message may
+        arrive.
         """
         connection = self.current.get(peer_id)
         if connection is None:
@@ -190,9 +191,9 @@ class PeerLinks:
             connection.flush()
 
     def drop(self, peer_id: str) -> None:
-        """End the connection to a peer, because it has sent something that is no valid message. Then connect again.
+        """Close the connection to a peer, because it has sent an invalid message, and then reconnect.
 
-        The handler hears of the end soon, but not before this returns.
+        The handler is notified of the disconnect soon, but not before this returns.
         """
         connection = self.current.get(peer_id)
         if connection is not None and connection.doomed is None:
@@ -204,7 +205,7 @@ class PeerLinks:
         return frozenset(peer_id for peer_id, link in self.current.items() if link.doomed is None)
 
     def peer_info(self, peer_id: str) -> LinkInfo | None:
-        """Return how the connection to a peer is, or None if there is none."""
+        """Return the state of the connection to a peer, or None if there is none."""
         link = self.current.get(peer_id)
         if link is None or link.peer is None:
             return None
@@ -217,7 +218,7 @@ class PeerLinks:
     def certificate_start(self, node_id: str) -> float:
         """Return the `notBefore` of this node's certificate, or of the one with which a peer is connected.
 
-        Without TLS or without a connection it is later than all times, because no revocation could end anything.
+        Without TLS or without a connection it is infinity, because no revocation could close anything.
         """
         if self.tls is None:
             return inf
@@ -227,10 +228,10 @@ class PeerLinks:
         return inf if link is None else start_of(link.tls)
 
     def follow(self, addresses: Mapping[str, tuple[Endpoint, ...]]) -> None:
-        """Connect with exactly these nodes from now on. Each has the addresses that are tried, in this order.
+        """Connect to exactly these nodes from now on. Each node's addresses are tried in order.
 
-        Connections with nodes that were peers and are not named any more end. Connections with nodes that never were
-        peers stay, because such a node may have a newer cluster map, which it is about to send.
+        Connections to previous peers that are no longer listed are closed. Connections to nodes that never were peers
+        stay, because such a node may have a newer cluster map, which it is about to send.
 
         This may be called before `start`, and from a handler. It never raises. Without TLS, addresses of other machines
         are logged and not used.
@@ -246,10 +247,10 @@ class PeerLinks:
             self._dial_peers()
 
     def greet_again(self) -> None:
-        """End all connections, and connect again at once with a new hello, because this node has news to say in it.
+        """Close all connections and reconnect immediately, because this node's hello has changed.
 
-        When this returns, the former connections deliver nothing any more, not even the rest of the messages that have
-        arrived together. So this may be called from a handler that is getting such a message.
+        Once this returns, the old connections deliver nothing more, not even the rest of the messages that arrived
+        together. It may therefore be called from a handler that is processing such a message.
         """
         for connection in self._connections:
             connection.doom(LinkEvent.GREETS_AGAIN)
@@ -279,9 +280,9 @@ class PeerLinks:
         return Connection(self, dialed=peer_id, generation=self._dials)
 
     def transport_ready(self, connection: Connection) -> bool:
-        """Check the certificate on a new connection. Returns False if the connection was ended because of it.
+        """Check the certificate on a new connection. Returns False if the connection was closed because of it.
 
-        TLS has already made sure that the certificate is from this cluster's authority. It must also be one of a node,
+        TLS has already verified that this cluster's CA issued the certificate. It must also be a node certificate,
         because programs that use the HTTP API have such certificates too. And if this node has dialed, it must be the
         certificate of the node that it wanted to reach.
         """
@@ -302,7 +303,7 @@ class PeerLinks:
         return not self._refuse_revoked(connection)
 
     def hello_received(self, connection: Connection, hello: Hello | Refusal) -> None:
-        """Open, refuse or close a connection whose hello has come. `hello` is a Refusal if it could not be read."""
+        """Open, refuse or close a connection whose hello has arrived. `hello` is a Refusal if it could not be read."""
         if isinstance(hello, Refusal):
             self._refuse(connection, hello)
             if hello == NEEDS_UPGRADE:
@@ -321,7 +322,7 @@ class PeerLinks:
             connection.leave(LinkEvent.SUPERSEDED)
 
     def refused_by_peer(self, connection: Connection, refusal: Refusal) -> None:
-        """Log why the other node does not want to talk to this one, and tell the handler what it must know."""
+        """Log why the other node refuses this one, and notify the handler if necessary."""
         peer_id = connection.peer.node_id if connection.peer else _name(connection)
         text = f"the other node refuses the connection, {refusal.reason}: {refusal.detail}"
         self.notices.say(_answer(peer_id), text, level=logging.ERROR)
@@ -333,7 +334,7 @@ class PeerLinks:
             self.handler.upgrade_needed(refusal.detail)
 
     def closed(self, connection: Connection, reason: LinkEvent) -> None:
-        """Count the end of a connection. If it was the current one of its peer, tell the handler."""
+        """Count a closed connection. If it was its peer's current one, notify the handler."""
         peer = connection.peer
         if peer is None and reason is LinkEvent.PEER_CLOSED:
             reason = LinkEvent.HANDSHAKE_ABORTED
@@ -355,29 +356,29 @@ class PeerLinks:
     # --- inside
 
     def _is_dialed_by_successor(self, connection: Connection, hello: Hello, refusal: Refusal) -> bool:
-        """Whether a node of a successor of this cluster has dialed. Only its refusal tells whether it has led.
+        """Whether a node of a successor cluster has dialed. Only its refusal reveals whether it has had a leader.
 
-        This node may never dial it, because it may have another address or another id than any former member.
+        This node may never dial it, because it may have a different address or id from every previous member.
         """
         is_of_other_cluster = connection.dialed is None and refusal.reason is RefusalReason.OTHER_FOUNDING
         return is_of_other_cluster and is_successor(hello.cluster_id, of=self.local.known().cluster_id)
 
     def _is_better(self, connection: Connection, hello: Hello) -> bool:
-        """Whether a new connection takes the place of the current one with that peer, if there is one."""
+        """Whether a new connection replaces the current one to that peer, if there is one."""
         previous = self.current.get(hello.node_id)
         if previous is None or previous.peer is None or previous.doomed:
             return True
         return replaces(self._origin(connection, hello), self._origin(previous, previous.peer))
 
     def _origin(self, connection: Connection, hello: Hello) -> Origin:
-        """Return what tells a connection from the others with the same peer. `hello` is the one of the peer."""
+        """Return what distinguishes a connection from others to the same peer. `hello` is the peer's hello."""
         opener = hello.node_id if connection.dialed is None else self.node_id
         return Origin(hello.incarnation, opener, hello.generation)
 
     def _admit(self, connection: Connection, hello: Hello) -> None:
-        """Make a connection the current one of its peer, after the former one has ended.
+        """Make a connection the current one of its peer, after closing the previous one.
 
-        The order matters. The handler must hear that the former connection has ended before it hears of the new one.
+        The order matters. The handler must be notified of the old connection's disconnect before the new connection.
         """
         peer_id = hello.node_id
         previous = self.current.get(peer_id)
@@ -397,7 +398,7 @@ class PeerLinks:
         self.handler.peer_connected(peer_id, hello)
 
     def _limit_unknown(self) -> None:
-        """Make room for a connection with a node that is no peer, so that no number of such nodes fills the memory."""
+        """Make room for a connection to a node that is not a peer, so that such nodes cannot exhaust memory."""
         unknown = [connection for peer_id, connection in self.current.items() if peer_id not in self._peers]
         if len(unknown) >= self.limits.unknown_peers_max:
             unknown[0].close(LinkEvent.ACCEPT_LIMIT)
@@ -405,7 +406,7 @@ class PeerLinks:
     def _refuse(self, connection: Connection, refusal: Refusal) -> None:
         self.count(f"{LinkEvent.HELLO_REFUSED}.{refusal.reason}")
         if refusal.reason is RefusalReason.IDENTITY_MISMATCH and self.tls is not None:
-            self.count(LinkEvent.UNAUTHENTICATED_PEER)  # A node has used the name of another one.
+            self.count(LinkEvent.UNAUTHENTICATED_PEER)  # A node has used another node's name.
         text = f"this node refuses the connection, {refusal.reason}: {refusal.detail}"
         self.notices.say(_subject(_name(connection)), text, level=logging.ERROR)
         connection.refuse(refusal)
@@ -421,13 +422,13 @@ class PeerLinks:
         return True
 
     def _greeting_failed(self, connection: Connection, reason: LinkEvent) -> None:
-        """Log that a connection which this node had opened has ended before the other side said who it is."""
+        """Log that a connection that this node opened was closed before the other side identified itself."""
         quiet = (LinkEvent.HELLO_REFUSED, LinkEvent.REFUSED_BY_PEER, LinkEvent.UNAUTHENTICATED_PEER)
         if reason in (*quiet, *_ORDINARY_ENDS) or connection.dialed is None or connection.dialed in self.current:
-            return  # It has been logged already, nothing is wrong, or a stranger has connected and left.
+            return  # It has already been logged, nothing is wrong, or an unidentified client connected and left.
         dialer = self._dialers.get(connection.dialed)
         if dialer is None or not dialer.has_failed_for_long():
-            return  # A node that is starting closes connections, for example to greet again when it knows its cluster.
+            return  # A node that is starting closes connections, for example to resend its hello once it has a cluster.
         why = f" ({in_words(connection.lost)})" if connection.lost is not None else ""
         text = f"the connection to {connection.address} ended before the first message, {reason}{why}"
         self.notices.say(_subject(connection.dialed), f"{text}; the log over there may say why")
@@ -445,10 +446,10 @@ class PeerLinks:
                 dialer.task.add_done_callback(self._dialer_tasks.discard)
 
     def _beat(self) -> None:
-        """Ask silent peers for a sign of life, and cut off those that gave none. Then arrange the next such look."""
+        """Ping silent peers, disconnect those that have not responded, and schedule the next check."""
         now_ns = self.clock.now_ns()
         interval_ns = self.limits.ping_interval_ms * 1_000_000
-        # If this process was paused, messages of the peers may still wait to be read. So the peers get more time.
+        # If this process was paused, messages from the peers may still be unread, so the peers get more time.
         overslept = now_ns - self._beat_ns > interval_ns
         self._beat_ns = now_ns
         if self.tls is not None and self._revocations != (seen := self.tls.look_again()):
@@ -471,12 +472,12 @@ def _subject(peer_id: str) -> str:
 
 
 def _answer(peer_id: str) -> str:
-    """A subject of its own, because two nodes may refuse each other. They would log that again and again."""
+    """Return a separate log subject. Otherwise two nodes that refuse each other would log that repeatedly."""
     return f"answer of {peer_id}"
 
 
 def _name(connection: Connection) -> str:
-    """What to call the other side of a connection that has not opened."""
+    """Return a name for the other side of a connection that has not opened."""
     return connection.dialed or (connection.certified.name if connection.certified else _host(connection))
 
 

@@ -1,16 +1,16 @@
 """Accepts connections, from other nodes and for the HTTP API, and protects the node from too many of them.
 
-Anybody who reaches the port can open connections. Until a connection has said who it is or what it wants, it is a
-*stranger*. Strangers count from the moment when they are accepted, even before TLS. If there are too many, the oldest
-ones are closed. So nobody without a certificate can use up the node's file descriptors, and a flood from one host does
-not lock the others out.
+Anyone who can reach the port can open connections. Until a connection has identified itself or sent a request, it is a
+*stranger*. Strangers count from the moment they are accepted, even before TLS. If there are too many, the oldest ones
+are closed. A client without a certificate thus cannot exhaust the node's file descriptors, and a flood from one host
+does not lock the others out.
 
-The listener accepts connections itself and does not leave that to asyncio, so that no shortage of file descriptors can
-silence the node. When the process has none left, the listener closes one connection, so that this caller notices. Then
-it waits a moment and goes on. If the listening socket fails, the listener opens a new one on the same port.
+The listener accepts connections itself instead of leaving that to asyncio, so that no shortage of file descriptors can
+silence the node. When the process has none left, the listener closes one connection, so that its client notices, and
+then waits a moment before it continues. If the listening socket fails, the listener opens a new one on the same port.
 
-The listener follows its address. It waits for a name server that is not up yet, and listens anew when its host name
-has got another address of this machine. Whenever other machines cannot reach it, the log says why.
+The listener follows its address. It waits for a name server that is not up yet, and rebinds when its host name resolves
+to another address of this machine. Whenever other machines cannot reach it, the log says why.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ class Listener:
     """Accepts connections on a TCP address or a Unix socket.
 
     `who` and `key` appear in messages. They say who listens, and which key of cluster.conf has the address. `make`
-    returns the object for a new connection, which is a stranger until its `greeted` is done. `tls` returns the TLS
-    context for a new connection, so that renewed certificates are used at once. `count` is called for each problem.
-    With `wait_for_address` it is no error if this machine does not have the address yet.
+    returns the object for a new connection, which counts as unidentified until its `greeted` is done. `tls` returns the
+    TLS context for a new connection, so that renewed certificates are used immediately. `count` is called for each
+    problem. With `wait_for_address` it is not an error if this machine does not have the address yet.
     """
 
     def __init__(
@@ -69,31 +69,31 @@ class Listener:
         stranger_notices: Notices,
         wait_for_address: bool = False,
     ) -> None:
-        self.strangers: dict[socket.socket, str] = {}  # with the addresses from which they came; the oldest comes first
-        self._sources: Counter[str] = Counter()  # how many strangers each of these addresses has
+        self.strangers: dict[socket.socket, str] = {}  # with their source addresses, oldest first
+        self._sources: Counter[str] = Counter()  # the number of unidentified connections from each address
         self._who = who
         self._key = key
-        self.bind = bind  # It gets the real port when the listener has opened it.
+        self.bind = bind  # Updated with the real port once the listener has opened it.
         self._make = make
         self._resolver = Resolver(limits.handshake_timeout_ms / 1000)
         self._tls = tls
         self._limits = limits
         self._count = count
         self._notices = notices
-        self._stranger_notices = stranger_notices  # on its own, so that strangers cannot suppress other lines
+        self._stranger_notices = stranger_notices  # separate, so that unidentified clients cannot suppress other lines
         self._wait_for_address = wait_for_address
-        self._is_out_of_reach = False  # whether the log has said so last
+        self._is_out_of_reach = False  # whether that is the state that was last logged
         self._sockets: list[socket.socket] = []
-        self._spare: int | None = None  # a file descriptor to give up when there is no other
+        self._spare: int | None = None  # a spare file descriptor, released when the process runs out
         self._timer: asyncio.TimerHandle | None = None
         self._following: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def start(self) -> None:
-        """Begin to listen. Raises TransportError if the address cannot be used.
+        """Start listening. Raises TransportError if the address cannot be used.
 
-        If the host name cannot be looked up, this is no error. After a power cut the name server may be the last to
-        start. So this method returns, and the listener tries again until it succeeds.
+        A host name that cannot be resolved is not an error, because after a power outage the name server may be the
+        last to start. This method then returns, and the listener retries until it succeeds.
         """
         try:
             await self._open()
@@ -104,9 +104,9 @@ class Listener:
         self._follow_after(self._pause_ms())
 
     async def close(self) -> None:
-        """Stop listening, and close the connections that have not said who they are."""
+        """Stop listening, and close the connections that have not identified themselves."""
         if isinstance(self.bind, Path) and self._sockets:
-            self.bind.unlink(missing_ok=True)  # First, because nobody replaces the file while this process listens.
+            self.bind.unlink(missing_ok=True)  # First, because no one replaces the file while this process listens.
         self._stop_listening()
         if self._following is not None:
             self._following.cancel()
@@ -124,7 +124,7 @@ class Listener:
     # --- the sockets
 
     async def _open(self) -> None:
-        """Listen where the address leads now. If the host name cannot be looked up, log that and change nothing."""
+        """Listen on whatever the address resolves to now. If resolution fails, log that and change nothing."""
         if isinstance(self.bind, Path):
             if not self._sockets:
                 self._sockets = [listen_unix(self.bind, self._limits.backlog)]
@@ -133,7 +133,7 @@ class Listener:
             return
         try:
             resolved = await self._resolver.resolve(self.bind)
-        except OSError as problem:  # TimeoutError is one
+        except OSError as problem:  # includes TimeoutError
             if not self._has_address():  # Otherwise a name server that is down does no harm here.
                 text = f"{self._who} cannot resolve {self.bind.host}, which {self._key} in cluster.conf names"
                 self._out_of_reach(f"{text}, and {self._tries_again()}: {in_words(problem)} (is the name server up?)")
@@ -141,9 +141,10 @@ class Listener:
         self._listen_on(self.bind, resolved)
 
     def _listen_on(self, bind: Endpoint, resolved: list[Resolved]) -> None:
-        """Listen on those of these addresses that this machine has, and on no others.
+        """Listen on exactly those of the given addresses that this machine has.
 
-        If it has none of them, raise AddressMissingError. The sockets stay then, because their address may come back.
+        If it has none of them, raise AddressMissingError. The sockets then stay open, because their address may come
+        back.
         """
         wanted = {own_address.host_of(one) for one in resolved}
         open_now = {own_address.host_of(own_address.bound_to(sock)): sock for sock in self._sockets}
@@ -156,7 +157,7 @@ class Listener:
                 raise
             opened = []
         if opened or len(kept) < len(self._sockets):
-            self._is_out_of_reach |= bool(self._sockets)  # The log names the new address then.
+            self._is_out_of_reach |= bool(self._sockets)  # This makes the log name the new address.
             self._replace_sockets(kept + opened)
             self.bind = bind._replace(port=self._sockets[0].getsockname()[1])
         self._log_reachability(bind)
@@ -178,7 +179,7 @@ class Listener:
         self._following = asyncio.get_running_loop().create_task(self._follow(delay_ms))
 
     async def _follow(self, delay_ms: int) -> None:
-        """Open the sockets, and keep them on the right address. Each turn looks the name up, because it may change."""
+        """Open the sockets and keep them on the right address. Each round resolves the name, because it may change."""
         while not self._sockets or (not isinstance(self.bind, Path) and own_address.can_change(self.bind)):
             await asyncio.sleep(delay_ms / 1000)
             try:
@@ -251,7 +252,7 @@ class Listener:
     def _acceptable(self, listening: socket.socket) -> None:
         """Accept a few connections, and pause for a time that grows with their number.
 
-        A TLS handshake costs much CPU time. Because of the pause, a flood of them leaves most of it to the node.
+        A TLS handshake is CPU-intensive. The pause ensures that a flood of them leaves most of the CPU to the node.
         """
         taken = 0
         while taken < self._limits.accepts_at_once_max:
@@ -281,7 +282,7 @@ class Listener:
         task.add_done_callback(self._tasks.discard)
 
     def _evict_one(self) -> None:
-        """Close the oldest connection from the address that has the most, so that a flood from there hits no others."""
+        """Close the oldest connection from the address that has the most, so that its flood affects no other host."""
         self._count(LinkEvent.ACCEPT_LIMIT)
         [(source, _)] = self._sources.most_common(1)
         oldest = next(sock for sock, its_source in self.strangers.items() if its_source == source)
@@ -298,17 +299,17 @@ class Listener:
             self._sources -= Counter([self.strangers.pop(sock)])
 
     async def _greet(self, sock: socket.socket, source: str) -> None:
-        """Accompany a new connection until it is no stranger any more. Every step of that has a time limit."""
+        """Track a new connection until it has identified itself. Every step has a timeout."""
         connection = self._make()
         tls: dict[str, Any] = {}
         if self._tls is not None:
             tls = {"ssl": self._tls(), "ssl_handshake_timeout": self._limits.handshake_timeout_ms / 1000}
         try:
             await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, sock, **tls)
-        except OSError as problem:  # TimeoutError and SSLError are ones
+        except OSError as problem:  # includes TimeoutError and SSLError
             event = handshake_failure(problem)
             self._count(event)
-            # To connect and hang up is no alarm. Health checks do it, and so does `raftstore doctor` without a key.
+            # Connecting and hanging up is harmless. Health checks do it, and so does `raftstore doctor` without a key.
             level = logging.INFO if event is LinkEvent.HANDSHAKE_ABORTED else logging.WARNING
             self._stranger_notices.say(f"connection from {source}, {event}", in_words(problem), level=level)
         else:
@@ -316,7 +317,7 @@ class Listener:
                 await asyncio.wait([connection.greeted])
         self._forget(sock)
 
-    # --- trouble
+    # --- failures
 
     def _out_of_descriptors(self, listening: socket.socket) -> None:
         self._count(LinkEvent.FD_EXHAUSTED)
@@ -326,7 +327,7 @@ class Listener:
             os.close(self._spare)
             self._spare = None
             with contextlib.suppress(OSError):
-                listening.accept()[0].close()  # So one client learns at once that it cannot connect.
+                listening.accept()[0].close()  # This way, one client learns immediately that it cannot connect.
             self._hold_spare()
         self._accept_later(self._limits.relisten_ms)
 

@@ -1,4 +1,4 @@
-"""Gives a TLS context the certificates and the key that `pem.py` has read, and puts OpenSSL's refusals into words."""
+"""Loads the certificates and the key that `pem.py` has read into a TLS context, and explains OpenSSL's errors."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _TOO_WEAK = ("EE_KEY_TOO_SMALL", "CA_KEY_TOO_SMALL", "CA_MD_TOO_WEAK")
 
 
 def load_authorities(context: ssl.SSLContext, path: str | Path) -> None:
-    """Let the context trust the certificates in this file. Raises TransportError if it cannot be used."""
+    """Make the context trust the certificates in this file. Raises TransportError if it cannot be used."""
     try:
         context.load_verify_locations(cadata=pem_of(certificates_in(path)).decode())
     except ssl.SSLError:
@@ -30,17 +30,17 @@ def load_authorities(context: ssl.SSLContext, path: str | Path) -> None:
 def load_identity(
     context: ssl.SSLContext, cert_path: str | Path, shown: Sequence[x509.Certificate], key_path: str | Path
 ) -> None:
-    """Let the context show the certificates that were read from `cert_path`. Raises TransportError if it cannot.
+    """Make the context present the certificates that were read from `cert_path`. Raises TransportError if it cannot.
 
-    The ssl module takes a key only from a file. So it gets one in memory, and no copy of the key reaches a disk. Where
-    that is not possible, it reads the files themselves, and forgives less.
+    The ssl module loads a key only from a file, so it gets an in-memory file, and no copy of the key reaches a disk.
+    Where that is not possible, it reads the original files, and is less tolerant of their formatting.
     """
     block = key_block_in(key_path, cert_path)
     with _in_memory(pem_of(shown) + block.pem()) as clean:
         try:
-            # With a passphrase from here, OpenSSL never asks for one at the terminal.
+            # Supplying a passphrase here keeps OpenSSL from prompting for one on the terminal.
             context.load_cert_chain(clean or expanded(cert_path), clean or expanded(key_path), password=lambda: "")
-        except OSError as problem:  # SSLError is one
+        except OSError as problem:  # includes SSLError
             if not belongs_to(signing_key(block), shown[0]):
                 raise foreign_key(key_path, cert_path) from None
             if getattr(problem, "reason", None) in _TOO_WEAK:
@@ -54,7 +54,7 @@ def load_identity(
 
 
 def reason_of(problem: OSError) -> str:
-    """Return the cause of a failure in OpenSSL, without the places in its source code."""
+    """Return the cause of an OpenSSL failure, without the source code locations."""
     return str(getattr(problem, "reason", None) or "it cannot be parsed").lower().replace("_", " ")
 
 

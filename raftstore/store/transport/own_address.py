@@ -1,7 +1,7 @@
-"""Tells whether other machines can reach a node at the address where it listens.
+"""Determines whether other machines can reach a node at the address where it listens.
 
-A socket can be bound and still be out of reach: its host name may resolve to loopback, or the machine may have lost
-the address since. The listener logs these texts, and `raftstore doctor` prints them.
+A socket can be bound and still be unreachable: its host name may resolve to loopback, or the machine may have lost the
+address since. The listener logs these messages, and `raftstore doctor` prints them.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ def is_local(resolved: Resolved) -> bool:
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.bind((host, 0, *scope))
-            if family == socket.AF_INET:  # With ip_nonlocal_bind any address can be bound, but no route begins there.
+            if family == socket.AF_INET:  # With ip_nonlocal_bind any address can be bound, but it cannot be a source.
                 probe.connect(probe.getsockname())
     except OSError as problem:
-        return problem.errno not in (*NOT_HERE, errno.ENETUNREACH)  # Others say nothing about the address.
+        return problem.errno not in (*NOT_HERE, errno.ENETUNREACH)  # Other errors say nothing about the address.
     return True
 
 
 def is_meant_for_loopback(endpoint: Endpoint) -> bool:
-    """Return whether whoever wrote this address wanted it to stay on one machine."""
+    """Return whether this address was evidently meant to be local to one machine."""
     return endpoint.is_loopback() or endpoint.host.endswith((".localhost", "-localhost"))
 
 
@@ -44,7 +44,7 @@ def resolves_to_loopback(endpoint: Endpoint, resolved: Sequence[Resolved]) -> bo
 
 
 def can_change(endpoint: Endpoint) -> bool:
-    """Return whether a socket on this address may get out of reach. Loopback and wildcard addresses always stay."""
+    """Return whether a socket on this address can become unreachable. Loopback and wildcard addresses cannot."""
     return not endpoint.is_loopback() and not is_wildcard(endpoint)
 
 
@@ -65,5 +65,5 @@ def host_of(resolved: Resolved) -> str:
 
 
 def hosts_in_words(resolved: Iterable[Resolved]) -> str:
-    """Name these IP addresses in a message. Their order is fixed, because name servers shuffle their answers."""
+    """Format these IP addresses for a message. They are sorted, because name servers shuffle their answers."""
     return " and ".join(sorted({host_of(one) for one in resolved}))

@@ -1,7 +1,7 @@
-"""Reads certificates and private keys from PEM files, as editors, mail and secret stores leave them.
+"""Reads certificates and private keys from PEM files, tolerating what editors, email and secret stores do to them.
 
-Only the blocks count. Text between them, white space and what follows a "#" do not. Whatever looks like a part of a
-block and is not whole is an error, so that no certificate is dropped or trusted by accident. No message quotes a file,
+Only the blocks count. Text between them, whitespace and anything after a "#" are ignored. Anything that looks like an
+incomplete block is an error, so that no certificate is dropped or trusted by accident. No message quotes a file,
 because it may hold a key.
 """
 
@@ -27,10 +27,10 @@ from raftstore.system.text_files import decode, expanded, with_plain_spaces
 PEM_BYTES_MAX = 1024 * 1024
 
 _MARKER = re.compile(r"(-----(?:BEGIN|END) [A-Z0-9 ]{1,40}-----)")
-_DAMAGED_MARKER = re.compile(  # A remark such as "--- end of the chain ---" is none.
+_DAMAGED_MARKER = re.compile(  # A comment such as "--- end of the chain ---" is not a marker.
     r"[-\u2010-\u2015]+ ?(BEGIN|END)\s*(\Z|CERT|PRIV|(X509|TRUSTED|EC|RSA|ENCRYPTED)\b)", re.IGNORECASE
 )
-_ESCAPED_LINE_END = re.compile(r"\\[nr]")  # as in a string of JSON, or in a variable of the environment
+_ESCAPED_LINE_END = re.compile(r"\\[nr]")  # as in a JSON string or an environment variable
 _BASE64 = re.compile(r"[A-Za-z0-9+/=]*")
 _DER_BEGINNING = re.compile(rb"\x30(?:\x81.|\x82..|[\x20-\x7f])[\x02\x06\x30]", re.DOTALL)
 _COLUMNS = 64
@@ -47,7 +47,7 @@ _IN_WORDS = {
 
 
 class Block(NamedTuple):
-    """What stands between a BEGIN line and its END line."""
+    """The content between a BEGIN line and its END line."""
 
     place: str  # the file and the line, for messages
     label: str
@@ -66,7 +66,7 @@ class Block(NamedTuple):
 def certificates_in(path: str | Path) -> list[x509.Certificate]:
     """Return the certificates in a file, which may also hold a key. Raises TransportError if there is none.
 
-    While the CA is changed, its file has the old one and the new one.
+    While the CA is being rotated, its file has the old one and the new one.
     """
     blocks = _blocks_in(path)
     certificates = [_certificate(block) for block in blocks if block.label.endswith("CERTIFICATE")]
@@ -96,7 +96,8 @@ def key_block_in(path: str | Path, cert_path: str | Path) -> Block:
 def signing_key(block: Block) -> SigningKey:
     """Return the key in a block. Raises TransportError if it is damaged, or of a kind that TLS 1.3 does not use.
 
-    The primes of an RSA key are not tested, because that would stop all threads of a node for a good part of a second.
+    The primes of an RSA key are not tested, because that would block all of a node's threads for a good fraction of a
+    second.
     """
     try:
         key = serialization.load_pem_private_key(block.pem(), password=None, unsafe_skip_rsa_key_validation=True)
@@ -116,7 +117,7 @@ def foreign_key(path: str | Path, cert_path: str | Path) -> TransportError:
 
 
 def pem_of(certificates: Iterable[x509.Certificate]) -> bytes:
-    """Return the content of a file with these certificates. Each one is there once."""
+    """Return the content of a file with these certificates, without duplicates."""
     return b"".join(cert.public_bytes(serialization.Encoding.PEM) for cert in dict.fromkeys(certificates))
 
 
@@ -194,7 +195,7 @@ def _pieces(text: str, path: str | Path) -> Iterator[_Piece]:
 
 
 def _block(begin: _Piece, pieces: Iterator[_Piece]) -> tuple[Block, _Piece]:
-    """Read on to the end of the block. Returns it and its END marker."""
+    """Read to the end of the block. Returns it and its END marker."""
     label = begin.text.strip("-").removeprefix("BEGIN ")
     body: list[_Piece] = []
     for piece in pieces:

@@ -1,9 +1,10 @@
-"""Reads the file `revoked`, which people also write by hand. It concerns access, so a doubt never lets anybody in.
+"""Reads the `revoked` file, which may also be edited by hand. It controls access, so it fails closed.
 
-A line has a name, and may have a time such as 2026-12-22T10:00:00Z. What follows a "#" does not count. Any other line
-is *unclear*: it is reported, and every name in it is refused until somebody mends it.
+A line has a name, and may have a time such as 2026-12-22T10:00:00Z. Anything after a "#" is ignored. Any other line is
+*unclear*: it is reported, and every name in it is refused until the line is fixed.
 
-A time begins with its day, and is in UTC unless it has a zone. "yesterday" or "2h" would move with each reading.
+A time starts with its date, and is in UTC unless it has a zone. "yesterday" or "2h" would shift each time the file is
+read.
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ from raftstore.members.revoked_names import time_text
 from raftstore.system.text_files import decode, expanded, with_plain_spaces
 from raftstore.system.times import ABBREVIATIONS, parse_time
 
-# With a larger file `revoked` a node does not start. A running one keeps the list that it had.
+# A node does not start with a larger `revoked` file. A running node keeps its previous list.
 REVOKED_BYTES_MAX = 4 * 1024 * 1024
-# A running node reads a longer list in a thread, and keeps the former one until then. Megabytes of unclear lines take a
-# minute or more.
+# A running node reads a longer list in a thread, and keeps the previous one until then. Megabytes of unclear lines take
+# a minute or more.
 REVOKED_AT_ONCE_BYTES_MAX = 2 * 1024
 REVOKED_SHOWN_MAX = 20  # how many names and unclear lines a message or the status shows
 
@@ -44,14 +45,14 @@ _NUMBER = re.compile(r"[-+(]?\d")
 
 @dataclass
 class Revocations:
-    """What the list says. A certificate is refused if it began to be valid `before` the time of its name."""
+    """The content of the list. A certificate is refused if its `notBefore` is `before` the time for its name."""
 
     before: dict[str, float] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)  # Each names the file, the line and the cause.
-    first_names: list[str] = field(default_factory=list)  # by the alphabet, so that no status has to sort them all
+    first_names: list[str] = field(default_factory=list)  # sorted, so that no status has to sort all names
 
     def refuse(self, name: str, before: float) -> None:
-        """Refuse the certificates of this name up to that time. Of several times the latest counts."""
+        """Refuse the certificates of this name up to that time. If there are several, the latest wins."""
         self.before[name] = max(before, self.before.get(name, 0))
 
     def shown_names(self, also: Collection[str] = ()) -> list[str]:
@@ -65,12 +66,12 @@ class Revocations:
 
 
 def shown_names(names: Collection[str]) -> list[str]:
-    """Return names in their alphabetical order, and after REVOKED_SHOWN_MAX how many more there are."""
+    """Return the names in alphabetical order. After REVOKED_SHOWN_MAX, the rest are only counted."""
     return _shortened(sorted(names), len(names))
 
 
 def revoked_path(ca_path: str | Path) -> Path:
-    """Return where the list of revoked certificates is: beside the certificate of the CA."""
+    """Return the path of the revocation list, which is next to the CA certificate."""
     return expanded(ca_path).with_name("revoked")
 
 
@@ -81,7 +82,7 @@ def read_revocations(ca_path: str | Path) -> Revocations:
 
 
 def revocations_in(data: bytes, path: Path) -> Revocations:
-    """Return what a list with these bytes says. `path` is for messages."""
+    """Parse the bytes of a list. `path` is for messages."""
     found = Revocations()
     try:
         _take_lines(found, decode(data, str(path)), path)
@@ -97,7 +98,7 @@ def revocations_in(data: bytes, path: Path) -> Revocations:
 
 
 def with_lines(ca_path: str | Path, lines: list[str]) -> bytes:
-    """Return the list with more lines, all in UTF-8. Raises ConfigError if it is no text."""
+    """Return the list with more lines, all in UTF-8. Raises ConfigError if it is not text."""
     path = revoked_path(ca_path)
     data = bytes_of_list(path)
     current = decode(data, str(path)).splitlines()
@@ -107,7 +108,7 @@ def with_lines(ca_path: str | Path, lines: list[str]) -> bytes:
 
 
 def _lines_for_lost(previous: Revocations, converted: Revocations) -> Iterator[str]:
-    """UTF-8 that a shell has appended to UTF-16 is decoded to other letters. Whom it names must stay revoked."""
+    """UTF-8 that a shell appended to UTF-16 decodes to other characters. The names in it must stay revoked."""
     for name, before in previous.before.items():
         if before > converted.before.get(name, 0):
             yield name if before == inf else f"{name} {time_text(ceil(before))}"
@@ -138,7 +139,7 @@ def _take_lines(found: Revocations, text: str, path: Path) -> None:
 
 
 def _take_line(found: Revocations, words: list[str]) -> str | None:
-    """Refuse whom the line names. Returns what is unclear about it, or None."""
+    """Revoke the names in the line. Returns what is unclear about it, or None."""
     first, *others = words
     before, rest = _split_time(others)
     if _NAME.fullmatch(first) and not rest:
@@ -156,10 +157,10 @@ def _take_line(found: Revocations, words: list[str]) -> str | None:
 
 
 def _split_time(words: list[str]) -> tuple[float, list[str]]:
-    """Return the time with which the words begin, and the other words. Without one, it is later than all.
+    """Return the time that the words start with, and the remaining words. Without one, the time is infinity.
 
-    Other words may be a part of the time that was not understood, as in "2026-12-22 10.30" or "10:30 PST". Then the
-    time may be later than it seems. So it counts only if a zone has ended it, and no number follows.
+    Other words may be a part of the time that was not understood, as in "2026-12-22 10.30" or "10:30 PST". The time may
+    then be later than it seems, so it counts only if it ends with a zone, and no number follows.
     """
     if len(words) == 1 and _AS_WRITTEN.fullmatch(words[0]):
         with suppress(ValueError):  # This is many times faster.
@@ -192,7 +193,7 @@ def _moment(text: str) -> float | None:
 
 
 def _names_in(text: str) -> Iterator[str]:
-    """Yield each name that the text may mean. `findall` would stop all threads for as long as a long line takes."""
+    """Yield each name that the text may mean. `findall` would block all threads for as long as a long line takes."""
     for written in _NAME.finditer(text):
         bare = _FILE_ENDING.sub("", written[0].strip(".-"))
         yield from filter(None, (written[0], bare, bare.lower()))

@@ -1,4 +1,4 @@
-"""Makes and verifies signatures with each kind of key that TLS 1.3 uses: ECDSA, RSA and EdDSA."""
+"""Creates and verifies signatures with each kind of key that TLS 1.3 uses: ECDSA, RSA and EdDSA."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def is_signed(cert: x509.Certificate, signature: bytes, data: bytes) -> bool:
 def sign_certificate(
     builder: x509.CertificateBuilder, key: SigningKey, ca: x509.Certificate | None
 ) -> x509.Certificate:
-    """Finish a certificate with the key of `ca`, or with its own key if that is None."""
+    """Sign a certificate with the key of `ca`, or with its own key if that is None."""
     if isinstance(key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey):
         return builder.sign(key, None)
     if ca is not None and ca.public_key_algorithm_oid == PublicKeyAlgorithmOID.RSASSA_PSS:

@@ -1,7 +1,7 @@
-"""Opens sockets, looks host names up, and says in plain words what went wrong.
+"""Opens sockets, resolves host names, and describes failures in plain words.
 
-These are small helpers for `dialer.py` and `listener.py`. Host names are looked up in threads, because a name server
-may take long to answer.
+These are small helpers for `dialer.py` and `listener.py`. Host names are resolved in threads, because a name server may
+be slow to respond.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from raftstore.system.socket_paths import short_path
 from raftstore.system.threads import DaemonExecutor
 
 ADDRESSES_MAX = 4  # how many addresses of one host name are tried
-LOOKUPS_MAX = 4  # how many names are looked up at the same time
+LOOKUPS_MAX = 4  # how many names are resolved concurrently
 ANSWER_TIMEOUT_S = 1.0  # how long another process may take to accept a connection on its Unix socket
-# The kernel notices a dead peer after 11 seconds: it asks after 5 silent seconds, and then three times every 2 seconds.
+# The kernel detects a dead peer after 11 seconds: it waits for 5 idle seconds, then sends three probes 2 seconds apart.
 _KEEPALIVE = ((TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 2), (socket.TCP_KEEPCNT, 3))
 
 Resolved = tuple[socket.AddressFamily, tuple[Any, ...]]
@@ -48,11 +48,12 @@ class AddressMissingError(TransportError):
 def prepare_socket(sock: socket.socket) -> None:
     """Set the options of a connection's socket.
 
-    Small messages leave at once, the kernel notices a dead peer, and a forked child does not keep the connection open.
+    Small messages are sent immediately, the kernel notices a dead peer, and a forked child does not keep the connection
+    open.
     """
     keep_from_children(sock)
     sock.setblocking(False)
-    with contextlib.suppress(OSError):  # If the other side is gone already, the first use of the socket will tell.
+    with contextlib.suppress(OSError):  # If the other side is already gone, the first use of the socket fails.
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in _KEEPALIVE:
@@ -60,10 +61,10 @@ def prepare_socket(sock: socket.socket) -> None:
 
 
 class Resolver:
-    """Looks host names up in threads, so that a name server that hangs cannot stop the event loop.
+    """Resolves host names in threads, so that a hanging name server cannot block the event loop.
 
-    The threads are daemons. Otherwise the process could not end before the name server has answered. They stay
-    until `close`, because Python 3.12 starts no threads at its shutdown, when a node may still have to reconnect.
+    The threads are daemons. Otherwise the process could not exit before the name server has answered. They stay until
+    `close`, because Python 3.12 starts no threads during shutdown, when a node may still have to reconnect.
     """
 
     def __init__(self, timeout_s: float) -> None:
@@ -72,22 +73,22 @@ class Resolver:
         self._threads = DaemonExecutor("raftstore-resolve", LOOKUPS_MAX)
 
     def close(self) -> None:
-        """Let the threads end when their lookups have."""
+        """Let the threads exit once their lookups have finished."""
         self._threads.shutdown()
 
     async def resolve(self, endpoint: Endpoint) -> list[Resolved]:
         """Return the addresses of an endpoint, at most `ADDRESSES_MAX`. Nothing is cached, so a host may move.
 
-        Raises OSError if the name has no address, and TimeoutError, which is an OSError, if nobody answers in time.
+        Raises OSError if the name has no address, and TimeoutError, which is an OSError, if the lookup times out.
         """
         if endpoint.ip is not None:
-            return look_up(endpoint)  # This asks no name server.
+            return look_up(endpoint)  # This does not query a name server.
         async with asyncio.timeout(self._timeout_s):
             await self._turns.acquire()
             found: asyncio.Future[list[Resolved]] = asyncio.get_running_loop().create_future()
             try:
                 self._threads.submit(self._ask, endpoint, found)
-            except RuntimeError as problem:  # This process may have no more threads now. The caller tries again later.
+            except RuntimeError as problem:  # This process cannot start another thread now. The caller retries.
                 self._turns.release()
                 raise OSError(f"the name cannot be looked up: {problem}") from None
             return await found
@@ -98,11 +99,11 @@ class Resolver:
             answer = look_up(endpoint)
         except OSError as problem:
             answer = problem
-        with contextlib.suppress(RuntimeError):  # The event loop has ended in the meantime.
+        with contextlib.suppress(RuntimeError):  # The event loop has closed in the meantime.
             found.get_loop().call_soon_threadsafe(self._answered, found, answer)
 
     def _answered(self, found: asyncio.Future[list[Resolved]], answer: list[Resolved] | OSError) -> None:
-        self._turns.release()  # Only now, because a thread whose caller has given up still counts until it ends.
+        self._turns.release()  # Only now, because a thread whose caller has given up still counts until it finishes.
         if found.done():
             return
         if isinstance(answer, OSError):
@@ -112,7 +113,7 @@ class Resolver:
 
 
 def look_up(endpoint: Endpoint) -> list[Resolved]:
-    """Return the addresses of an endpoint, or raise OSError. For a host name this blocks, without a time limit."""
+    """Return the addresses of an endpoint, or raise OSError. For a host name this blocks, without a timeout."""
     flags = socket.AI_ADDRCONFIG if endpoint.ip is None else socket.AI_NUMERICHOST
     try:
         found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=flags)
@@ -138,9 +139,9 @@ async def connect(resolved: Resolved, timeout_s: float) -> socket.socket:
 def listen_tcp(who: str, key: str, bind: Endpoint, resolved: Sequence[Resolved], backlog: int) -> list[socket.socket]:
     """Listen on all resolved addresses that this machine has. Returns one socket for each.
 
-    Raises TransportError if none can be used, which is an AddressMissingError if that may pass. `who` and `key` appear
-    in its message. They say who wants to listen, and which key of cluster.conf has the address. A socket on "::"
-    accepts IPv4 too.
+    Raises TransportError if none can be used, which is an AddressMissingError if the problem may be temporary. `who`
+    and `key` appear in its message. They say who wants to listen, and which key of cluster.conf has the address. A
+    socket on "::" accepts IPv4 too.
     """
     sockets: list[socket.socket] = []
     missing: OSError | None = None
@@ -167,7 +168,7 @@ def _listening(family: socket.AddressFamily, address: Any, backlog: int) -> sock
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         sock.bind(address)
         if family == socket.AF_UNIX:
-            os.chmod(address, 0o600)  # Before `listen`, so nobody else can have connected in between.
+            os.chmod(address, 0o600)  # Before `listen`, so that no other user can have connected in between.
         sock.listen(backlog)
         sock.setblocking(False)
     except BaseException:
@@ -187,7 +188,7 @@ def listen_unix(path: Path, backlog: int) -> socket.socket:
     """Listen on a Unix socket that only this user can open.
 
     If a dead process has left its socket there, this replaces it. If another process still answers on the socket, or if
-    there is another file, this raises TransportError.
+    there is some other kind of file, this raises TransportError.
     """
     _remove_stale_socket(path)
     try:
@@ -209,7 +210,7 @@ def _remove_stale_socket(path: Path) -> None:
         raise _unix_error(path, "there is a file that is no socket (move it away, or change api)")
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe, short_path(path) as address:
         probe.settimeout(ANSWER_TIMEOUT_S)
-        # Any other error means that it is busy, or belongs to another user. In both cases somebody uses it.
+        # Any other error means that it is busy, or belongs to another user. Either way, it is in use.
         if probe.connect_ex(address) not in (errno.ECONNREFUSED, errno.ENOENT):
             raise _unix_error(path, "another process answers on it (is this node already running?)")
     os.unlink(path)
@@ -220,13 +221,13 @@ def _unix_error(path: Path, why: str) -> TransportError:
 
 
 def hang_up(sock: socket.socket) -> None:
-    """End a connection whose socket asyncio uses. asyncio then notices the end and closes the socket itself."""
+    """Shut down a connection whose socket asyncio is using. asyncio then notices and closes the socket itself."""
     with contextlib.suppress(OSError):
         sock.shutdown(socket.SHUT_RDWR)
 
 
 def handshake_failure(problem: BaseException) -> LinkEvent:
-    """Return how to count a failed TLS handshake."""
+    """Return the event under which a failed TLS handshake is counted."""
     if isinstance(problem, TimeoutError | ConnectionAbortedError):  # asyncio raises the second for its own timeout.
         return LinkEvent.HANDSHAKE_TIMEOUT
     if isinstance(problem, ssl.SSLError) and not isinstance(problem, ssl.SSLEOFError):

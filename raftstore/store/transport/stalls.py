@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Container
 
-STALLS_MIN = 3  # So many stalled connections with one peer are reported as a problem of the path.
+STALLS_MIN = 3  # This many stalled connections to one peer are reported as a problem with the path.
 STALL_WINDOW_S = 60  # They must all have ended within this time.
 CHECK_MTU = "the path may drop large packets, so check its MTU in both directions, such as with `ping -M do -s 1472`"
 

@@ -1,12 +1,12 @@
-"""Makes sure that both sides of a connection have a certificate of the cluster, and reads the name in it.
+"""Verifies that both sides of a connection have a certificate from the cluster's CA, and reads the name in it.
 
-Each cluster has a private certificate authority (CA). Both sides must show a certificate of this CA, and only TLS 1.3
-is allowed. The certificate names a node and its cluster, and this name is what counts. Host names are not checked,
-because the address of a node may change and its id may not.
+Each cluster has a private certificate authority (CA). Both sides must present a certificate from this CA, and only TLS
+1.3 is allowed. The certificate names a node and its cluster, and this name is what counts. Host names are not checked,
+because the address of a node may change while its id does not.
 
-The files are checked when a node starts. If one cannot be used, the error says which one and why. A running node reads
-them again when they have changed. So a renewed certificate is used from the next connection on, without a restart.
-`certs.py` makes certificates, and `pem.py` reads their files.
+The files are checked when a node starts. If one cannot be used, the error says which one and why. A running node
+reloads them when they change, so a renewed certificate is used from the next connection on, without a restart.
+`certs.py` creates certificates, and `pem.py` reads their files.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ from raftstore.system.text_files import expanded
 
 log = logging.getLogger("raftstore.transport")
 
-RENEW_BEFORE = timedelta(days=30)  # Warnings begin at most this long before a certificate expires.
-# They also wait for this last share of its lifetime. Automatic renewers usually act when a third is left.
+RENEW_BEFORE = timedelta(days=30)  # Warnings start at most this long before a certificate expires.
+# They also wait for this last fraction of its lifetime. Automatic renewers usually act when a third is left.
 RENEW_SHARE = 0.1
 DAY_S = 86_400
-AGAIN_S = 60  # so soon files that cannot be used are tried again, because a clock or their permissions may be wrong
+AGAIN_S = 60  # how soon unusable files are retried, because a clock or their permissions may be wrong
 
-_ROUND_TRIPS = 3  # The longest handshake of TLS 1.3 has so many.
+_ROUND_TRIPS = 3  # enough for the longest TLS 1.3 handshake
 _WRONG_DATES = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
 _WRONG_PURPOSE = 26  # X509_V_ERR_INVALID_PURPOSE
 _PURPOSE_ADVICE = "a node needs serverAuth and clientAuth in extendedKeyUsage, and digitalSignature in keyUsage"
@@ -75,23 +75,23 @@ class ApiUser(NamedTuple):
 
     name: str  # A name from a certificate has no ":". So nobody can get one that looks like "node:vpn-1".
     role: str
-    node_id: str | None = None  # With the role GATEWAY, the node whose sessions the user may steer.
+    node_id: str | None = None  # With the role GATEWAY, the node whose sessions the user may manage.
 
 
 class Checked(NamedTuple):
-    """What is known about the files of a node that work."""
+    """What is known about a node's working certificate files."""
 
-    end: datetime  # when the node needs new ones at the latest
-    authority: str  # the CA that has signed the node's certificate, as `short` shows it
+    end: datetime  # when the first certificate in the chain expires
+    authority: str  # the CA that signed the node's certificate, as `short` shows it
     trusted: tuple[str, ...]  # all CAs whose certificates the node accepts
-    renew_at: datetime  # from when on the certificate or any CA above it is due for renewal
+    renew_at: datetime  # when the certificate or any CA above it becomes due for renewal
     authority_renew_at: datetime  # the same for the trusted CA alone
     authority_end: datetime  # when that CA expires
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """Where the certificate of the CA, the node's own certificate and its private key are. All are PEM files."""
+    """The paths of the CA certificate, the node's own certificate and its private key. All are PEM files."""
 
     ca: str | Path
     cert: str | Path
@@ -99,32 +99,32 @@ class TlsFiles:
 
 
 def server_context(files: TlsFiles) -> ssl.SSLContext:
-    """Return the TLS context for accepted connections. It demands a certificate of the cluster's CA.
+    """Return the TLS context for accepted connections. It requires a certificate from the cluster's CA.
 
     Raises TransportError, which names the file, if one cannot be used.
     """
     context = _context(ssl.PROTOCOL_TLS_SERVER, files)
-    context.num_tickets = 0  # Without tickets no session can be resumed, so each connection must show its certificate.
+    context.num_tickets = 0  # Without tickets no session can be resumed, so each connection presents its certificate.
     return context
 
 
 def client_context(files: TlsFiles) -> ssl.SSLContext:
     """Return the TLS context for connections that this side opens.
 
-    It accepts the certificate of any node of the cluster. `peer_node_id` tells which one has answered.
-    Raises TransportError, which names the file, if one cannot be used.
+    It accepts the certificate of any node of the cluster. `peer_node_id` returns which one responded. Raises
+    TransportError, which names the file, if one cannot be used.
     """
     return _context(ssl.PROTOCOL_TLS_CLIENT, files)
 
 
 def peer_node_id(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> PeerName | None:
-    """Return the node whose certificate the other side has shown, or None if it is not the certificate of a node."""
+    """Return the node whose certificate the other side presented, or None if it is not a node certificate."""
     node = _named(ssl_object, NODE_URI)
     return None if node is None else PeerName(node[1], node[2])
 
 
 def is_revoked(ssl_object: ssl.SSLObject | ssl.SSLSocket | None, name: str, revoked: Mapping[str, float]) -> bool:
-    """Return whether the other side has shown a certificate that `revoked` refuses. `read_revoked` returns such lists.
+    """Return whether the other side presented a certificate that `revoked` refuses. `read_revoked` returns such lists.
 
     `name` is the name in that certificate.
     """
@@ -132,13 +132,13 @@ def is_revoked(ssl_object: ssl.SSLObject | ssl.SSLSocket | None, name: str, revo
 
 
 def start_of(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> float:
-    """Return the `notBefore` of the certificate that the other side has shown as Unix time, or 0 if there is none."""
+    """Return the `notBefore` of the certificate that the other side presented, as Unix time, or 0 if there is none."""
     shown = None if ssl_object is None else ssl_object.getpeercert()
     return ssl.cert_time_to_seconds(str(shown["notBefore"])) if shown else 0
 
 
 class _LongList(threading.Thread):
-    """Reads a long list of revoked certificates, so that the node's event loop goes on renewing its lease."""
+    """Reads a long list of revoked certificates, so that the node's event loop keeps renewing its lease."""
 
     def __init__(self, data: bytes, path: Path) -> None:
         super().__init__(name="raftstore-revoked", daemon=True)
@@ -151,10 +151,10 @@ class _LongList(threading.Thread):
 
 
 class TlsContexts:
-    """The two TLS contexts of a node. They are made again when a certificate file has changed.
+    """The two TLS contexts of a node. They are rebuilt when a certificate file changes.
 
-    The constructor checks the files, and raises TransportError if one cannot be used. `revoked_in_cluster` returns
-    the revocations of the cluster map. They count beside those of the file, so neither can undo the other.
+    The constructor checks the files, and raises TransportError if one cannot be used. `revoked_in_cluster` returns the
+    revocations of the cluster map. They apply in addition to those in the file, so neither can undo the other.
     """
 
     def __init__(
@@ -188,14 +188,14 @@ class TlsContexts:
         return self._client
 
     def request_reload(self) -> None:
-        """Let the next use read all files, even if none looks changed. Many requests in a row cost one reload."""
+        """Make the next use reload all files, even if none looks changed. Repeated requests cost only one reload."""
         self._is_reload_requested = True
 
     def look_again(self) -> int:
-        """Read all files again if one has changed, also the list of revoked certificates.
+        """Reload all files, including the revocation list, if any of them has changed.
 
-        Returns a number. When it changes, whoever holds connections has to ask again for their users. Call this about
-        once a second. Then the log also says once a day that a certificate is about to end.
+        Returns a counter. When it changes, the owners of connections must look up their users again. Call this about
+        once a second. It then also logs a daily warning when a certificate is about to expire.
         """
         self._refresh()
         if (shared := self.revoked_in_cluster()) != self._logged_from_cluster:
@@ -205,9 +205,10 @@ class TlsContexts:
         return self._readings
 
     def user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None, *, is_converted: bool = False) -> ApiUser | None:
-        """Return who has shown the certificate of this connection, or None if the certificate is revoked.
+        """Return the user who presented this connection's certificate, or None if the certificate is revoked.
 
-        Data format 1 had no roles. So in a cluster that `is_converted`, a certificate without one keeps all rights.
+        Data format 1 had no roles, so in a cluster that `is_converted`, a certificate without one keeps all
+        permissions.
         """
         user = self._named_user(ssl_object, OPERATOR if is_converted else READ)
         name = user.name.removeprefix("node:")
@@ -217,7 +218,8 @@ class TlsContexts:
     def _named_user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None, without_role: str) -> ApiUser:
         """Return the user whom the certificate names, and what this user may do at the HTTP API.
 
-        A node may do what a gateway program beside it may do. Somebody who is no user of this cluster may only read.
+        A node has the same permissions as a gateway program on that node. Anyone who is not a user of this cluster may
+        only read.
         """
         node = _named(ssl_object, NODE_URI)
         client = _named(ssl_object, CLIENT_URI)
@@ -252,7 +254,7 @@ class TlsContexts:
                 log.info("reloaded the certificate files, which are valid until %s", format_time(self.checked.end))
 
     def _read(self, *, is_starting: bool) -> None:
-        """Read all files. The list of revoked certificates comes first, because it counts even if another is bad."""
+        """Read all files. The list of revoked certificates comes first, because it applies even if another is bad."""
         path = revoked_path(self._files.ca)
         data = bytes_of_list(path)
         if is_starting or len(data) <= REVOKED_AT_ONCE_BYTES_MAX:
@@ -263,7 +265,7 @@ class TlsContexts:
         contexts = server_context(self._files), client_context(self._files)
         self.checked = check_contents(self._files, self._cluster, self._node_id, datetime.now(UTC))
         if refusal := why_refused(self._files, *contexts):
-            log.warning("%s", refusal)  # It is no error, because a node without peers serves with it.
+            log.warning("%s", refusal)  # Not an error, because a node without peers can serve with it.
         self.start = own_certificates(self._files.cert)[0].not_valid_before_utc.timestamp()  # of its certificate
         self._server, self._client = contexts
         now_s = time.time()
@@ -302,9 +304,10 @@ def check_files(files: TlsFiles, cluster: str, node_id: str, *, now: datetime | 
 
 
 def why_refused(files: TlsFiles, server: ssl.SSLContext, client: ssl.SSLContext) -> str | None:
-    """Return why nodes with the same CA refuse this node's certificate, or None. `check_contents` judges its dates.
+    """Return why nodes with the same CA refuse this node's certificate, or None. `check_contents` checks its dates.
 
-    The certificate may come from other tools, and only OpenSSL knows all of its own rules. So the node calls itself.
+    The certificate may come from other tools, and only OpenSSL knows all of its own rules. The node therefore performs
+    a handshake with itself.
     """
     try:
         _handshake(server, client)
@@ -321,7 +324,7 @@ def why_refused(files: TlsFiles, server: ssl.SSLContext, client: ssl.SSLContext)
 
 
 def check_contents(files: TlsFiles, cluster: str, node_id: str, now: datetime) -> Checked:
-    """Check who has signed the certificate, its dates and its name. Only a TLS context shows whether the key fits."""
+    """Check the certificate's issuer, dates and name. Only a TLS context shows whether the key matches."""
     with suppress(OSError):
         if advice := advice_on_mode(expanded(files.key)):
             log.warning("%s: other users may read this private key. %s", files.key, advice)
@@ -347,7 +350,7 @@ def check_contents(files: TlsFiles, cluster: str, node_id: str, now: datetime) -
 
 
 def check_usable(files: TlsFiles, node_id: str, now: datetime) -> None:
-    """Raise TransportError unless the files fit together and are valid now. This logs nothing, so callers may poll.
+    """Raise TransportError unless the files match and are valid now. This logs nothing, so callers may poll.
 
     The error is a CertificateDatesError if a certificate of the chain has expired or is not valid yet.
     """
@@ -361,7 +364,7 @@ class _ChainLink(NamedTuple):
 
     path: str | Path
     cert: x509.Certificate
-    command: str  # of `raftstore cert`, which replaces it
+    command: str  # the `raftstore cert` subcommand that replaces it
 
 
 def _chain(files: TlsFiles, authorities: Sequence[x509.Certificate], node_id: str) -> list[_ChainLink]:
@@ -381,9 +384,9 @@ def _chain(files: TlsFiles, authorities: Sequence[x509.Certificate], node_id: st
 
 
 def is_authority_of_format_1(ca_path: str | Path) -> bool:
-    """Return whether the release with data format 1 has made this CA. Its `init` wrote certificates without roles.
+    """Return whether the release with data format 1 created this CA. Its `init` wrote certificates without roles.
 
-    Its CAs have the name that ours have today, but lack the identifier of their own key as the authority's.
+    Its CAs have the same name as current ones, but lack the Authority Key Identifier extension.
     """
     try:
         authorities = certificates_in(ca_path)
@@ -395,7 +398,7 @@ def is_authority_of_format_1(ca_path: str | Path) -> bool:
 def check_dates(path: str | Path, cert: x509.Certificate, command: str, now: datetime) -> None:
     """Raise TransportError unless the certificate is valid now, and log a warning if it is due for renewal.
 
-    `command` of `raftstore cert` makes a new one.
+    `command` is the `raftstore cert` subcommand that issues a new one.
     """
     _check_validity(path, cert, command, now)
     if now >= renewal_time(cert):
@@ -413,35 +416,35 @@ def _check_validity(path: str | Path, cert: x509.Certificate, command: str, now:
 
 
 def renewal_time(cert: x509.Certificate) -> datetime:
-    """Return when the warnings about this certificate begin."""
+    """Return when the warnings about this certificate start."""
     lifetime = cert.not_valid_after_utc - cert.not_valid_before_utc
     return cert.not_valid_after_utc - min(RENEW_BEFORE, lifetime * RENEW_SHARE)
 
 
 def format_time(time_utc: datetime) -> str:
-    """Format a time of a certificate. It includes the minute, because some certificates last only hours."""
+    """Format a certificate timestamp. It includes the minute, because some certificates last only hours."""
     return f"{time_utc:%Y-%m-%d %H:%M} UTC"
 
 
 def renewal_of(cert: x509.Certificate) -> str:
-    """Return the arguments of `raftstore cert` that make the next certificate with the same name and role."""
+    """Return the arguments of `raftstore cert` that issue the next certificate with the same name and role."""
     for uri in uris_in(cert):
         if node := NODE_URI.match(uri):
             return shell_command("renew", node[2])
         if client := CLIENT_URI.match(uri):
             _cluster, name, role, gateway_at = client.groups()
-            rights = f"{GATEWAY} --node {gateway_at}" if gateway_at else role or "ROLE"
-            return shell_command("client", name, "new/", options=f"--role {rights}")  # The command overwrites no file.
+            scope = f"{GATEWAY} --node {gateway_at}" if gateway_at else role or "ROLE"
+            return shell_command("client", name, "new/", options=f"--role {scope}")  # The command overwrites no file.
     return "client NAME new/ --role ROLE"
 
 
 def short(cert: x509.Certificate) -> str:
-    """Return the beginning of the certificate's SHA-256, which is enough to tell a few of them apart."""
+    """Return a prefix of the certificate's SHA-256, which is enough to tell a few of them apart."""
     return cert.fingerprint(hashes.SHA256()).hex()[:16]
 
 
 def own_certificates(path: str | Path) -> list[x509.Certificate]:
-    """Return the certificate of a node or a user, and then those of the intermediate authorities in its file."""
+    """Return the certificate of a node or a user, followed by the intermediate CAs in its file."""
     first, *others = certificates_in(path)
     if may_sign(first) and not uris_in(first) and any(map(uris_in, others)):
         raise TransportError(f"{path}: this file begins with the certificate of a CA (put that of its holder first)")
@@ -453,7 +456,7 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
     context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False  # The name of the node in the certificate is checked instead.
     context.verify_mode = ssl.CERT_REQUIRED
-    # An intermediate authority is trusted without its root. No default of Python counts, so all versions agree.
+    # An intermediate CA is trusted without its root. Python's defaults are overridden, so all versions agree.
     context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
     context.options |= ssl.OP_NO_COMPRESSION | ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
     load_authorities(context, files.ca)
