@@ -104,7 +104,7 @@ def test_the_vpn_may_be_down_if_no_gateway_is_fit(cluster):
 def test_only_the_table_truncates_a_long_reason(cluster):
     failing = troubled("unable", "a very long reason " * 20)
     lines, _ = status_with(cluster, failing, failing)
-    assert lines[1].rstrip().endswith(" ...") and lines[-1].endswith(" a very long reason.")
+    assert lines[1].rstrip().endswith(" ...") and lines[-1].count("a very long reason") == 20
 
 
 def test_a_healthy_gateway_that_is_drained_does_not_help(cluster):
