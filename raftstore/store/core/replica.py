@@ -104,8 +104,7 @@ class Replica:
         self.machine = machine
         self.due = DueIndex(machine)
         self.is_joined = False
-        self.early_ends = (
-            0  # how many times this node's lease was or may have been ended early. Any thread may read it.
+        self.early_ends = 0  # counts the actual and possible early ends of this node's lease. Any thread may read it.
         )
         self.gone: frozenset[str] = frozenset()  # the other nodes whose sessions may be taken over
         self.recent_events = RecentEvents()

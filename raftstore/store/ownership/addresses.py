@@ -22,9 +22,7 @@ _UNKNOWN: Final = NOWHERE.remote
 def address_in(binding: str) -> str | None:
     """Return the client's address in a stored binding, or None if the gateway is not hearing from the client."""
     fields = binding.split("\n")
-    if (
-        len(fields) != 3
-    ):  # No operation creates such a binding, but a snapshot could hold one, and `apply` never raises.
+    if len(fields) != 3:  # No operation creates such a binding, but a snapshot could hold one. `apply` must not raise.
         return None
     transport_id, proto, remote = fields
     return None if remote == _UNKNOWN or transport_id == ASLEEP or proto == DIALLED else remote
