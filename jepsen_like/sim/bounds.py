@@ -33,7 +33,7 @@ CONSTANTS: dict[str, tuple[int, ...]] = {  # where each constant is defined, and
     "raftstore.store.core.leader.ENTRIES_IN_FLIGHT_MAX": (1, 2),
     "raftstore.store.core.leader.FORWARDED_GROUPS_MAX": (1, 2),
     "raftstore.store.node.session_lists.SESSIONS_AT_ONCE": (1,),
-    "raftstore.store.node.session_lists.LOOKS_AT_ONCE": (1,),
+    "raftstore.store.node.session_lists.SCAN_BATCH": (1,),
     "raftstore.store.core.proposals.DECIDED_OPS_MAX": (1,),
     "raftstore.store.core.peer_exchange.READS_WAITING_MAX": (1, 3),
     "raftstore.store.core.replica.COMPARE_EVERY_MS": (100, 60_000),

@@ -17,7 +17,9 @@ OF_A_RACE = {Reason.OWNERSHIP_CONFLICT, Reason.VERSION_MISMATCH, Reason.SESSION_
 
 def _ignored(*names: str) -> Mutant:
     """These arguments never reach the call."""
-    return attribute(node, "Terms", lambda terms: lambda *fields: terms(*fields)._replace(**dict.fromkeys(names)))
+    return attribute(
+        node, "AttachOptions", lambda terms: lambda *fields: terms(*fields)._replace(**dict.fromkeys(names))
+    )
 
 
 def _forgets_the_life(original: Any) -> Any:
@@ -96,7 +98,7 @@ ATTACH_MUTANTS: dict[str, Defect] = {
     "newest-request-gives-up": Defect(
         "A call gives up when another one was faster, although it has the highest nonce.",
         "attach_rules",
-        attribute(attach, "PASSING", lambda passing: passing - OF_A_RACE),
+        attribute(attach, "TRANSIENT", lambda passing: passing - OF_A_RACE),
     ),
     "loser-called-a-replay": Defect(
         "A call whose nonce was fresh at its first look gets `REPLAY_DETECTED`.",

@@ -152,7 +152,7 @@ SERVICE_MUTANTS: dict[str, Defect] = {
     "undone-drain-goes-on": Defect(
         "A drain that was taken back still moves the sessions that wait for their release.",
         "drain",
-        attribute(Drain, "_why_broken_off", lambda _: lambda self: None),
+        attribute(Drain, "_why_aborted", lambda _: lambda self: None),
     ),
     "hook-renews-seldom": Defect(
         "A hook looks for sessions to renew only four times in a time to live.",

@@ -12,7 +12,7 @@ from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.releases import Releases
 from raftstore.store.node.workers import deadline
 from raftstore.store.node.workers.deadline import Deadline
-from raftstore.store.node.workers.worker import Worker
+from raftstore.store.node.workers.worker import RemoteWorker
 
 LATE_S = 5
 
@@ -78,7 +78,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
         "handles",
         several(
             attribute(Releases, "release_all", lambda _: _waits_for_nothing),
-            attribute(Worker, "wait_stopped", lambda _: _waits_for_nothing),
+            attribute(RemoteWorker, "wait_stopped", lambda _: _waits_for_nothing),
         ),
     ),
     "deadline-overtakes-events": Defect(
@@ -89,27 +89,27 @@ WORKER_MUTANTS: dict[str, Defect] = {
     "deadline-without-the-events": Defect(
         "Rule 2: a node grants deadlines without reporting the handles that have ended.",
         "handles",
-        attribute(Worker, "note_ended", lambda _: lambda self, handle: None),
+        attribute(RemoteWorker, "note_ended", lambda _: lambda self, handle: None),
     ),
     "closed-connection-is-a-release": Defect(
         "Rule 3: a node takes a worker's sessions away as soon as its connection ends.",
         "handles",
-        attribute(Worker, "disconnect", _loses_at_once),
+        attribute(RemoteWorker, "disconnect", _loses_at_once),
     ),
     "release-not-confirmed": Defect(
         "Rule 3: a node asks a worker for a release, and does not wait for the confirmation.",
         "handles",
-        attribute(Worker, "release", lambda _: _only_asks),
+        attribute(RemoteWorker, "release", lambda _: _only_asks),
     ),
     "failed-release-costs-all-sessions": Defect(
         "Rule 4: a worker that fails one release loses all its sessions.",
         "handles",
-        attribute(Worker, "fail_release", lambda _: lambda self, handle, problem: self.lose()),
+        attribute(RemoteWorker, "fail_release", lambda _: lambda self, handle, problem: self.lose()),
     ),
     "lost-worker-costs-the-others": Defect(
         "Rule 4: when one worker's deadline passes, all workers of its node lose their sessions.",
         "handles",
-        attribute(Worker, "lose", _loses_all),
+        attribute(RemoteWorker, "lose", _loses_all),
     ),
     "dead-worker-keeps-its-sessions": Defect(
         "Rule 4: the sessions of a lost worker are neither detached nor handed on.",

@@ -31,7 +31,7 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import CorruptionError, RaftstoreError
 from raftstore.gateway.api import engine_of
 from raftstore.members import LEVEL_MIN, ClusterMap
-from raftstore.store.node.environment import LOOKS_PER_STALL, Environment, Watchdog, local_identity
+from raftstore.store.node.environment import CHECKS_PER_STALL, Environment, Watchdog, local_identity
 from raftstore.store.node.node import Node
 from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event
 from raftstore.store.raft.seams import LEADER
@@ -551,10 +551,10 @@ class SimWatchdog(Watchdog):
         self._life = life
 
     def start(self) -> None:
-        next_look_ns = self._scheduler.now + self._stall_max_ns // LOOKS_PER_STALL
+        next_look_ns = self._scheduler.now + self._stall_max_ns // CHECKS_PER_STALL
         self._scheduler.at(next_look_ns, self._look_again, life=self._life)
 
     def _look_again(self) -> None:
         if not self._stop.is_set():
-            self.look()
+            self.check()
             self.start()

@@ -21,7 +21,7 @@ from jepsen_like.tunnel.user import Crowd, SlowPath, User
 from jepsen_like.tunnel.waiting import until
 from jepsen_like.tunnel.watch import Watch, moves
 from raftstore.gateway import NOWHERE
-from raftstore.store.gateway_api import WELL_FOR_MS
+from raftstore.store.gateway_api import HEALTHY_FOR_MS
 from raftstore.store.node.outages import WAIT_MAX_MS
 from raftstore.types import Session, SessionState
 
@@ -170,7 +170,7 @@ class Laboratory:
         One that was cut off takes that for an outage of the cluster, and waits before it takes over from another one.
         """
         await asyncio.sleep(self._healed_s + WAIT_MAX_MS / 1_000 - time.monotonic())
-        await until(partial(self.site.are_well, WELL_FOR_MS), "all gateways stay well")
+        await until(partial(self.site.are_well, HEALTHY_FOR_MS), "all gateways stay well")
         await self._flows()
         return await until(self._served, "the user has one gateway")
 

@@ -16,7 +16,7 @@ from raftstore.gateway.checks import Fault
 from raftstore.gateway.loops import Work
 from raftstore.gateway.traffic import Traffic
 from raftstore.status import GatewayStatus
-from raftstore.store.gateway_api import Fitness, PeerInfo
+from raftstore.store.gateway_api import DataPathInfo, Fitness
 from raftstore.types import Session
 
 if TYPE_CHECKING:
@@ -96,9 +96,9 @@ class DataPath(ABC):
         return "REMOVED"
 
     # --- what others learn --------------------------------------------------------------------------------------------
-    def peer_info(self) -> PeerInfo:
+    def peer_info(self) -> DataPathInfo:
         """Return what the next report tells the data paths of the other gateways."""
-        return PeerInfo()
+        return DataPathInfo()
 
     def status(self) -> GatewayStatus:
         """Return what the data path adds to the node's status. Any thread may ask."""

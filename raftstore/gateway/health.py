@@ -32,7 +32,7 @@ from raftstore.gateway.modes.mode import HealthSummary, Mode
 from raftstore.gateway.traffic import Traffic
 from raftstore.routing import Placement
 from raftstore.status import GatewayStatus
-from raftstore.store.gateway_api import Fitness, GatewayApi, PeerInfo
+from raftstore.store.gateway_api import DataPathInfo, Fitness, GatewayApi
 from raftstore.system.clock import SystemClock
 
 # A data path that fails or is silent for so many checks, or 10 s, is given up if another gateway is fitter.
@@ -99,9 +99,9 @@ class GatewayHealth(ABC):
     def why_refusing(self) -> str | None:
         """Return why no client is served here, whether or not another gateway is fitter."""
 
-    def peer_info(self) -> PeerInfo:
+    def peer_info(self) -> DataPathInfo:
         """Return what the data path adds to the report."""
-        return PeerInfo()
+        return DataPathInfo()
 
     def start(self) -> None:
         """Begin to report, and to answer the questions of others."""
@@ -117,7 +117,7 @@ class GatewayHealth(ABC):
             self.fitter = NOBODY
         else:
             if previous is not None and trouble.serves < previous.serves and trouble.fitness == previous.fitness:
-                self._store.report.ask_anew()  # The others have answered when its clients had less reason to leave.
+                self._store.report.ask_again()  # The others have answered when its clients had less reason to leave.
                 self._loops.hurry(REPORT)
             self.fitter = self._store.fitter_others(trouble.serves, own=self.fitness())
         if trouble is None and previous is not None:
@@ -250,7 +250,7 @@ class DataPathHealth(GatewayHealth):
         await self._data_path.run_checks(partial(self._loops.once_more, DATA_PATH))
         return not self._polls.failures
 
-    def peer_info(self) -> PeerInfo:
+    def peer_info(self) -> DataPathInfo:
         """Ask the data path."""
         return self._data_path.peer_info()
 

@@ -49,7 +49,7 @@ def as_converted(cluster_id: str) -> str:
     return cluster_id[: -len(ID_ENDING)] + ID_ENDING
 
 
-class FormerMapping:
+class LegacyMapping:
     """Sends each session id to the node to which the last mapping of data format 1 sent it."""
 
     def __init__(self, weights: Mapping[str, int]) -> None:

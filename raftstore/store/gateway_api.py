@@ -54,6 +54,7 @@ __all__ = [
     "HAND_OVERS_MAX",
     "LEASE_LAPSED",
     "RELEASE_MAX_S",
+    "DataPathInfo",
     "Fitness",
     "GatewayApi",
     "GatewayReport",
@@ -61,7 +62,6 @@ __all__ = [
     "Leases",
     "LoggedLease",
     "Node",
-    "PeerInfo",
     "Reporter",
     "Steering",
     "entries_without_gate",
@@ -69,7 +69,7 @@ __all__ = [
     "with_changes",
 ]
 
-WELL_FOR_MS = 10_000  # A gateway gets the clients of another one only after it has kept its fitness for so long.
+HEALTHY_FOR_MS = 10_000  # A gateway gets the clients of another one only after it has kept its fitness for so long.
 REPORT_TRIES = 5  # how often a gateway tries to report about itself before it does something else
 # Between the attempts to resume a session that was moved here. Together they outlast an election. Then a `Gateway` goes
 # on once a second, and elsewhere the session comes free at `freeze_by_ms`.
@@ -81,7 +81,7 @@ class Lease(NamedTuple):
 
     is_live: bool  # whether its present process holds the lease
     has_left: bool  # whether it has shut down gracefully
-    may_act_ms: int  # for how long it may still act. This counts its former processes, too.
+    may_act_ms: int  # for how long it may still act. This counts its previous processes, too.
 
 
 class Leases(NamedTuple):
@@ -91,7 +91,7 @@ class Leases(NamedTuple):
     by_node: dict[str, Lease]
 
 
-class PeerInfo(NamedTuple):
+class DataPathInfo(NamedTuple):
     """The fields of a `GatewayReport` that only the data paths of other gateways read."""
 
     addresses: str = ""
@@ -99,7 +99,7 @@ class PeerInfo(NamedTuple):
     probes: str = ""
 
 
-NO_PEER_INFO = PeerInfo()
+NO_PEER_INFO = DataPathInfo()
 
 
 class GatewayApi:
@@ -230,9 +230,9 @@ class GatewayApi:
         record = self._runtime.machine.sessions.get(session_id)
         return None if record is None else record.state_version
 
-    def names_changed(self, former: int, later: int) -> list[str] | None:
+    def names_changed(self, previous: int, later: int) -> list[str] | None:
         """Return the names in which two versions of the shared table may differ, or None if nobody knows that."""
-        return self.node._call(lambda runtime: runtime.machine.table_journal.between(former, later))
+        return self.node._call(lambda runtime: runtime.machine.table_journal.between(previous, later))
 
     def greatest_table_change(self) -> ops.TableChanges:
         """Return the bounds of one change of the shared table."""
@@ -263,7 +263,7 @@ class GatewayApi:
 
         Before `FITNESS_LEVEL` nobody can say when it has checked itself, so each healthy report counts.
         """
-        if not self.report.tells(own):
+        if not self.report.is_asking(own):
             return Placement({})
         asked_ms = self.report.published().ill_since_ms
         return self._others((), lambda report: report.fitness > than and report.checked_ms >= asked_ms)
@@ -279,12 +279,12 @@ class GatewayApi:
 
     def healthy_others(self) -> list[str]:
         """Return the other gateways that hold their leases, are not drained, and have been healthy for a while."""
-        steady_ms = self._runtime.machine.clock_ms - WELL_FOR_MS
+        steady_ms = self._runtime.machine.clock_ms - HEALTHY_FOR_MS
         return sorted(n for n, report in self.reports_of_others().items() if 0 < report.well_since_ms <= steady_ms)
 
     def _others(self, without: Collection[str], counts: Callable[[GatewayReport], bool]) -> Placement:
         def find(runtime: Runtime) -> Placement:
-            steady_ms = runtime.machine.clock_ms - WELL_FOR_MS
+            steady_ms = runtime.machine.clock_ms - HEALTHY_FOR_MS
             return fittest(runtime, (runtime.node_id, *without), lambda r: r.since_ms <= steady_ms and counts(r))
 
         return self.node._call(find)
@@ -413,26 +413,26 @@ class Reporter:
         report = self.published()
         if not report.run or report.has_gate != has_gate:
             return False
-        return fitness is None or report.fitness == self._as_told(fitness)
+        return fitness is None or report.fitness == self._as_reported(fitness)
 
-    def tells(self, fitness: Fitness) -> bool:
+    def is_asking(self, fitness: Fitness) -> bool:
         """Return whether the report tells of a trouble with this rank, and so asks the others how they are."""
         report = self.published()
-        is_asking = report.ill_since_ms > self._outdated_ms or not self._has_ranks()
-        return is_asking and report.fitness == self._as_told(fitness)
+        is_new = report.ill_since_ms > self._outdated_ms or not self._has_ranks()
+        return is_new and report.fitness == self._as_reported(fitness)
 
-    def ask_anew(self) -> None:
+    def ask_again(self) -> None:
         """Let the next report ask the others again how they are, although this gateway keeps its rank."""
         self._outdated_ms = max(self._outdated_ms, self.published().ill_since_ms)
 
     def _has_ranks(self) -> bool:
         return self._node._runtime.machine.level >= FITNESS_LEVEL
 
-    def _as_told(self, fitness: Fitness) -> Fitness:
+    def _as_reported(self, fitness: Fitness) -> Fitness:
         return fitness if fitness is Fitness.HEALTHY or self._has_ranks() else Fitness.UNABLE
 
     def _report(
-        self, fitness: Fitness, *, has_gate: bool, is_ill: bool, checked_ms: int, info: PeerInfo
+        self, fitness: Fitness, *, has_gate: bool, is_ill: bool, checked_ms: int, info: DataPathInfo
     ) -> GatewayReport:
         since_ms = self.published().since_ms if self.is_known(has_gate=has_gate, fitness=fitness) else 0
         if since_ms <= self._outdated_ms:
@@ -451,27 +451,27 @@ class Reporter:
         fitness: Fitness,
         is_ill: bool = False,
         checked_ms: int = 0,
-        info: PeerInfo = NO_PEER_INFO,
+        info: DataPathInfo = NO_PEER_INFO,
     ) -> None:
         """Write the report, unless the others know it. A gateway that has just started is unable, but not ill."""
         self._run = GatewayReport.run_of(self._node._runtime.incarnation)
         for _ in range(REPORT_TRIES):
-            former = GatewayReport.read(self._node.table(), self._node.node_id)
+            previous = GatewayReport.read(self._node.table(), self._node.node_id)
             report = self._report(fitness, has_gate=has_gate, is_ill=is_ill, checked_ms=checked_ms, info=info)
             if not has_gate:
-                report = report._replace(clients=self._clients_sum, released_ms=self._released_ms(former))
+                report = report._replace(clients=self._clients_sum, released_ms=self._released_ms(previous))
             report = report.fitted()
-            if report == former:
+            if report == previous:
                 return
             try:
                 await self._write(report)
             except RaftstoreError as problem:  # Another gateway may be faster.
                 self.why_unpublished = f" ({problem})"
 
-    def _released_ms(self, former: GatewayReport) -> int:
+    def _released_ms(self, previous: GatewayReport) -> int:
         """Return the value for the next report. It changes only when sessions have ended, so the table seldom does."""
         last_fence_ms = self._node._runtime.core.replica.last_fence_ms
-        return max(former.released_ms, min(self._clean_ms, last_fence_ms + 1) if last_fence_ms else 0)
+        return max(previous.released_ms, min(self._clean_ms, last_fence_ms + 1) if last_fence_ms else 0)
 
     async def _write(self, report: GatewayReport) -> None:
         node = self._node._for_upkeep()

@@ -30,7 +30,7 @@ from raftstore.gateway.loops import COMPARE_S, Work
 from raftstore.gateway.standby import WarmPath
 from raftstore.gateway.traffic import Traffic
 from raftstore.status import GatewayStatus
-from raftstore.store.gateway_api import Fitness, Node, PeerInfo
+from raftstore.store.gateway_api import DataPathInfo, Fitness, Node
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError
 from raftstore.types import Session, Table
@@ -453,9 +453,9 @@ class WireguardGateway(Gateway, DataPath):
         """Distinguish clients that have expired or were disabled from those that were removed."""
         return self._expirer.why_withdrawn(session_id)
 
-    def peer_info(self) -> PeerInfo:
+    def peer_info(self) -> DataPathInfo:
         """Report this machine's addresses, the settings that gateways must agree on, and the probe results."""
-        return PeerInfo(self._own_addresses, self._comparison.terms, self._probes.notice_text)
+        return DataPathInfo(self._own_addresses, self._comparison.terms, self._probes.notice_text)
 
     def status(self) -> GatewayStatus:
         """Return the result of the last poll."""

@@ -148,7 +148,7 @@ async def test_a_client_with_another_name_waits_for_its_former_gateway() -> None
 
 async def test_a_gateway_that_its_clients_cannot_reach_hands_them_over(monkeypatch: pytest.MonkeyPatch) -> None:
     """When it is well again, it stays empty."""
-    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
     async with gateways(3) as paths:
         await serve(paths, "alice")
         owner = carrier(paths)
@@ -164,7 +164,7 @@ async def test_a_gateway_that_its_clients_cannot_reach_hands_them_over(monkeypat
 async def test_a_gateway_keeps_its_clients_if_no_other_one_is_well(
     others: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0 if others == "ill" else 10**9)
+    monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0 if others == "ill" else 10**9)
     async with gateways(3) as paths:
         await serve(paths, "alice")
         owner = carrier(paths)
@@ -243,7 +243,7 @@ async def test_a_client_that_was_set_up_half_way_is_set_up_again() -> None:
 async def test_a_client_that_cannot_be_set_up_goes_to_each_other_gateway_once(
     others: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
     async with gateways(3) as paths:
         (name,) = names_for(paths, "vpn-1")
         for path in paths if others == "fail" else paths[:1]:
@@ -302,7 +302,7 @@ async def test_a_gateway_that_cannot_start_says_no_goodbye() -> None:
 
 
 async def test_a_gateway_whose_data_path_hangs_gives_its_clients_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
     monkeypatch.setattr(health, "STALLED_POLLS_MAX", 10)
     async with gateways(3, takeover="auto") as paths:
         await serve(paths, "alice")
@@ -327,7 +327,7 @@ async def test_a_client_that_comes_back_from_a_lost_gateway_is_called() -> None:
 
 async def test_a_client_whose_setup_hangs_goes_to_another_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
     """The rest of the data path works. Nobody could even move the client, because its setup would have to end first."""
-    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
     monkeypatch.setattr(installed, "CARRY_MAX_S", 0.1)
     async with gateways(3) as paths:
         (name,) = names_for(paths, "vpn-1")

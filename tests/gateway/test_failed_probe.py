@@ -16,7 +16,7 @@ FAILED = "its probe fails at the handshake"
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
     monkeypatch.setattr(evidence, "HEARD_NS", 600 * 10**9)
     monkeypatch.setattr(health, "COMPARE_S", 0.1)
 

@@ -30,7 +30,7 @@ STALLED_POLLS = 20
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
     monkeypatch.setattr(health, "STALLED_POLLS_MAX", STALLED_POLLS)
     monkeypatch.setattr(health, "COMPARE_S", 0.1)
     monkeypatch.setattr(loops, "COMPARE_S", 0.1)

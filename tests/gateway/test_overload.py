@@ -30,7 +30,7 @@ pytestmark = pytest.mark.slow
 async def test_clients_leave_a_gateway_that_is_short_of_space_and_no_new_ones_come(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
     async with gateways(3) as paths:
         short = paths[2]
         old, new = names_for(paths, "vpn-3", 2)
@@ -60,7 +60,7 @@ async def test_gateways_stay_ready_and_fetch_clients_when_all_disks_are_short():
 async def test_an_overloaded_gateway_renews_its_sessions_and_can_be_drained(
     fill, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 3_600_000)  # The client does not leave by itself.
+    monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 3_600_000)  # The client does not leave by itself.
     async with gateways(3, sessions={"ttl_default_ms": 4_000, "ttl_max_ms": 4_000}) as paths:
         (name,) = names_for(paths, "vpn-3")
         await serve(paths, name)

@@ -22,7 +22,7 @@ HOME = "198.51.100.7:1"
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
     monkeypatch.setattr(health, "COMPARE_S", 0.1)
     monkeypatch.setattr(evidence, "SILENT_NS", 10**8)
     monkeypatch.setattr(evidence, "ANSWER_ELSEWHERE_NS", 600 * 10**9)

@@ -61,7 +61,7 @@ async def test_a_session_that_cannot_be_served_goes_to_each_other_gateway_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If no gateway can serve it, it waits for its client."""
-    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
     monkeypatch.setattr(hook, "COMPARE_S", 0.1)
     async with gateways(tmp_path) as vpns:
         first, second, third = vpns

@@ -216,7 +216,7 @@ async def test_a_session_that_is_bound_shortly_before_its_end_is_renewed() -> No
 
 
 async def test_clients_leave_a_gateway_that_is_short_of_space(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
     async with gateways(lease_ms=10_000) as (first, second, third):
         names = await first.connect(50)
         await fill_disk(first.node)

@@ -139,7 +139,7 @@ async def test_other_changes_and_other_roles_leave_them_alone(running):
 
 
 async def test_operators_revoke_themselves_only_with_the_key_of_the_ca(running, monkeypatch):
-    monkeypatch.setattr(server, "REVOKED_LOOK_S", 600)  # Otherwise the node may hang up before its answer.
+    monkeypatch.setattr(server, "REVOCATION_POLL_S", 600)  # Otherwise the node may hang up before its answer.
     async with running(1) as site:
         (site.here / "ca.key").rename(site.root / "ca.key")
         done = await manage.revoke_certificates(site.cluster, ["operator", "alice"])

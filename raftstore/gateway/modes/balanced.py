@@ -94,7 +94,7 @@ class Balanced(FetchingMode):
 
     def steering(self) -> Steering:
         """Let a drain wait until the balancer has sent the clients elsewhere. Those that sleep would never be."""
-        return Steering(is_fetched=_is_awake, patience_s=NETWORK_LEAVES_S)
+        return Steering(is_fetched=_is_awake, fetch_timeout_s=NETWORK_LEAVES_S)
 
     def start(self) -> None:
         """Begin to listen."""

@@ -82,7 +82,7 @@ class Floating(FetchingMode):
 
     def steering(self) -> Steering:
         """Let all sessions follow the address."""
-        return Steering(anchor=ADDRESS, is_fetched=lambda session: True, patience_s=NETWORK_LEAVES_S)
+        return Steering(anchor=ADDRESS, is_fetched=lambda session: True, fetch_timeout_s=NETWORK_LEAVES_S)
 
     def start(self) -> None:
         """Begin to look after the address."""

@@ -29,7 +29,7 @@ from raftstore.manage.upgrade.old_directory import OldDirectory, check_identity,
 from raftstore.manage.upgrade.old_state import OldState
 from raftstore.manage.upgrade.replay import InexactError, Replayed, replay
 from raftstore.manage.upgrade.trails import complete_audit
-from raftstore.store.converted import Conversion, FormerMapping, read_conversion, write_conversion
+from raftstore.store.converted import Conversion, LegacyMapping, read_conversion, write_conversion
 from raftstore.store.formats import FIRST_DATA_FORMAT
 from raftstore.store.ownership.records import TERMINATED
 from raftstore.store.storage.identity import check_format, format_version
@@ -215,7 +215,7 @@ def _check_sticky(disk: Disk, directory: _Directory) -> None:
     directory.replayed = _replay_founder(disk, directory.old)
     node = directory.node
     state = directory.replayed.state
-    mapping = FormerMapping(state.weights)
+    mapping = LegacyMapping(state.weights)
     if not state.is_settled or _holds_sessions_of_others(node.id, state, mapping):
         raise InexactError(
             f"{node.data_dir}: sessions are still moving to the nodes of mapping {state.mapping_epoch}, and this "
@@ -228,7 +228,7 @@ def _check_sticky(disk: Disk, directory: _Directory) -> None:
     state.machine.floor = max(versions, default=0)
 
 
-def _holds_sessions_of_others(node_id: str, state: OldState, mapping: FormerMapping) -> bool:
+def _holds_sessions_of_others(node_id: str, state: OldState, mapping: LegacyMapping) -> bool:
     return any(
         mapping.node_of(record.session_id) not in (node_id, None)
         or (record.state != TERMINATED and record.owner != node_id)

@@ -29,7 +29,7 @@ from aiohttp import web
 from raftstore.errors import RaftstoreError, Unavailable
 from raftstore.store.admin import values
 from raftstore.store.admin.answers import answer, invalid
-from raftstore.store.admin.bodies import AuditFiles, ErrorAnswer, InvalidAnswer, SignedHead
+from raftstore.store.admin.bodies import AuditFilesJson, ErrorAnswer, InvalidAnswer, SignedHeadJson
 from raftstore.store.admin.roles import caller_of
 from raftstore.store.admin.routes import BYTES, ApiAnswer, Handlers, route
 from raftstore.store.admin.values import Argument, number_text
@@ -67,7 +67,7 @@ class AuditFileHandlers(Handlers):
         """Let the thread end."""
         self._worker.shutdown()
 
-    @route("listAuditFiles", "GET", "/v1/audit/files", READ, ApiAnswer(200, "Their names and lengths.", AuditFiles))
+    @route("listAuditFiles", "GET", "/v1/audit/files", READ, ApiAnswer(200, "Their names and lengths.", AuditFilesJson))
     async def files(self, request: web.Request) -> web.Response:
         """List the audit files of this node.
 
@@ -76,7 +76,7 @@ class AuditFileHandlers(Handlers):
 
         def job() -> web.Response:
             files = _sizes(self._archive, ".gz") | _sizes(self._own.audit_dir, ".jsonl")
-            return web.Response(body=orjson.dumps(AuditFiles(files=files)) + b"\n", content_type="application/json")
+            return web.Response(body=orjson.dumps(AuditFilesJson(files=files)) + b"\n", content_type="application/json")
 
         return await self._do(request, job)
 
@@ -106,13 +106,13 @@ class AuditFileHandlers(Handlers):
 
         return await self._do(request, job)
 
-    @route("getAuditHead", "GET", "/v1/audit/head", READ, ApiAnswer(200, "The signed head.", SignedHead))
+    @route("getAuditHead", "GET", "/v1/audit/head", READ, ApiAnswer(200, "The signed head.", SignedHeadJson))
     async def head(self, request: web.Request) -> web.Response:
         """Let the node sign its newest chain head.
 
         It is the newest one in the files. The caller has no say in what is signed.
         """
-        return await self._do(request, lambda: answer(SignedHead(signed=sign_head(self._end(), self._own))))
+        return await self._do(request, lambda: answer(SignedHeadJson(signed=sign_head(self._end(), self._own))))
 
     async def _do(self, request: web.Request, job: Callable[[], web.Response]) -> web.Response:
         user = caller_of(request).user.name

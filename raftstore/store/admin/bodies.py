@@ -127,13 +127,13 @@ class AuditEvent(_Numbered, _Gap, total=False):
     head: str  #: The chain head after it. Only the last event of a log entry has it, if it comes from a file.
 
 
-class AuditFiles(TypedDict):
+class AuditFilesJson(TypedDict):
     """The audit files of a node, archived ones too."""
 
     files: dict[str, int]  #: The length of each file in bytes, by its name.
 
 
-class SignedHead(TypedDict):
+class SignedHeadJson(TypedDict):
     """The newest chain head in the audit files of a node."""
 
     signed: str  #: The head with the node's signature, as a line for `raftstore audit verify --against`.

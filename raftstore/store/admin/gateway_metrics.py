@@ -22,11 +22,11 @@ from raftstore.status import (
 from raftstore.store.ownership.gateway_reports import Fitness
 
 
-def one_of(name: str, text: str, label: str, states: Iterable[str], present: str | None) -> Metric:
-    """Return a gauge with a series for each state. That of the present state is 1, and the others are 0."""
+def one_of(name: str, text: str, label: str, states: Iterable[str], current: str | None) -> Metric:
+    """Return a gauge with a series for each state. That of the current state is 1, and the others are 0."""
     metric = GaugeMetricFamily(name, text, labels=[label])
     for state in states:
-        metric.add_metric([state], float(state == present))
+        metric.add_metric([state], float(state == current))
     return metric
 
 
@@ -114,7 +114,7 @@ def _settings(status: GatewayStatus) -> Metric:
 def _probes(status: GatewayStatus) -> Metric:
     text = "1 for the result with which each step of the others' probes of this gateway ends"
     metric = GaugeMetricFamily("raftstore_gateway_probe", text, labels=["step", "result"])
-    for step, present in status["probed"].items():
+    for step, current in status["probed"].items():
         for result in get_args(ProbeResult):
-            metric.add_metric([step, result], float(result == present))
+            metric.add_metric([step, result], float(result == current))
     return metric

@@ -52,7 +52,7 @@ class HealthPort:
                 f"the health port of {node_id}",
                 setting,
                 Endpoint(_every_address(), port),
-                partial(_Probe, self._passes),
+                partial(_HealthConnection, self._passes),
                 tls=None,
                 limits=AcceptLimits(strangers_max=PROBES_AT_ONCE_MAX),
                 count=lambda event: None,
@@ -83,7 +83,7 @@ class HealthPort:
         return all(is_good for _, is_good, _ in checks)
 
 
-class _Probe(Accepted):
+class _HealthConnection(Accepted):
     """One connection, which ends with its first answer."""
 
     def __init__(self, passes: Callable[[bytes], bool]) -> None:

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 SHUTDOWN_TIMEOUT_S = 3.0  # when the server stops, it waits so long for requests in progress and then cuts them off
 IDLE_TIMEOUT_S = 30.0  # after an answer, the head of the caller's next request must arrive within this time
-REVOKED_LOOK_S = 1.0  # how often the API looks whether more certificates are revoked
+REVOCATION_POLL_S = 1.0  # how often the API looks whether more certificates are revoked
 REQUEST_HEAD_BYTES_MAX = 8_190
 ONE_IN = 4  # One certificate gets at most one in so many connections, so that others find room too.
 DESCRIPTORS_MAX = 65_536  # as many as `raftstore run` asks for
@@ -112,7 +112,7 @@ class AdminServer:
             limits = LOCAL_LIMITS
             slots_of_one_max = slots_max
         self._node = node
-        self._rights = (0, False)  # what the rights of callers depend on: `TlsContexts.look_again`, `Node.is_converted`
+        self._access_state = (0, False)  # what permissions depend on: `TlsContexts.look_again`, `Node.is_converted`
         self._timer: asyncio.TimerHandle | None = None
         self._metrics = ApiMetrics(node.status)
         self._stranger_notices = Notices(log)
@@ -170,7 +170,7 @@ class AdminServer:
         """Open the endpoint and begin to serve. Raises TransportError if the endpoint cannot be opened."""
         await self._runner.setup()
         await self._listener.start()
-        self._look_for_revoked()
+        self._poll_revocations()
 
     async def stop(self) -> None:
         """Stop listening, wait a moment for requests in progress, and close. You may call it twice."""
@@ -197,12 +197,12 @@ class AdminServer:
         assert self._runner.server is not None
         return self._runner.server()
 
-    def _look_for_revoked(self) -> None:
+    def _poll_revocations(self) -> None:
         if self._tls is not None:
-            if self._rights != (seen := (self._tls.look_again(), self._node.is_converted)):
-                self._rights = seen
+            if self._access_state != (seen := (self._tls.look_again(), self._node.is_converted)):
+                self._access_state = seen
                 self._slots.identify_again()
-            self._timer = asyncio.get_running_loop().call_later(REVOKED_LOOK_S, self._look_for_revoked)
+            self._timer = asyncio.get_running_loop().call_later(REVOCATION_POLL_S, self._poll_revocations)
 
     # ---- around every request
 

@@ -209,7 +209,7 @@ class SessionHandlers(Handlers):
     )
     async def get(self, request: web.Request, session_id: str, **options: Unpack[_ReadOptions]) -> web.Response:
         """Read a session."""
-        return await self._told(request, session_id, self._node.get(session_id, **options))
+        return await self._answer_with(request, session_id, self._node.get(session_id, **options))
 
     @route(
         "ownsSession",
@@ -290,9 +290,11 @@ class SessionHandlers(Handlers):
         if arguments.get("operator"):  # Then it may end sessions of other nodes too.
             check_role(request, self._node.node_id, OPERATOR)
         work = getattr(asked(self._node, request), name)
-        return await self._told(request, session_id, work(session_id, **arguments))
+        return await self._answer_with(request, session_id, work(session_id, **arguments))
 
-    async def _told(self, request: web.Request, session_id: str | None, work: Awaitable[Session]) -> web.Response:
+    async def _answer_with(
+        self, request: web.Request, session_id: str | None, work: Awaitable[Session]
+    ) -> web.Response:
         """Wait for the result, and show it as this caller may see it."""
         shows_value = may_see_values(request, self._node.node_id)
         try:

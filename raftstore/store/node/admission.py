@@ -10,7 +10,7 @@ In the sticky strategy a node serves only the sessions whose id names it. Such a
   cannot choose an id. So the session begins in the log of one node, and no other log ever holds it.
 - Each id has 96 random bits, so a node never makes the same id again. That also holds for a node that lost its disk:
   the sessions of the old disk are gone, and none of them begins anew.
-- Inside the node its own log decides, as in a shared cluster with one member: the lease, the fencing of former
+- Inside the node its own log decides, as in a shared cluster with one member: the lease, the fencing of previous
   processes and the sweep are the same code.
 
 An id names a node by a tag of 32 bits. `ClusterConfig` refuses two nodes with the same tag, because a caller could then
@@ -33,7 +33,7 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.members import ClusterMap
 from raftstore.routing import Placement, mint
-from raftstore.store.converted import FormerMapping
+from raftstore.store.converted import LegacyMapping
 from raftstore.store.core.core import Core
 from raftstore.store.core.proposals import BEFORE_PROPOSAL, Answer, Request, Ticket, error_of
 from raftstore.store.node.bridge import settle
@@ -61,7 +61,7 @@ class Admission:
         self.is_open = False
         self.is_draining = False  # whether this sticky node renews no session any more, because it is being emptied
         self._placement = Placement(config.weights)
-        self.former_mapping: FormerMapping | None = None  # of a converted sticky node, from its start on
+        self.legacy_mapping: LegacyMapping | None = None  # of a converted sticky node, from its start on
         self._counting = threading.Lock()  # Callers' threads refuse and count some operations by themselves.
 
     @property
@@ -69,7 +69,7 @@ class Admission:
         """This node's copy of the ownership machine. A received snapshot replaces it, so do not keep it."""
         return self.core.replica.machine
 
-    def present_map(self) -> ClusterMap | None:
+    def current_map(self) -> ClusterMap | None:
         """Return the cluster map that this node has applied, or None if it has none or does not run.
 
         Any thread may call this.
@@ -87,17 +87,17 @@ class Admission:
             return chosen
         ops.SESSION_ID.validate(chosen)
         problem = "must be left out in the sticky strategy, because there the node makes the id"
-        mapping = self.former_mapping
+        mapping = self.legacy_mapping
         if mapping is None or mapping.node_of(chosen) is None:
             raise InvalidArgument("session_id", problem)
         if mapping.node_ids != set(self.config.node_ids):
-            former = ", ".join(sorted(mapping.node_ids))
-            raise InvalidArgument("session_id", f"{problem}; callers could choose while the nodes were {former}")
+            previous = ", ".join(sorted(mapping.node_ids))
+            raise InvalidArgument("session_id", f"{problem}; callers could choose while the nodes were {previous}")
         return chosen
 
     def sticky_node(self, session_id: str) -> str | None:
         """Return the sticky node that has this session if any has it, or None. Any thread may call this."""
-        by_mapping = None if self.former_mapping is None else self.former_mapping.node_of(session_id)
+        by_mapping = None if self.legacy_mapping is None else self.legacy_mapping.node_of(session_id)
         named = by_mapping or self._placement.named_node(session_id)
         if named == self.node_id:
             return named
@@ -113,7 +113,7 @@ class Admission:
 
     def public_address(self, node_id: str | None) -> str | None:
         """Return where clients reach that node, by the cluster map. Any thread may call this."""
-        cluster_map = self.present_map()
+        cluster_map = self.current_map()
         return None if cluster_map is None or node_id is None else cluster_map.public_address(node_id)
 
     def add_owner_address(self, error: RaftstoreError) -> None:

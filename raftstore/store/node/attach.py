@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftstore.errors import Rejected, Unavailable
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.node.claim import AGAIN_S, Claim
-from raftstore.store.node.fetch import PASSING
+from raftstore.store.node.fetch import TRANSIENT
 from raftstore.store.ownership import TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.transitions import standing
 from raftstore.types import Binding, Reason, Session, SessionState
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from raftstore.store.node.node import Node
 
 
-class Terms(NamedTuple):
+class AttachOptions(NamedTuple):
     """The further arguments of `Node.attach`. None stands for the default."""
 
     create: bool | None = None
@@ -53,22 +53,22 @@ class Attachment(Claim[Session]):
         session_id: str,
         binding: Binding,
         nonce: int | None,
-        terms: Terms = Terms(),  # noqa: B008 - it cannot be changed
+        options: AttachOptions = AttachOptions(),  # noqa: B008 - it cannot be changed
         *,
         is_certain: bool = False,
     ) -> None:
         super().__init__(node, HandOverRequest(session_id, nonce, is_certain=is_certain))
         self._binding = binding
         self._nonce = nonce
-        self._terms = terms
-        self._may_create = terms.create is not False and terms.expected_epoch is None and not node.config.is_sticky
+        self._options = options
+        self._may_create = options.create is not False and options.expected_epoch is None and not node.config.is_sticky
         # One id can have many sessions, one after the other. The time of their creation tells them apart.
         self._first_life: int | None = None  # the one that the first look has found
         self._life: int | None = None  # the only one that this call may bind, once that is known
         self._was_fresh = True  # whether the nonce was unused at the first look
 
     async def _claim(self) -> Session:
-        self._judge_request(await self._look(self._left_ms()))
+        self._judge_request(await self._read(self._left_ms()))
         while True:
             async with AsyncExitStack() as stack:
                 turn = self._runtime.turns.take(self._session_id, self._left_ms() / 1_000, self._nonce)
@@ -93,7 +93,7 @@ class Attachment(Claim[Session]):
             if session := await self._try_step(record):
                 return session
             try:
-                record = await self._look(self._left_ms())
+                record = await self._read(self._left_ms())
             except Unavailable:
                 if self._obstacle is None or not self._is_out_of_time():
                     raise
@@ -106,7 +106,7 @@ class Attachment(Claim[Session]):
         except Rejected as refusal:
             has_changed = self._record() != record
             was_slower = has_changed and refusal is self._on_record and refusal.reason is Reason.OWNERSHIP_CONFLICT
-            if refusal.reason not in PASSING and not was_slower:
+            if refusal.reason not in TRANSIENT and not was_slower:
                 raise
             refusal.retry_after_ms = self._retry_after_ms(record)
             self._obstacle = refusal
@@ -130,8 +130,8 @@ class Attachment(Claim[Session]):
         self._check_life(record)
         if record is None:
             return
-        if self._terms.expected_epoch not in (None, record.epoch):
-            detail = f"the request is for epoch {self._terms.expected_epoch}"
+        if self._options.expected_epoch not in (None, record.epoch):
+            detail = f"the request is for epoch {self._options.expected_epoch}"
             raise Rejected(Reason.EPOCH_MISMATCH, to_session(record), detail=detail)
         self._was_fresh = not self._is_used_up(record)
         self._check_nonce(record)
@@ -234,9 +234,9 @@ class Attachment(Claim[Session]):
         step = self._node.create(
             self._session_id,
             binding=self._early_binding,
-            ttl_ms=self._terms.ttl_ms,
-            policy=self._terms.policy,
-            value=self._terms.value,
+            ttl_ms=self._options.ttl_ms,
+            policy=self._options.policy,
+            value=self._options.value,
             expected_version=None if ended is None else ended.state_version,
             timeout_ms=self._left_ms(),
         )

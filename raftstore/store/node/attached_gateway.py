@@ -23,7 +23,7 @@ class Steering(NamedTuple):
 
     anchor: str | None = None  # the session with whose owner all others belong
     is_fetched: Callable[[Session], bool] = lambda session: False  # whether a drain waits until others fetch it
-    patience_s: float = 0.0  # for how long a drain waits for that
+    fetch_timeout_s: float = 0.0  # for how long a drain waits for that
 
 
 @dataclass(slots=True)

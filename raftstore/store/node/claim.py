@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.store.core.peer_exchange import HandOverRequest
-from raftstore.store.node.fetch import Fetch, lease_left_ms, lease_patience_ms
+from raftstore.store.node.fetch import Fetch, lease_left_ms, lease_recheck_ms
 from raftstore.store.node.holds import advice
 from raftstore.store.ownership import TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.gateway_reports import GatewayReport
@@ -76,18 +76,18 @@ class Claim(ABC, Generic[T]):
 
     async def _may_refuse(self, refusal: Rejected | Unavailable) -> bool:
         """Return whether it is certain that nothing is left of this call, and that nothing will follow from it."""
-        if isinstance(refusal, Rejected) and _tells_of_the_end(refusal):
-            return await self._fetch.is_over(self._look)
+        if isinstance(refusal, Rejected) and _reports_termination(refusal):
+            return await self._fetch.is_over(self._read)
         if self._has_begun:
             return False
-        return await self._fetch.is_over(self._look) and not await self._fetch.may_have_frozen()
+        return await self._fetch.is_over(self._read) and not await self._fetch.may_have_frozen()
 
     def _retry_after_ms(self, record: SessionRecord | None) -> int:
-        lease_ms = 0 if record is None else lease_patience_ms(self._runtime, record.owner)
+        lease_ms = 0 if record is None else lease_recheck_ms(self._runtime, record.owner)
         return max(lease_ms, int(AGAIN_S * 1_000))
 
     # --- looking ------------------------------------------------------------------------------------------------------
-    async def _look(self, left_ms: int) -> SessionRecord | None:
+    async def _read(self, left_ms: int) -> SessionRecord | None:
         try:
             await self._node.get(self._session_id, timeout_ms=left_ms)
         except Rejected as refusal:
@@ -168,7 +168,7 @@ class Claim(ABC, Generic[T]):
         return None if reason is None else Rejected(reason, session)
 
 
-def _tells_of_the_end(refusal: Rejected) -> bool:
+def _reports_termination(refusal: Rejected) -> bool:
     """Return whether the session has ended, and has not begun again."""
     is_gone = refusal.session is None or refusal.session.state is SessionState.TERMINATED
     return refusal.reason is Reason.SESSION_TERMINATED and is_gone

@@ -13,7 +13,7 @@ from raftstore.errors import ChangeUnknown, Unavailable
 from raftstore.members import ClusterMap, keeping_unspecified
 from raftstore.store.core.core import Core
 from raftstore.store.core.membership import BUSY
-from raftstore.store.node.waiting import LOOK_AGAIN_S, becomes_true
+from raftstore.store.node.waiting import POLL_S, becomes_true
 from raftstore.store.raft.seams import LEADER
 from raftstore.types import Reason
 
@@ -51,7 +51,7 @@ async def bootstrap(core: Core, asked_by: str) -> ClusterMap:
                 "the cluster begins as soon as all of its nodes have stored the first cluster map, and some have not "
                 "yet; leave all nodes running, and look at their logs"
             )
-        await asyncio.sleep(LOOK_AGAIN_S)
+        await asyncio.sleep(POLL_S)
     return core.replica.machine.cluster_map
 
 
@@ -95,7 +95,7 @@ async def change_map(core: Core, wanted: ClusterMap, asked_by: str) -> ClusterMa
             ask_again_ns = core.clock.now_ns() + ASK_AGAIN_MS * 1_000_000
             core.membership.request(wanted, asked_by, answered)
             core.ask_step()
-        await asyncio.sleep(LOOK_AGAIN_S)
+        await asyncio.sleep(POLL_S)
     if asked > len(refusals):
         raise ChangeUnknown("nobody knows yet whether the change of the cluster map comes into force")
     refusal = core.why_refused()

@@ -59,7 +59,7 @@ class Dispatcher:
     def fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
         """Tell the application that this node may not act for these (session id, epoch) any more."""
         news = [(session_id, epoch, reason) for session_id, epoch in lost]
-        self._tell(self.on_fenced, lambda: news, self._fenced_calls)
+        self._notify_all(self.on_fenced, lambda: news, self._fenced_calls)
 
     def after_fenced(self, then: Callable[[], object]) -> bool:
         """Call `then` on the application's loop when all calls of `on_fenced` that are due have run to their end.
@@ -78,26 +78,26 @@ class Dispatcher:
 
     def arrived(self, sessions: Sequence[Session]) -> None:
         """Tell every application that these sessions wait for it here. Call this on the node's loop."""
-        self._tell(self.on_assigned, lambda: [(session,) for session in sessions], self._calls)
+        self._notify_all(self.on_assigned, lambda: [(session,) for session in sessions], self._calls)
         if self.take_up is not None:
             for session in sessions:
                 self.take_up(session.session_id)
 
     def node_seen(self, node_id: str, is_gone: bool) -> None:
         """Tell the application that another node is gone or back."""
-        self._tell(self.on_node_gone if is_gone else self.on_node_back, lambda: [(node_id,)], self._calls)
+        self._notify_all(self.on_node_gone if is_gone else self.on_node_back, lambda: [(node_id,)], self._calls)
 
-    def _tell(self, callbacks: Sequence[Callable[..., object]], news: Callable[[], News], calls: Calls) -> None:
+    def _notify_all(self, callbacks: Sequence[Callable[..., object]], news: Callable[[], News], calls: Calls) -> None:
         """Call all callbacks with the arguments in each of the news."""
 
-        def tell(is_async: bool) -> None:
+        def deliver(is_async: bool) -> None:
             chosen = [callback for callback in callbacks if self._makes_task(callback) == is_async]
             for arguments in news():
                 for callback in chosen:
                     self._begin(_session_of(*arguments), partial(calls.call, callback, *arguments))
 
         for is_async in sorted({self._makes_task(callback) for callback in callbacks}):
-            self._post(partial(tell, is_async), makes_task=is_async)
+            self._post(partial(deliver, is_async), makes_task=is_async)
 
     def _makes_task(self, callback: Callable[..., object]) -> bool:
         """Return whether the callback begins as a task on `loop`."""
@@ -112,7 +112,7 @@ class Dispatcher:
 
     def notify(self, callback: Callable[..., object], *arguments: object) -> None:
         """Call one callback after those that are due, without waiting for it. An error is logged."""
-        self._tell([callback], lambda: [arguments], self._calls)
+        self._notify_all([callback], lambda: [arguments], self._calls)
 
     async def release(self, session: Session | None) -> None:
         """Run the `on_release` callbacks, as `run_release` does. With None there is nothing to release."""
@@ -174,7 +174,9 @@ class Dispatcher:
         """Tell the application that the table has changed. If it is slow, it gets a newer table than this one."""
         if table.version != self._table.version:
             self._table = table
-            self._tell([self._with_table(callback) for callback in self.on_table_changed], lambda: [()], self._calls)
+            self._notify_all(
+                [self._with_table(callback) for callback in self.on_table_changed], lambda: [()], self._calls
+            )
 
     def _with_table(self, callback: TableCallback) -> Callable[[], object]:
         """Return a callback of the same kind, which looks the table up only when it begins."""

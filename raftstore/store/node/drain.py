@@ -44,14 +44,14 @@ if TYPE_CHECKING:
 MOVE_TRIES = 8
 PARTS_AT_ONCE = 2  # how many parts move in bulk at the same time. Nobody serves their clients meanwhile.
 FETCH_S = 0.005  # how much longer a drain waits for each session that another node is to fetch
-FETCH_LOOK_S = 0.1  # how often a drain looks which sessions other nodes have fetched
-THAW_LOOK_S = 0.05  # how often a drain looks whether a frozen session can be moved
+FETCH_POLL_S = 0.1  # how often a drain looks which sessions other nodes have fetched
+THAW_POLL_S = 0.05  # how often a drain looks whether a frozen session can be moved
 # So long a drain waits for a frozen session beyond sessions.freeze_timeout_ms. Then it counts as failed.
 THAW_GRACE_S = 5.0
 CHANGED_MEANWHILE = (Reason.VERSION_MISMATCH, Reason.OWNERSHIP_CONFLICT, Reason.NODE_DRAINING, Reason.NODE_NOT_LIVE)
 ENDED = (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED)
 END_AGAIN_S = 1.0  # how long a sticky node waits before it tries again to end the sessions that are left
-TAKEN_BACK = "the drain was taken back"
+UNDONE = "the drain was taken back"
 HOW_TO_FORCE = "Mend that first, or empty it all the same with --force (`force` in the API)"
 
 
@@ -143,7 +143,7 @@ class Drain(DrainBase):
             await self._move_all(progress)
             is_done = progress["moved"] and not progress["failed"]
             if self._lacks_successor and not is_done and not was_drained:
-                await self._take_itself_back(progress, self._lacks_successor)
+                await self._roll_back(progress, self._lacks_successor)
         finally:
             progress["running"] = False
             self._has_ended.set()
@@ -164,7 +164,7 @@ class Drain(DrainBase):
         """Raise if this request is a move of the drain that has waited for its release, and shall not begin now."""
         if request.op is not ops.freeze or request.field("reason") != "DRAIN":
             return
-        self._check_goes_on()
+        self._check_not_aborted()
         target = request.field("to")
         if self._is_too_unfit(_fitness_of(self._node, target)):  # Another one is fit, so the drain chooses anew.
             raise Rejected(Reason.NODE_NOT_LIVE, detail=f"{target} cannot serve clients any more")
@@ -187,23 +187,23 @@ class Drain(DrainBase):
         fitness = _fitness_of(node, fittest[0])
         if not self._is_too_unfit(fitness):
             return None
-        trouble = "cannot serve them" if fitness is Fitness.UNABLE else "fails a health check"
+        problem = "cannot serve them" if fitness is Fitness.UNABLE else "fails a health check"
         return (
-            f"{node.node_id} is a working gateway, and its clients would go to {' or '.join(fittest)}, which {trouble}"
+            f"{node.node_id} is a working gateway, and its clients would go to {' or '.join(fittest)}, which {problem}"
         )
 
-    def _why_broken_off(self) -> str | None:
+    def _why_aborted(self) -> str | None:
         """Return why no further session shall leave, or None. A drain that is broken off stays so."""
         if not self._is_drained():
-            return TAKEN_BACK
+            return UNDONE
         self._lacks_successor = self._lacks_successor or self._why_no_fit_successor()
         return self._lacks_successor
 
-    def _check_goes_on(self) -> None:
-        if why := self._why_broken_off():
+    def _check_not_aborted(self) -> None:
+        if why := self._why_aborted():
             raise Unavailable(Reason.CHANGE_REFUSED, why)
 
-    async def _take_itself_back(self, progress: DrainProgress, why: str) -> None:
+    async def _roll_back(self, progress: DrainProgress, why: str) -> None:
         """Let this gateway take clients again. If none has left, the drain has had no effect and is refused."""
         try:
             async with self._orders:
@@ -212,7 +212,7 @@ class Drain(DrainBase):
             advice = f"Type `raftstore undrain --node {self._node.node_id}` or restart it, to let it take clients again"
             progress["last_problem"] = f"{why}. The drain could not take itself back ({problem}). {advice}"
             return
-        progress["last_problem"] = f"{why}, so {TAKEN_BACK}"
+        progress["last_problem"] = f"{why}, so {UNDONE}"
         if not progress["moved"]:
             raise _refusal(why)
 
@@ -252,7 +252,7 @@ class Drain(DrainBase):
         """Move these sessions with one operation for each target. Returns those that are counted as moved or failed."""
         node = self._node
         placement = successors(node)
-        if why_not_taken(node.core) or self._why_broken_off() or not placement.weights:
+        if why_not_taken(node.core) or self._why_aborted() or not placement.weights:
             return set()
         versions = {record.session_id: record.state_version for one in part if (record := usable(node, one))}
         by_target: dict[str, list[Candidate]] = {}
@@ -291,7 +291,7 @@ class Drain(DrainBase):
             left = await self._await_fetches(progress, left)
         if left and not progress["failed"]:
             holder = owner_of(self._node, anchor) or "nobody"
-            why = self._why_broken_off() or f"{holder} has {anchor} and has not fetched it; see its status"
+            why = self._why_aborted() or f"{holder} has {anchor} and has not fetched it; see its status"
             progress["last_problem"] = f"{left[0]}: {why}"
         progress["failed"] += len(left)
         progress["remaining"] -= len(left)
@@ -300,9 +300,9 @@ class Drain(DrainBase):
         """Give other nodes the time to fetch the sessions for which that is expected. Returns all that are left."""
         node = self._node
         loop = asyncio.get_running_loop()
-        if not node.gateway.steering.patience_s:
+        if not node.gateway.steering.fetch_timeout_s:
             return mine
-        until_s = loop.time() + node.gateway.steering.patience_s + FETCH_S * len(mine)
+        until_s = loop.time() + node.gateway.steering.fetch_timeout_s + FETCH_S * len(mine)
         while loop.time() < until_s:
             records = [record for session_id in mine if (record := living(node, session_id, node.node_id))]
             if len(records) < len(mine):
@@ -311,9 +311,9 @@ class Drain(DrainBase):
                 progress["remaining"] -= len(mine) - len(records)
                 mine = [record.session_id for record in records]
             is_awaited = any(node.gateway.steering.is_fetched(to_session(record)) for record in records)
-            if not is_awaited or self._why_broken_off():
+            if not is_awaited or self._why_aborted():
                 break
-            await asyncio.sleep(FETCH_LOOK_S)
+            await asyncio.sleep(FETCH_POLL_S)
         return mine
 
     async def _hand_over(self, progress: DrainProgress, session_id: str) -> bool:
@@ -332,7 +332,7 @@ class Drain(DrainBase):
 
         The wait may end in the middle of the last fetch, because a frozen session has no binding that tells of one.
         """
-        return bool(self._node.gateway.steering.patience_s) and owner_of(self._node, session_id) is not None
+        return bool(self._node.gateway.steering.fetch_timeout_s) and owner_of(self._node, session_id) is not None
 
     async def _move_away(self, session_id: str) -> bool:
         """Return True when the session is moved, or False if it has ended or left by itself. Raises if it stays.
@@ -382,18 +382,18 @@ class Drain(DrainBase):
         """
         node = self._node
         wait_s = int(node.machine.params["freeze_timeout_ms"]) / 1_000 + THAW_GRACE_S
-        for _ in range(round(wait_s / THAW_LOOK_S)):
+        for _ in range(round(wait_s / THAW_POLL_S)):
             record = living(node, session_id, node.node_id)
             if record is None:
                 return None
-            self._check_goes_on()
+            self._check_not_aborted()
             if record.state != FROZEN:
                 return record
             with node.turns.take_free((session_id,)) as free, suppress(RaftstoreError):  # The next round looks again.
                 if free and unclaimed_session(node, session_id):
                     await resume_unclaimed(node, self._requests, session_id)
                     continue
-            await asyncio.sleep(THAW_LOOK_S)
+            await asyncio.sleep(THAW_POLL_S)
         raise Rejected(Reason.SESSION_FROZEN, detail="it is still frozen for another move")
 
 

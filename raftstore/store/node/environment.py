@@ -30,7 +30,7 @@ from raftstore.system.threads import NodeThread
 
 log = logging.getLogger("raftstore.node")
 
-LOOKS_PER_STALL = 4  # So the watchdog notices a stall at the latest when it has lasted a quarter longer than allowed.
+CHECKS_PER_STALL = 4  # So the watchdog notices a stall at the latest when it has lasted a quarter longer than allowed.
 
 KEEP_ENTRIES = 10_000  # Entries before a snapshot that stay in memory, so that a slow follower need not receive it.
 
@@ -55,7 +55,7 @@ class Watchdog:
         self._last_tick_ns = last_tick_ns
         self._on_stall = on_stall
         self._stop = threading.Event()
-        self._told_for_ns = -1
+        self._reported_for_ns = -1
         self._thread = NodeThread("raftstore-watchdog", self._run)
 
     def start(self) -> None:
@@ -70,17 +70,17 @@ class Watchdog:
         """Use this limit from now on, because the timing of the cluster may change."""
         self._stall_max_ns = stall_max_ms * 1_000_000
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Compare the time with the loop's last sign of life."""
         pulse_ns = self._last_tick_ns()
         stalled_ns = self._clock.now_ns() - pulse_ns
-        if stalled_ns > self._stall_max_ns and pulse_ns != self._told_for_ns:
-            self._told_for_ns = pulse_ns
+        if stalled_ns > self._stall_max_ns and pulse_ns != self._reported_for_ns:
+            self._reported_for_ns = pulse_ns
             self._on_stall(stalled_ns // 1_000_000)
 
     def _run(self) -> None:
-        while not self._stop.wait(self._stall_max_ns / LOOKS_PER_STALL / 1e9):
-            self.look()
+        while not self._stop.wait(self._stall_max_ns / CHECKS_PER_STALL / 1e9):
+            self.check()
 
 
 def make_links(

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 SETTLE_MS = 500
 
 # After these answers another look may help. Either somebody was faster, or a lease has to end first.
-PASSING = (BEFORE_PROPOSAL - {Reason.NOT_RELEASED}) | {
+TRANSIENT = (BEFORE_PROPOSAL - {Reason.NOT_RELEASED}) | {
     Reason.VERSION_MISMATCH,
     Reason.SESSION_NOT_FOUND,
     Reason.SESSION_EXISTS,
@@ -65,7 +65,7 @@ def lease_left_ms(runtime: Runtime, owner: str) -> int:
     return may_act_ms(runtime.machine.nodes.get(owner), runtime.core.cluster_clock.now_ms())
 
 
-def lease_patience_ms(runtime: Runtime, owner: str) -> int:
+def lease_recheck_ms(runtime: Runtime, owner: str) -> int:
     """Return after how long to look again whether that node may still act, or 0 if it may not.
 
     A lease that can end early may do so at any moment.
@@ -124,7 +124,7 @@ class Fetch:
         return self._is_in_doubt
 
     async def ask(self, session: Session, left_ms: int) -> None:
-        """Return when the owner has handed the session over. After a reason of PASSING, look again."""
+        """Return when the owner has handed the session over. After a reason of TRANSIENT, look again."""
         core = self._runtime.core
         # A node with a short disk is to get no new sessions, unless nobody else can serve the client.
         if not self._wanted.is_certain and (problem := core.why_storage_refuses()):
@@ -154,7 +154,7 @@ class Fetch:
         answer = asyncio.ensure_future(self._node._bridge.ask(ask, None))
         try:
             async with asyncio.timeout(left_ms / 1_000):
-                while not answer.done() and (lease_ms := lease_patience_ms(self._runtime, owner)):
+                while not answer.done() and (lease_ms := lease_recheck_ms(self._runtime, owner)):
                     await asyncio.wait((answer,), timeout=lease_ms / 1_000)
         except TimeoutError:
             pass
@@ -163,17 +163,17 @@ class Fetch:
         return answer.result() if is_answered else None
 
     # --- requests without a clear answer ------------------------------------------------------------------------------
-    async def is_over(self, look: Callable[[int], Awaitable[SessionRecord | None]]) -> bool:
+    async def is_over(self, read: Callable[[int], Awaitable[SessionRecord | None]]) -> bool:
         """Return whether no request can have a later effect, and this replica shows all that they have had.
 
-        `look` makes a linearizable read of the session, within so many milliseconds.
+        `read` makes a linearizable read of the session, within so many milliseconds.
         """
         if not self._is_in_doubt:
             return True
-        look_ms = min(SETTLE_MS, self._runtime.config.timing.op_timeout_max_ms)
+        read_ms = min(SETTLE_MS, self._runtime.config.timing.op_timeout_max_ms)
         try:
             async with asyncio.timeout(SETTLE_MS / 1_000):
-                record = await look(look_ms)
+                record = await read(read_ms)
                 for request in self._open:
                     if _is_void(request, record):
                         continue
@@ -217,7 +217,7 @@ def _refusal_for(answer: HandOverAnswer, session: Session) -> Rejected:
     """Return what an owner's refusal means for the caller of `attach`."""
     reason = Reason(answer.reason)
     has_moved_on = reason is Reason.OWNERSHIP_CONFLICT and answer.may_have_frozen  # The machine has refused the freeze.
-    if reason in PASSING or reason is Reason.REQUEST_EXPIRED or has_moved_on:
+    if reason in TRANSIENT or reason is Reason.REQUEST_EXPIRED or has_moved_on:
         return Rejected(Reason.OWNER_STILL_LIVE, session, detail=answer.detail)
     if reason in BEFORE_PROPOSAL:
         reason = Reason.OWNERSHIP_CONFLICT

@@ -37,7 +37,7 @@ from raftstore.system.threads import in_thread
 log = logging.getLogger("raftstore.node")
 
 ASKED_BY = "raftstore init"  # who has bootstrapped the cluster, for the audit trail
-LOOK_AGAIN_S = 0.05  # how often the founder looks whether all nodes are connected
+POLL_S = 0.05  # how often the founder looks whether all nodes are connected
 
 
 async def begin_if_marked(core: Core, disk: Disk) -> None:
@@ -47,18 +47,18 @@ async def begin_if_marked(core: Core, disk: Disk) -> None:
     """
     unmarked: dict[str, int] | None = None  # the directories that were last found to lack a mark
     while core.stopped is None and not core.raft.cluster_id:
-        running = _empty_founders(core)
+        running = _empty_stores(core)
         if running is not None and running != unmarked:
             problem = await in_thread("raftstore-marks", partial(_why_unmarked, disk, core.file_config, running))
             if problem is not None:
                 unmarked = running
                 log.info("%s does not bootstrap the cluster by itself, because %s", core.node_id, problem)
-            elif _empty_founders(core) == running:  # A node may have been replaced while the marks were read.
+            elif _empty_stores(core) == running:  # A node may have been replaced while the marks were read.
                 core.speak(lambda: core.membership.bootstrap(ASKED_BY))
-        await asyncio.sleep(LOOK_AGAIN_S)
+        await asyncio.sleep(POLL_S)
 
 
-def _empty_founders(core: Core) -> dict[str, int] | None:
+def _empty_stores(core: Core) -> dict[str, int] | None:
     """Return the store id of each node if all are connected and belong to no cluster, and otherwise None."""
     if core.membership.why_no_bootstrap() is not None:
         return None

@@ -61,7 +61,7 @@ def _why_kept(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer 
 
 async def _move(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer:
     """The freeze has the deadline of the request, so no move begins after the caller of `attach` has been refused."""
-    requests = Requests(node.config, node.present_map, f"node:{to}")
+    requests = Requests(node.config, node.current_map, f"node:{to}")
     try:
         await resume_unclaimed(node, requests, asked.session_id)
     except RaftstoreError as problem:

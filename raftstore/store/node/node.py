@@ -29,7 +29,7 @@ from raftstore.store.audit.lines import Line
 from raftstore.store.converted import is_converted
 from raftstore.store.core.proposals import Answer, Request, Requests, Ticket
 from raftstore.store.node import cluster_changes, releases, status
-from raftstore.store.node.attach import Attachment, Terms
+from raftstore.store.node.attach import Attachment, AttachOptions
 from raftstore.store.node.attached_gateway import of_gateway
 from raftstore.store.node.backup import Backup
 from raftstore.store.node.bridge import INBOX_MAX, Bridge
@@ -175,7 +175,7 @@ class Node(SessionOps):
         """
         ASKED_BY.validate(name)
         same = copy.copy(self)
-        same._requests = Requests(self.config, self._runtime.present_map, name)
+        same._requests = Requests(self.config, self._runtime.current_map, name)
         return same
 
     def _for_upkeep(self) -> Self:
@@ -251,9 +251,9 @@ class Node(SessionOps):
             steps = migrate(runtime, self._requests, session_id, version, to, "MIGRATION", timeout_ms)
             return self._bridge.run(steps)
         if op is ops.attach:
-            session_id, binding, nonce, *terms = request.fields
+            session_id, binding, nonce, *options = request.fields
             timeout = self.config.timing.op_timeout_ms if timeout_ms is None else timeout_ms
-            return Attachment(self, session_id, Binding(*binding), nonce, Terms(*terms)).run(timeout)
+            return Attachment(self, session_id, Binding(*binding), nonce, AttachOptions(*options)).run(timeout)
         if request.gives_up and (runtime.dispatcher.on_release or runtime.bindings.is_used or request.asked_by):
             return self._give_up(runtime, request)  # The program must hear of it.
         if request.gives_up and runtime.promises.would_break(request):
@@ -331,7 +331,7 @@ class Node(SessionOps):
         ops.SESSION_ID.validate(session_id)
         if self.config.is_sticky and (named := self._runtime.sticky_node(session_id)):
             return named
-        now = None if self.config.is_sticky else self._runtime.present_map()
+        now = None if self.config.is_sticky else self._runtime.current_map()
         weights = self.config.weights if now is None else now.weights
         return placement_of(tuple(weights.items())).preferred_node(session_id)
 
@@ -462,7 +462,7 @@ class Node(SessionOps):
         Names that begin with "gateway/" are reserved, because gateways report about themselves there.
         """
         pairs = list(changes.items())
-        request = self._requests.make(operation_for(pairs, self._runtime.present_map()), (expected_version, pairs))
+        request = self._requests.make(operation_for(pairs, self._runtime.current_map()), (expected_version, pairs))
         runtime = self._opened()
         check_names(runtime.machine, changes)
         await self._propose(runtime, request)

@@ -69,7 +69,7 @@ STOP_SNAPSHOT_MAX_S = 3.0  # how long a graceful shutdown waits for its snapshot
 
 LOCK_AGAIN_S = 0.05  # how often a start tries to lock a data directory that is in use, until its `wait_ms` is over
 REOPENS_MAX = 3  # how often a start opens the data directory again because it was replaced meanwhile
-LOOKS_PER_S = 2  # how often the disk is looked at
+POLLS_PER_S = 2  # how often the disk is looked at
 STALLED_AFTER_S = 5  # after how long without progress the disk counts as stalled, long before the backlog is full
 HAND_OVER_EVERY_S = 2  # A leader takes no operations while it asks a follower to take over, so it pauses between tries.
 
@@ -263,11 +263,11 @@ class Persistence:
 
     # --- house-keeping -------------------------------------------------------------------------------------------
     def tick(self) -> None:
-        """Look at the disk, and write a snapshot if it is time. The node calls this LOOKS_PER_S times a second."""
+        """Look at the disk, and write a snapshot if it is time. The node calls this POLLS_PER_S times a second."""
         core = self._node.core
         if core.stopped is not None:
             return
-        self.watch.look()
+        self.watch.poll()
         if self.watch.hand_over(core.raft):
             core.ask_step()
         try:
@@ -408,10 +408,10 @@ class DiskWatch:
         self._free_bytes_min = free_bytes_min
         self._report = report
         self._durable = 0  # the last job that was on disk at the last look
-        self._idle_looks = 0  # how many looks in a row found jobs that waited and no progress
+        self._idle_polls = 0  # how many looks in a row found jobs that waited and no progress
         self._is_stalled = False
         self._is_short = False
-        self._pause_looks = 0  # how many looks must pass before leadership may be handed over again
+        self._pause_polls = 0  # how many looks must pass before leadership may be handed over again
         self.free_bytes: int | None = None
 
     @property
@@ -438,7 +438,7 @@ class DiskWatch:
         worker = self._worker
         if worker.failure is not None:
             return False, f"failed: {worker.failure}"
-        if self._idle_looks >= STALLED_AFTER_S * LOOKS_PER_S:
+        if self._idle_polls >= STALLED_AFTER_S * POLLS_PER_S:
             waiting = counted(worker.submitted - worker.durable, "write waits", "writes wait")
             return False, f"{waiting} for more than {STALLED_AFTER_S} s"
         return True, "ok"
@@ -454,8 +454,8 @@ class DiskWatch:
         elif was_short and not self._is_short:
             self._report("DISK_SHORT_OVER", f"{found}, so this node takes operations again")
 
-    def look(self) -> None:
-        """Find out whether the disk makes progress. The node calls this LOOKS_PER_S times a second.
+    def poll(self) -> None:
+        """Find out whether the disk makes progress. The node calls this POLLS_PER_S times a second.
 
         It counts looks and not seconds. If this process is paused, nobody looks, so the pause does not count as a stall
         of the disk.
@@ -463,9 +463,9 @@ class DiskWatch:
         worker = self._worker
         stands_still = worker.durable == self._durable and worker.submitted > worker.durable
         self._durable = worker.durable
-        self._idle_looks = self._idle_looks + 1 if stands_still else 0
+        self._idle_polls = self._idle_polls + 1 if stands_still else 0
         if not self._is_stalled:
-            if worker.is_full or self._idle_looks >= STALLED_AFTER_S * LOOKS_PER_S:
+            if worker.is_full or self._idle_polls >= STALLED_AFTER_S * POLLS_PER_S:
                 self._is_stalled = True
                 self._report("DISK_STALLED", f"this node refuses new sessions, because {self.why_refused()}")
         elif not stands_still and worker.backlog_bytes <= worker.backlog_bytes_max // 2:
@@ -476,13 +476,13 @@ class DiskWatch:
     def hand_over(self, raft: HardenedSyncObj) -> bool:
         """Ask a fit follower to take over, if this node leads and its disk is in trouble.
 
-        Call this after each `look`. It tries again for as long as this node leads. Returns whether it has asked. The
+        Call this after each `poll`. It tries again for as long as this node leads. Returns whether it has asked. The
         Raft node needs a step then.
         """
-        self._pause_looks = max(0, self._pause_looks - 1)
-        if self.state is DiskState.FINE or raft.role != LEADER or raft.is_transferring or self._pause_looks:
+        self._pause_polls = max(0, self._pause_polls - 1)
+        if self.state is DiskState.FINE or raft.role != LEADER or raft.is_transferring or self._pause_polls:
             return False
         if raft.transfer_leadership() is None:
             return False
-        self._pause_looks = HAND_OVER_EVERY_S * LOOKS_PER_S
+        self._pause_polls = HAND_OVER_EVERY_S * POLLS_PER_S
         return True

@@ -130,10 +130,10 @@ class Releases:
         async with self._turn(request):
             lock = self._lock(session_id)  # A second proposal must wait for the release, too.
             # For a caller, the wait for earlier ones counts as part of its own release. Otherwise the waits add up.
-            patience = asyncio.timeout(dispatch.RELEASE_MAX_S if lock.locked() and not request.is_upkeep else None)
+            timeout = asyncio.timeout(dispatch.RELEASE_MAX_S if lock.locked() and not request.is_upkeep else None)
             try:
-                async with patience, lock:
-                    return await self._give_up(session_id, request, propose, partial(_stop, patience))
+                async with timeout, lock:
+                    return await self._give_up(session_id, request, propose, partial(_stop, timeout))
             except TimeoutError:
                 self._node.count_refusal(Reason.NOT_RELEASED)
                 detail = f"{self._node.node_id} keeps the session, because it is still being released for another call"

@@ -26,7 +26,7 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import RaftstoreError, StorageError, Unavailable
 from raftstore.status import SecurityEvent
 from raftstore.store.audit.trail import AuditTrail
-from raftstore.store.converted import FormerMapping, is_converted
+from raftstore.store.converted import LegacyMapping, is_converted
 from raftstore.store.core.core import INCARNATION_BITS, Core
 from raftstore.store.core.lease import LOOP_STALLED, Owned
 from raftstore.store.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer, HandOverRequest
@@ -45,7 +45,7 @@ from raftstore.store.node.hand_over import hand_over
 from raftstore.store.node.holds import TAKES, why_held
 from raftstore.store.node.host.bindings import SERVED_BY_A_WORKER, Bindings
 from raftstore.store.node.listing import EventStream, Listings
-from raftstore.store.node.persistence import LOOKS_PER_S, Persistence
+from raftstore.store.node.persistence import POLLS_PER_S, Persistence
 from raftstore.store.node.promises import PROMISED, Promises
 from raftstore.store.node.releases import WRITES, Releases
 from raftstore.store.node.session_lists import living
@@ -85,7 +85,7 @@ class Runtime(Admission):
         super().__init__(config, node_id)
         self.environment = environment
         self.clock = clock
-        self.requests = Requests(config, self.present_map)
+        self.requests = Requests(config, self.current_map)
         self.listings = Listings(lambda: self.machine)
         self.security_events: deque[SecurityEvent] = deque(maxlen=SECURITY_EVENTS_MAX)
         self.last_event_ms: dict[str, int] = {}  # the Unix time of the last event of each kind
@@ -144,7 +144,7 @@ class Runtime(Admission):
         conversion = self.persistence.conversion
         cluster_map = machine.cluster_map
         if conversion is not None and conversion.weights:
-            self.former_mapping = FormerMapping(conversion.weights)
+            self.legacy_mapping = LegacyMapping(conversion.weights)
         knows_format_1 = conversion is not None or (cluster_map is not None and is_converted(cluster_map.cluster_id))
         opening = loop.run_in_executor(self.file_threads, lambda: self.audit.open(is_converted=knows_format_1))
         try:
@@ -193,7 +193,7 @@ class Runtime(Admission):
         self.is_open = True
         self.core.start()
         self._watchdog.start()
-        self._housekeeping = loop.create_task(self._keep_house())
+        self._housekeeping = loop.create_task(self._run_housekeeping())
         if persistence.has_start_mark and self.node_id == self.config.founder:
             self._first_start = loop.create_task(begin_if_marked(self.core, self.environment.disk()))
 
@@ -201,10 +201,10 @@ class Runtime(Admission):
         self.links: PeerLinks = self.environment.links(self.config, self.node_id, core, insecure=self._insecure)
         return self.links
 
-    async def _keep_house(self) -> None:
+    async def _run_housekeeping(self) -> None:
         """Twice a second, look after the audit writer, the disk, the snapshots, and sessions that wait."""
         while self.core.stopped is None:
-            await asyncio.sleep(1 / LOOKS_PER_S)
+            await asyncio.sleep(1 / POLLS_PER_S)
             try:
                 self._watchdog.set_limit(self.core.config.timing.loop_stall_max_ms)
                 self.audit.write_soon()
@@ -272,7 +272,11 @@ class Runtime(Admission):
             await self.promises.wait_for_all()
             can_leave = has_released and core.replica.is_joined and await waiting.regains_quorum(core, STOP_STEP_MS)
             # A binding may still be on its way. The application must hear of it, and that it is over already.
-            if can_leave and await waiting.has_answered_all(core, STOP_STEP_MS) and await self._embedder_has_heard():
+            if (
+                can_leave
+                and await waiting.has_answered_all(core, STOP_STEP_MS)
+                and await self._on_fenced_has_finished()
+            ):
                 with suppress(RaftstoreError):  # Then the others take the sessions over when the lease has ended.
                     await self.execute(self.requests.make(ops.leave, (), STOP_STEP_MS))
             core.close("stopped")
@@ -290,7 +294,7 @@ class Runtime(Admission):
         await self._close_files()
         self.file_threads.shutdown()
 
-    async def _embedder_has_heard(self) -> bool:
+    async def _on_fenced_has_finished(self) -> bool:
         """Return whether `on_fenced` has run to its end for every session that was owned here.
 
         The application may use the callback to stop the session's traffic. If its event loop hangs, the traffic may go
@@ -393,11 +397,11 @@ class Runtime(Admission):
         """Tell the application that this node may not act for these (session id, epoch) any more."""
         if lost:
             self.answers_ready()  # A caller must hear that it has a session before it hears that the session is lost.
-            self._tell_fenced(lost, reason)
+            self._notify_fenced(lost, reason)
             if reason in (LOOP_STALLED, TTL_EXPIRED):
                 self._loop.call_soon(self.comeback.note_lost, lost, reason)
 
-    def _tell_fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
+    def _notify_fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
         """Do the same from any thread."""
         if lost:
             is_unwanted = reason in _UNWANTED_LOSSES
@@ -412,7 +416,7 @@ class Runtime(Admission):
     def _stalled(self, stalled_ms: int) -> None:
         """Own nothing any more and say so, because the event loop hangs. The watchdog's thread calls this."""
         lost = self.core.owned.fence()
-        self._tell_fenced(lost, "LOOP_STALLED")
+        self._notify_fenced(lost, "LOOP_STALLED")
         detail = f"the node's event loop stood still for more than {stalled_ms} ms, so the node gave up its sessions"
         self.post(lambda: self._stall_ended(lost, detail))
 

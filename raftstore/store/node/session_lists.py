@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
 
 SESSIONS_AT_ONCE = 1_024  # how many sessions one procedure works on. Callers' operations still find room.
-LOOKS_AT_ONCE = 512  # how many sessions are looked at before callers' operations get their turn
+SCAN_BATCH = 512  # how many sessions are looked at before callers' operations get their turn
 MOVABLE = (SessionState.ATTACHED, SessionState.RECOVERING)
 
 T = TypeVar("T")
@@ -42,7 +42,7 @@ async def living_sessions(node: Runtime, owner: str) -> AsyncIterator[SessionRec
     frozen = sessions.freeze()  # This view does not change while we read it. A copy would take too long.
     try:
         ids = iter(frozen)
-        while some := list(islice(ids, LOOKS_AT_ONCE)):
+        while some := list(islice(ids, SCAN_BATCH)):
             for session_id in filter(may_match, some):
                 record = living(node, session_id, owner)
                 if record is not None:

@@ -196,11 +196,13 @@ def _unix_ms(time: datetime) -> int:
 
 
 def _not_rejoined(runtime: Runtime) -> list[str]:
-    """Return the members of a restored cluster that it knows only from the former one. They need empty directories."""
+    """Return the members that have not rejoined since the cluster was restored. They need empty data directories."""
     raft = runtime.core.raft
-    former = {node_id for node_id, node in runtime.machine.nodes.items() if node.incarnation == FORMER_CLUSTER}
+    previous = {node_id for node_id, node in runtime.machine.nodes.items() if node.incarnation == FORMER_CLUSTER}
     # A witness never joins, so only its seat shows that it has been here.
-    return [peer for peer in raft.peer_ids if peer in former and peer not in raft.seats and not raft.is_connected(peer)]
+    return [
+        peer for peer in raft.peer_ids if peer in previous and peer not in raft.seats and not raft.is_connected(peer)
+    ]
 
 
 def _count_unserved(runtime: Runtime) -> int:
@@ -323,7 +325,7 @@ def _why_unserved(runtime: Runtime, record: SessionRecord) -> str | None:
     if not runtime.core.lease.is_held:
         return f"its owner {owner} has no lease"
     if record.owner_inc != runtime.incarnation:
-        return f"a former process of {owner} has bound it; its client has to attach again"
+        return f"a previous process of {owner} has bound it; its client has to attach again"
     return f"{owner} has stopped acting for it, for example in an outage; its program or its client has to attach again"
 
 

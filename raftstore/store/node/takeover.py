@@ -47,8 +47,8 @@ from raftstore.types import Reason
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
 
-PATIENCE_S = 1.0  # When nobody has taken a session for so long, any node takes what is left.
-LOOK_AGAIN_S = 0.1  # how often a node that waits after an outage looks whether it may begin
+STALLED_TAKEOVER_S = 1.0  # When nobody has taken a session for so long, any node takes what is left.
+POLL_S = 0.1  # how often a node that waits after an outage looks whether it may begin
 BULKS_AT_ONCE = 2  # With more on their way, they would gather in one entry, which takes long to apply.
 TABLE_TRIES = 20  # how often an order changes the shared table at most, because others may change it each time
 
@@ -82,7 +82,7 @@ class Takeovers:
             if not self._left(node_id) or may_serve(machine, node_id):
                 continue
             if wait_ms and not machine.nodes[node_id].left:  # It may be healthy, and about to renew its lease.
-                self._tick_in(min(wait_ms / 1_000, LOOK_AGAIN_S))
+                self._tick_in(min(wait_ms / 1_000, POLL_S))
             else:
                 self.begin(node_id, automatic=True)
 
@@ -155,7 +155,7 @@ class Takeovers:
     async def _run(self, gone: str, automatic: bool) -> None:
         await self._take(gone, automatic, only_own_share=True)
         while left := self._left(gone):
-            await asyncio.sleep(PATIENCE_S)
+            await asyncio.sleep(STALLED_TAKEOVER_S)
             if self._left(gone) == left:
                 await self._take(gone, automatic, only_own_share=False)
                 return

@@ -11,7 +11,7 @@ from raftstore.store.core.core import Core
 if TYPE_CHECKING:
     pass
 
-LOOK_AGAIN_S = 0.02  # how often a procedure looks whether what it waits for has happened
+POLL_S = 0.02  # how often a procedure looks whether what it waits for has happened
 
 
 async def has_answered_all(core: Core, within_ms: int) -> bool:
@@ -38,5 +38,5 @@ async def becomes_true(core: Core, condition: Callable[[], bool], within_ms: int
     while not condition():
         if core.stopped is not None or core.clock.now_ns() >= deadline_ns:
             return False
-        await asyncio.sleep(LOOK_AGAIN_S)
+        await asyncio.sleep(POLL_S)
     return True

@@ -144,7 +144,7 @@ async def test_a_client_that_shakes_hands_before_it_has_a_session_ends_up_there(
 
 async def test_a_drain_serves_a_client_until_it_is_fetched_and_waits_for_none_that_was_never_heard(monkeypatch):
     """The drain looks all the time, so it also sees the client in the middle of its move, frozen and unbound."""
-    monkeypatch.setattr("raftstore.store.node.drain.FETCH_LOOK_S", 0)
+    monkeypatch.setattr("raftstore.store.node.drain.FETCH_POLL_S", 0)
     async with site() as paths:
         first, second, _ = paths
         [idle] = names_for(paths, first.node.node_id)

@@ -15,7 +15,7 @@ from tests.support.data_path import cut_off, drain, gateways, now, serve, until_
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr("raftstore.store.gateway_api.WELL_FOR_MS", 0)
+    monkeypatch.setattr("raftstore.store.gateway_api.HEALTHY_FOR_MS", 0)
     monkeypatch.setattr("raftstore.gateway.modes.announcement.RETRY_PAUSES_S", (0.05,))
     monkeypatch.setattr(floating, "CHOOSE_EVERY_NS", 0)
     monkeypatch.setattr(chooser, "ORDER_NOTED_S", 30)

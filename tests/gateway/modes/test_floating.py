@@ -34,7 +34,7 @@ from tests.support.data_path import (
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
-    monkeypatch.setattr("raftstore.store.gateway_api.WELL_FOR_MS", 0)
+    monkeypatch.setattr("raftstore.store.gateway_api.HEALTHY_FOR_MS", 0)
     monkeypatch.setattr(announcement, "RETRY_PAUSES_S", (0.05,))
 
 

@@ -164,7 +164,7 @@ def test_revoking_a_certificate_hangs_up_on_its_holder(
     tmp_path: Path, loop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This ends an audit stream too. Everybody else is served as before."""
-    monkeypatch.setattr(server, "REVOKED_LOOK_S", 0.01)
+    monkeypatch.setattr(server, "REVOCATION_POLL_S", 0.01)
 
     async def main() -> None:
         node, pki = FakeNode(), Pki(tmp_path)

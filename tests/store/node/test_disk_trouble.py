@@ -15,7 +15,7 @@ from jepsen_like.sim.run import Simulation
 from jepsen_like.sim.world import World
 from raftstore.errors import StorageError
 from raftstore.local import LocalNode
-from raftstore.store.node.persistence import LOOKS_PER_S, STALLED_AFTER_S, DiskWatch
+from raftstore.store.node.persistence import POLLS_PER_S, STALLED_AFTER_S, DiskWatch
 from raftstore.store.storage.worker import BACKLOG_BYTES_MAX, BaseStorageWorker
 from raftstore.system.descriptors import RESERVE
 from tests.store.node.one_node import config_in
@@ -143,13 +143,13 @@ def test_the_operator_learns_that_descriptors_are_missing_and_not_the_disk(monke
     watch = DiskWatch(worker, "/data", 0, lambda kind, detail: said.append((kind, detail)))
     RESERVE.fill()
     monkeypatch.setattr(RESERVE, "_spares", [])
-    for _ in range(3 * STALLED_AFTER_S * LOOKS_PER_S):
-        watch.look()
+    for _ in range(3 * STALLED_AFTER_S * POLLS_PER_S):
+        watch.poll()
     ((kind, detail),) = said
     assert kind == "DISK_STALLED" and "/data" in detail and "ulimit -n" in detail and "LimitNOFILE" in detail
     assert "ulimit -n" in str(watch.why_refused()) and not watch.health()[0]
     worker.durable = 2
-    watch.look()
+    watch.poll()
     assert [kind for kind, _ in said] == ["DISK_STALLED", "DISK_STALLED_OVER"]
     assert watch.why_refused() is None and watch.health()[0]
 

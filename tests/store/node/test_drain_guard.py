@@ -145,7 +145,7 @@ def test_below_level_3_the_clients_stay_and_the_drain_says_that_the_node_is_stil
 @pytest.mark.parametrize("end", ["undo", "failure"])
 async def test_a_drain_that_waits_for_fetches_ends_at_once(anchor, end):
     node = Gateways(HEALTHY, HEALTHY, UNABLE)
-    node.gateway.steering = Steering(anchor, lambda session: True, patience_s=3_600)
+    node.gateway.steering = Steering(anchor, lambda session: True, fetch_timeout_s=3_600)
     stay = len(NAMES) - bool(anchor)
     running = asyncio.create_task(node.drain.run(node.requests, None))
     await until(lambda: (node.drain.progress() or {}).get("remaining") == stay)

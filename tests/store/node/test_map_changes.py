@@ -60,7 +60,7 @@ class Asking:
 @pytest.fixture(autouse=True)
 def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     """The clock of these tests does not depend on the time that really passes."""
-    monkeypatch.setattr(cluster_changes, "LOOK_AGAIN_S", 0)
+    monkeypatch.setattr(cluster_changes, "POLL_S", 0)
 
 
 def test_a_change_is_in_force_when_the_node_has_applied_it() -> None:

@@ -12,17 +12,17 @@ def test_the_watchdog_tells_of_each_stall_once() -> None:
     pulse_ns = clock.ns
     watchdog = Watchdog(clock=clock, stall_max_ms=100, last_tick_ns=lambda: pulse_ns, on_stall=stalls.append)
     clock.pass_ms(100)
-    watchdog.look()
+    watchdog.check()
     assert stalls == []
     clock.pass_ms(1)
-    watchdog.look()
+    watchdog.check()
     clock.pass_ms(500)
-    watchdog.look()
+    watchdog.check()
     assert stalls == [101]
     pulse_ns = clock.ns
-    watchdog.look()
+    watchdog.check()
     clock.ns += 101 * MS
-    watchdog.look()
+    watchdog.check()
     assert stalls == [101, 101]
 
 

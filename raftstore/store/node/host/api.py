@@ -12,12 +12,12 @@ from raftstore.store.node.blocking import BlockingNode
 from raftstore.store.node.callbacks import checked
 from raftstore.store.node.host.arguments import checked_life
 from raftstore.store.node.host.handles import BaseHandle, BlockingSessionHandle, MakeHandle, SessionHandle
-from raftstore.store.node.host.holder import Holder
+from raftstore.store.node.host.holder import HandleHolder
 from raftstore.store.node.node import Node
 from raftstore.types import Binding, Session
 
 
-class _Host(Holder):
+class _Host(HandleHolder):
     """The holder in the node's own process, which both forms use."""
 
     def __init__(

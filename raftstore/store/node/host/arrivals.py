@@ -17,7 +17,7 @@ from raftstore.store.ownership.sweep import LEFT_OVER
 
 if TYPE_CHECKING:
     from raftstore.store.node.host.bindings import Bindings
-    from raftstore.store.node.host.holder import Holder
+    from raftstore.store.node.host.holder import HandleHolder
 
 # With these reasons a session has lost its binding, although its client may still be there.
 _CLIENT_MAY_STAY = LEFT_OVER | {None, "FAILOVER", "AUTOMATIC_FAILOVER", WORKER_LOST}
@@ -29,12 +29,12 @@ class Arrivals:
     def __init__(self, bindings: Bindings) -> None:
         self._bindings = bindings
         self._runtime = bindings.runtime
-        self._takers: deque[Holder] = deque()
+        self._takers: deque[HandleHolder] = deque()
         self._offered = Backlog(self._take_up)
         self._orphans = Backlog(self._detach)
         self._scan: asyncio.Task[None] | None = None
 
-    def add_taker(self, holder: Holder) -> None:
+    def add_taker(self, holder: HandleHolder) -> None:
         """Give this holder its share of the arrivals. Any thread may add the first one, even before the start."""
         if holder in self._takers:
             return
@@ -44,7 +44,7 @@ class Arrivals:
             if self._runtime.is_open:
                 self._runtime.post(self._offer_all)
 
-    def remove_taker(self, holder: Holder) -> None:
+    def remove_taker(self, holder: HandleHolder) -> None:
         """Give this holder no more arrivals."""
         if holder in self._takers:
             self._takers.remove(holder)
@@ -87,7 +87,7 @@ class Arrivals:
         if record is not None and record.state == ATTACHED and self.is_waiting(record):
             self._bindings.writes.detach_later(record, WORKER_LOST)
 
-    def _taker_of(self, session_id: str) -> Holder:
+    def _taker_of(self, session_id: str) -> HandleHolder:
         """The takers take turns. But one that has not released the session yet gets it back."""
         previous = self._bindings.unreleased.holder_of(session_id)
         if previous is not None and previous in self._takers:

@@ -26,7 +26,7 @@ from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Request
 from raftstore.store.node.claim import AGAIN_S, Claim
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
-from raftstore.store.node.host.writes import is_passing, is_same_binding
+from raftstore.store.node.host.writes import is_same_binding, is_transient
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.records import FROZEN, to_binding, why_stale
@@ -34,7 +34,7 @@ from raftstore.store.ownership.sweep import as_swept
 from raftstore.types import Binding, Reason
 
 if TYPE_CHECKING:
-    from raftstore.store.node.host.holder import Holder
+    from raftstore.store.node.host.holder import HandleHolder
 
 NEW_LOGIN = "NEW_LOGIN"  # why a life has ended that a login has replaced
 
@@ -42,7 +42,7 @@ NEW_LOGIN = "NEW_LOGIN"  # why a life has ended that a login has replaced
 class Binder(Claim[BaseHandle]):
     """One call that ends with a handle. It rides out elections, and waits for lost owners, until its time is up."""
 
-    def __init__(self, holder: Holder, request: HandOverRequest) -> None:
+    def __init__(self, holder: HandleHolder, request: HandOverRequest) -> None:
         super().__init__(holder.node, request)
         self._holder = holder
         self._bindings = holder.bindings
@@ -69,10 +69,10 @@ class Binder(Claim[BaseHandle]):
             previous = self._obstacle
             self._obstacle = None
             try:
-                await self._first_look()
+                await self._first_read()
                 self._handle = await self._in_turn()
             except Unavailable as refusal:
-                if not is_passing(self._runtime, refusal):
+                if not is_transient(self._runtime, refusal):
                     raise
                 self._obstacle = previous if previous is not None and self._is_out_of_time() else refusal
             if self._handle is not None:
@@ -84,8 +84,8 @@ class Binder(Claim[BaseHandle]):
             if self._is_late():
                 raise self._obstacle
 
-    async def _first_look(self) -> None:
-        self._check(await self._look(self._left_ms()))
+    async def _first_read(self) -> None:
+        self._check(await self._read(self._left_ms()))
 
     async def _in_turn(self) -> BaseHandle | None:
         """Return the handle, or None if `_obstacle` is in the way for now."""
@@ -109,7 +109,7 @@ class Binder(Claim[BaseHandle]):
                     return bound
             except Rejected as refusal:
                 was_slower = refusal.reason is Reason.OWNERSHIP_CONFLICT and refusal is self._on_record
-                if not is_passing(self._runtime, refusal) and not (was_slower and self._record() != record):
+                if not is_transient(self._runtime, refusal) and not (was_slower and self._record() != record):
                     raise
                 refusal.retry_after_ms = self._retry_after_ms(record)
                 self._obstacle = refusal
@@ -126,7 +126,7 @@ class Binder(Claim[BaseHandle]):
         self._check_takes_sessions()
         await self._take(to_session(record), None)
         self._has_begun = True
-        await self._look(self._left_ms())
+        await self._read(self._left_ms())
         return None
 
     def _why_level_too_low(self) -> Unavailable | None:
@@ -195,7 +195,7 @@ class Login(Binder):
 
     def __init__(
         self,
-        holder: Holder,
+        holder: HandleHolder,
         session_id: str,
         binding: Binding,
         ttl_ms: int,
@@ -204,15 +204,15 @@ class Login(Binder):
     ) -> None:
         super().__init__(holder, HandOverRequest(session_id, None, is_certain=True))
         self._binding = binding
-        self._terms = (binding, ttl_ms, policy)
+        self._options = (binding, ttl_ms, policy)
         self._value = value
 
     def _check(self, record: SessionRecord | None) -> None:
         """Nothing about the session can refuse a login for good."""
 
-    async def _first_look(self) -> None:
+    async def _first_read(self) -> None:
         if not self._runtime.config.is_sticky:  # There the id is new.
-            await super()._first_look()
+            await super()._first_read()
 
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
         self._check_takes_sessions()
@@ -220,11 +220,11 @@ class Login(Binder):
             await self._end_life(record)
             return None
         if record is not None:
-            request = self._request(ops.login, *self._terms, record.state_version, self._value)
+            request = self._request(ops.login, *self._options, record.state_version, self._value)
         elif self._value is not None:
-            request = self._request(ops.create_with_value, *self._terms, self._value)
+            request = self._request(ops.create_with_value, *self._options, self._value)
         else:
-            request = self._request(ops.create, *self._terms)
+            request = self._request(ops.create, *self._options)
         return None if await self._release_previous(request) else await self._commit(request)
 
     async def _end_life(self, record: SessionRecord) -> None:
@@ -243,7 +243,7 @@ class Reconnect(Binder):
 
     def __init__(
         self,
-        holder: Holder,
+        holder: HandleHolder,
         request: HandOverRequest,
         created_at_ms: int,
         binding: Binding,
@@ -289,10 +289,10 @@ class Reconnect(Binder):
 class TakeUp(Binder):
     """Binds a session that has arrived, or has come back, to its client's last address."""
 
-    def __init__(self, holder: Holder, session_id: str) -> None:
+    def __init__(self, holder: HandleHolder, session_id: str) -> None:
         super().__init__(holder, HandOverRequest(session_id, None))
 
-    async def _first_look(self) -> None:
+    async def _first_read(self) -> None:
         self._check(self._record())
 
     def _check(self, record: SessionRecord | None) -> None:

@@ -20,7 +20,7 @@ from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
-    from raftstore.store.node.host.holder import Holder
+    from raftstore.store.node.host.holder import HandleHolder
     from raftstore.store.node.node import Node
     from raftstore.store.node.runtime import Runtime
 
@@ -42,7 +42,7 @@ class Bindings:
         self.writes = HandleWrites(self)
         self.keep_alive = KeepAlive(self)
         self.arrivals = Arrivals(self)
-        self.workers: dict[Holder, None] = {}  # those that are connected, or whose deadline may still run
+        self.workers: dict[HandleHolder, None] = {}  # those that are connected, or whose deadline may still run
         self.workers_connected = 0
         self.workers_lost = 0  # how often a worker's deadline has passed while it had sessions
         self._live: dict[str, BaseHandle] = {}
@@ -54,7 +54,7 @@ class Bindings:
             raise InvalidArgument("node", problem)
         self._serve(node, release)
 
-    def serve_worker(self, worker: Holder, release: Release) -> None:
+    def serve_worker(self, worker: HandleHolder, release: Release) -> None:
         """Serve one more worker."""
         if self.runtime.gateway.is_attached:
             raise InvalidArgument("node", "is a gateway, which serves its sessions itself; use a node without one")
@@ -74,7 +74,7 @@ class Bindings:
         """Return the session's handle, or None. It may have turned false a moment ago."""
         return self._live.get(session_id)
 
-    def open(self, record: SessionRecord, holder: Holder) -> BaseHandle:
+    def open(self, record: SessionRecord, holder: HandleHolder) -> BaseHandle:
         """Return a new handle for a session that is on the node's list."""
         self.runtime.owned.before_grant = self._replaced
         self._replaced(record.session_id)

@@ -23,7 +23,7 @@ from raftstore.store.node.bridge import settle
 from raftstore.types import Binding, Session
 
 if TYPE_CHECKING:
-    from raftstore.store.node.host.holder import Holder
+    from raftstore.store.node.host.holder import HandleHolder
     from raftstore.store.ownership import SessionRecord
 
 REPLACED = "REPLACED"  # why a handle has ended whose session was bound again at the same node
@@ -58,7 +58,7 @@ class BaseHandle:
 
     # Only the handles in a node's process have these. `Bindings.open` sets them.
     _record: SessionRecord
-    _holder: Holder
+    _holder: HandleHolder
 
     def __init__(self, session: Session, owns: Owns, writes: Writes) -> None:
         assert session.binding is not None

@@ -14,7 +14,7 @@ from raftstore.store.node.claim import AGAIN_S
 from raftstore.store.node.host.arguments import BINDING, KEEP_ALIVE, MAYBE_VALUE, TTL_MS, checked_proof
 from raftstore.store.node.host.binders import Binder, Login, NothingToTakeUp, Reconnect, TakeUp
 from raftstore.store.node.host.handles import BaseHandle
-from raftstore.store.node.host.writes import is_passing
+from raftstore.store.node.host.writes import is_transient
 from raftstore.types import Binding, Reason, Session, SessionState
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftstore.node")
 
 
-class Holder(ABC):
+class HandleHolder(ABC):
     """Any event loop may await `login`, `get` and `reconnect`. The rest is for the node's."""
 
     def __init__(self, node: Node, ttl_ms: int | None, keep_alive: bool) -> None:
@@ -82,15 +82,15 @@ class Holder(ABC):
                 session = await self.node.get(session_id, timeout_ms=max(1, (until_ns - clock.now_ns()) // 1_000_000))
                 break
             except Unavailable as refusal:
-                if clock.now_ns() >= until_ns or not await self.node._bridge.run(self._is_passing(refusal)):
+                if clock.now_ns() >= until_ns or not await self.node._bridge.run(self._is_transient(refusal)):
                     raise
             await asyncio.sleep(AGAIN_S)
         if session.state is SessionState.TERMINATED:
             raise Rejected(Reason.SESSION_TERMINATED, session)
         return session
 
-    async def _is_passing(self, refusal: Unavailable) -> bool:
-        return is_passing(self._runtime, refusal)
+    async def _is_transient(self, refusal: Unavailable) -> bool:
+        return is_transient(self._runtime, refusal)
 
     async def reconnect(
         self,

@@ -13,7 +13,7 @@ from raftstore.store.node.host.handles import BaseHandle
 
 if TYPE_CHECKING:
     from raftstore.store.node.host.bindings import Bindings
-    from raftstore.store.node.host.holder import Holder
+    from raftstore.store.node.host.holder import HandleHolder
 
 log = logging.getLogger("raftstore.node")
 
@@ -29,7 +29,7 @@ class KeepAlive:
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._backlog = Backlog(self._renew)
 
-    def ttl_ms(self, holder: Holder) -> int | None:
+    def ttl_ms(self, holder: HandleHolder) -> int | None:
         """Return the time to live that the holder's renewals give, or None. Any thread may call this."""
         if holder.keep_alive_ms is None:
             return None

@@ -29,7 +29,7 @@ from raftstore.types import Reason
 
 if TYPE_CHECKING:
     from raftstore.store.node.host.bindings import Bindings
-    from raftstore.store.node.host.holder import Holder
+    from raftstore.store.node.host.holder import HandleHolder
 
 log = logging.getLogger("raftstore.callbacks")
 
@@ -43,7 +43,7 @@ class LastValueNotSavedError(Exception):
 
 
 @dataclass
-class _Entry:
+class _EndedHandle:
     """A handle that has ended, until its `on_release` has succeeded and its last value is saved."""
 
     handle: BaseHandle
@@ -57,13 +57,13 @@ class Unreleased:
         self._bindings = bindings
         self._runtime = bindings.runtime
         self.on_release: Release | None = None
-        self._entries: dict[str, _Entry] = {}
+        self._entries: dict[str, _EndedHandle] = {}
         self._backlog = Backlog(self._release_in_background)
 
     def add(self, handle: BaseHandle) -> None:
         """Call `on_release` for a handle that has just ended."""
         if self.on_release is not None:
-            self._entries[handle.session_id] = _Entry(handle)
+            self._entries[handle.session_id] = _EndedHandle(handle)
             if not self._bindings.has_workers:
                 self._backlog.add(handle.session_id)
 
@@ -73,7 +73,7 @@ class Unreleased:
         if entry is not None and entry.handle is handle and entry.call is None:
             self._forget(entry)
 
-    def holder_of(self, session_id: str) -> Holder | None:
+    def holder_of(self, session_id: str) -> HandleHolder | None:
         """Return who has an ended handle of the session that is still to be released, or None."""
         entry = self._entries.get(session_id)
         return None if entry is None else entry.handle._holder
@@ -101,7 +101,7 @@ class Unreleased:
         with suppress(TimeoutError):
             async with asyncio.timeout(within_ms / 1_000):
                 while not self._backlog.is_idle:  # noqa: ASYNC110 - `waiting` gives up when the node has failed
-                    await asyncio.sleep(waiting.LOOK_AGAIN_S)
+                    await asyncio.sleep(waiting.POLL_S)
         has_ended = self._backlog.is_idle
         self._backlog.cancel()
         return has_ended
@@ -134,7 +134,7 @@ class Unreleased:
             if not isinstance(problem, Rejected) or may_succeed_later(self._runtime, problem):
                 raise LastValueNotSavedError(str(problem)) from None
 
-    async def release_or_forget(self, session_id: str, left_ms: int, taker: Holder) -> bool:
+    async def release_or_forget(self, session_id: str, left_ms: int, taker: HandleHolder) -> bool:
         """Release an ended handle if there is one, and return whether there was. The next handle covers a failure.
 
         Raises Unavailable if a gap in the lease has interrupted the write of the last value. The value is kept then,
@@ -157,7 +157,7 @@ class Unreleased:
                 self._forget(entry)
         return True
 
-    def _may_cover(self, session_id: str, taker: Holder, problem: Exception) -> bool:
+    def _may_cover(self, session_id: str, taker: HandleHolder, problem: Exception) -> bool:
         """A worker that has not answered may still serve its handle, and the next one might never reach it."""
         is_unanswered = self._bindings.has_workers and isinstance(problem, TimeoutError)
         return self.holder_of(session_id) in (None, taker) and not is_unanswered
@@ -174,7 +174,7 @@ class Unreleased:
         except Exception:
             log.exception("on_release has failed or timed out for session %s. The node goes on.", session_id)
 
-    async def _run_callback(self, entry: _Entry) -> None:
+    async def _run_callback(self, entry: _EndedHandle) -> None:
         if entry.call is None:
             entry.call = asyncio.get_running_loop().create_task(self._call(entry))
         call = entry.call
@@ -184,7 +184,7 @@ class Unreleased:
             call.add_done_callback(partial(_log_failure, entry.handle.session_id))
             raise
 
-    async def _call(self, entry: _Entry) -> None:
+    async def _call(self, entry: _EndedHandle) -> None:
         assert self.on_release is not None
         try:
             result = await self.on_release(entry.handle)
@@ -198,7 +198,7 @@ class Unreleased:
             log.error("the last value of session %s is not saved: it %s", entry.handle.session_id, _VALUE.problem)
         self._forget(entry)
 
-    def _forget(self, entry: _Entry) -> None:
+    def _forget(self, entry: _EndedHandle) -> None:
         if self._entries.get(entry.handle.session_id) is entry:
             del self._entries[entry.handle.session_id]
             entry.handle._holder.forget(entry.handle)

@@ -17,7 +17,7 @@ from raftstore.errors import RaftstoreError, Rejected, Unavailable
 from raftstore.store.core.proposals import Answer, Request, Ticket
 from raftstore.store.node.bridge import settle
 from raftstore.store.node.claim import AGAIN_S
-from raftstore.store.node.fetch import PASSING
+from raftstore.store.node.fetch import TRANSIENT
 from raftstore.store.node.host.handles import BaseHandle
 from raftstore.store.node.session_lists import living
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
@@ -31,10 +31,10 @@ if TYPE_CHECKING:
 _VALUE = ops.Value()
 
 
-def is_passing(runtime: Runtime, refusal: Rejected | Unavailable) -> bool:
+def is_transient(runtime: Runtime, refusal: Rejected | Unavailable) -> bool:
     """Return whether a call should try again. A node that is cut off from the majority refuses at once."""
     if isinstance(refusal, Rejected):
-        return refusal.reason in PASSING or refusal.reason in (Reason.NODE_NOT_LIVE, Reason.REQUEST_EXPIRED)
+        return refusal.reason in TRANSIENT or refusal.reason in (Reason.NODE_NOT_LIVE, Reason.REQUEST_EXPIRED)
     core = runtime.core
     may_recover = core.raft.sees_majority() and not core.is_witness and not core.is_stopping
     return may_recover and refusal.reason in (Reason.NO_QUORUM, Reason.LEASE_LOST)
@@ -43,7 +43,7 @@ def is_passing(runtime: Runtime, refusal: Rejected | Unavailable) -> bool:
 def may_succeed_later(runtime: Runtime, refusal: Rejected | Unavailable) -> bool:
     """Return whether a handle's write is worth another attempt."""
     is_over = refusal.reason in (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED)
-    return not is_over and is_passing(runtime, refusal)
+    return not is_over and is_transient(runtime, refusal)
 
 
 def is_same_binding(record: SessionRecord, bound: SessionRecord) -> bool:

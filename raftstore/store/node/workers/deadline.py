@@ -6,18 +6,18 @@ that safe, although the worker and its node may each be paused, killed or slow:
 1. **The deadline ends before the node's right does** (`Deadline.grant`). The node grants a duration that ends no later
    than `owns` would turn false, so within the logged lease and the short one. The worker counts it from before its own
    request, so a delay only shortens it. A takeover, and a new process of this node, wait for that lease. A graceful
-   shutdown ends the lease early, so it first waits for each worker (`Worker.wait_stopped`).
-2. **Events come before later deadlines** (`Worker.renew`). Both share one ordered stream, and the node reports all
-   handles that have ended before it grants. Suppose that the cluster takes a session away without asking: it expires,
-   or another node ends it or takes it over. Nobody else can serve it until the lease has ended that the log had granted
-   by then. A later lease counts only when this node has applied the loss, which ends the handle. So a deadline either
-   lies within the earlier lease, or reaches the worker after the event.
-3. **A session leaves by choice only after its release** (`Worker.release`). That is the worker's confirmation, or the
-   end of its last deadline. A closed connection is neither, because the worker may not have noticed it. Moves, ends and
-   new handles for any worker of this node all wait for the release (raftstore/store/node/host/unreleased.py).
-4. **Trouble stays with its worker** (`Worker.fail_release`, `Worker.lose`). A failed release fails only the call that
-   waits for it. When a deadline passes, the node ends that worker's handles and no others. By rule 2 a worker that
-   wakes up learns this before it has a deadline again.
+   shutdown ends the lease early, so it first waits for each worker (`RemoteWorker.wait_stopped`).
+2. **Events come before later deadlines** (`RemoteWorker.renew`). Both share one ordered stream, and the node reports
+   all handles that have ended before it grants. Suppose that the cluster takes a session away without asking: it
+   expires, or another node ends it or takes it over. Nobody else can serve it until the lease has ended that the log
+   had granted by then. A later lease counts only when this node has applied the loss, which ends the handle. So a
+   deadline either lies within the earlier lease, or reaches the worker after the event.
+3. **A session leaves by choice only after its release** (`RemoteWorker.release`). That is the worker's confirmation, or
+   the end of its last deadline. A closed connection is neither, because the worker may not have noticed it. Moves, ends
+   and new handles for any worker of this node all wait for the release (raftstore/store/node/host/unreleased.py).
+4. **Trouble stays with its worker** (`RemoteWorker.fail_release`, `RemoteWorker.lose`). A failed release fails only the
+   call that waits for it. When a deadline passes, the node ends that worker's handles and no others. By rule 2 a worker
+   that wakes up learns this before it has a deadline again.
 
 A deadline belongs to one connection, so one from a restarted node revives no handle of the previous process.
 """
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 # A worker that has asked for a deadline counts as alive for so long, even if the node had no lease to give.
 WORKER_HEARD_MS = 250
 # How long a node goes on reading before it gives a worker up. The node itself may have been the one that was paused.
-WORKER_LAST_WORD_S = 0.02
+WORKER_GRACE_S = 0.02
 
 _NS_PER_MS = 1_000_000
 _MILLION = 1_000_000
@@ -73,15 +73,15 @@ class Deadline:
         """Make sure that `on_passed` is called. A worker without a deadline gets a moment to ask for one."""
         if self._timer is None:
             self._heard_until_ns = self._runtime.clock.now_ns() + WORKER_HEARD_MS * _NS_PER_MS
-            self._look()
+            self._check()
 
-    def _look(self, *, is_last: bool = False) -> None:
+    def _check(self, *, is_last: bool = False) -> None:
         loop = asyncio.get_running_loop()
         left_ns = max(self._granted_ns, self._heard_until_ns) - self._runtime.clock.now_ns()
         if left_ns > 0:
-            self._timer = loop.call_later(left_ns / 1e9, self._look)
+            self._timer = loop.call_later(left_ns / 1e9, self._check)
         elif not is_last:
-            self._timer = loop.call_later(WORKER_LAST_WORD_S, lambda: self._look(is_last=True))
+            self._timer = loop.call_later(WORKER_GRACE_S, lambda: self._check(is_last=True))
         else:
             self._timer = None
             self._on_passed()

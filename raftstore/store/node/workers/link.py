@@ -11,7 +11,7 @@ from raftstore import ops
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.store.node.host.arguments import MAYBE_VALUE
 from raftstore.store.node.workers.wire import WORKER_CALLS_MAX, Lines, Message, ProtocolError, decoded
-from raftstore.store.node.workers.worker import Worker, shown
+from raftstore.store.node.workers.worker import RemoteWorker, shown
 from raftstore.types import Binding, Reason
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ Call = Callable[[Message], Coroutine[object, None, Message]]
 class WorkerLink(Lines):
     """Serves one connection on the node's event loop. The audit trail names whom `node` was `asked_by`."""
 
-    _worker: Worker  # since its hello
+    _worker: RemoteWorker  # since its hello
 
     def __init__(self, node: Node) -> None:
         super().__init__()
@@ -127,7 +127,9 @@ class WorkerLink(Lines):
         runtime = self._node._opened()
         arrivals = request.get("arrivals", False)
         _ARRIVALS.validate(arrivals)
-        self._worker = Worker(self._node, self.send, request.get("ttl_ms"), request.get("keep_alive", False), arrivals)
+        self._worker = RemoteWorker(
+            self._node, self.send, request.get("ttl_ms"), request.get("keep_alive", False), arrivals
+        )
         self._has_greeted = True
         return {"node": runtime.node_id, "incarnation": f"{runtime.incarnation:016x}"}
 
@@ -163,8 +165,8 @@ class WorkerLink(Lines):
     # --- calls -----------------------------------------------------------------------------------------------------
     async def _login(self, request: Message) -> Message:
         get = request.get
-        terms = (decoded(request, "value"), get("ttl_ms"), get("policy"), get("timeout_ms"))
-        return self._worker.hand_out(await self._worker.login(get("session_id"), _binding_of(request), *terms))
+        options = (decoded(request, "value"), get("ttl_ms"), get("policy"), get("timeout_ms"))
+        return self._worker.hand_out(await self._worker.login(get("session_id"), _binding_of(request), *options))
 
     async def _get(self, request: Message) -> Message:
         return {"session": shown(await self._worker.get(_required(request, "session_id"), request.get("timeout_ms")))}
@@ -174,8 +176,8 @@ class WorkerLink(Lines):
         _CREATED_AT_MS.validate(_required(request, "created_at_ms"))
         life = (_required(request, "session_id"), request["created_at_ms"])
         counter, token = get("counter"), decoded(request, "token")
-        terms = (decoded(request, "value"), get("ttl_ms"), get("timeout_ms"))
-        return self._worker.hand_out(await self._worker.reconnect(life, _binding_of(request), counter, token, *terms))
+        options = (decoded(request, "value"), get("ttl_ms"), get("timeout_ms"))
+        return self._worker.hand_out(await self._worker.reconnect(life, _binding_of(request), counter, token, *options))
 
     async def _save(self, request: Message) -> Message:
         value = decoded(request, "value")

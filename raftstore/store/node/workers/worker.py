@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, cast
 from raftstore.errors import Rejected
 from raftstore.store.node import dispatch, waiting
 from raftstore.store.node.host.handles import WORKER_LOST, BaseHandle
-from raftstore.store.node.host.holder import Holder
+from raftstore.store.node.host.holder import HandleHolder
 from raftstore.store.node.workers.deadline import Deadline
 from raftstore.store.node.workers.wire import Message, encoded
 from raftstore.system.wording import counted
@@ -32,7 +32,7 @@ class ReleaseFailedError(Exception):
 class RemoteHandle(BaseHandle):
     """The node's copy of a handle that a worker has."""
 
-    def __init__(self, worker: Worker, number: int, session: Session) -> None:
+    def __init__(self, worker: RemoteWorker, number: int, session: Session) -> None:
         super().__init__(session, worker.bindings.runtime.owned.owns, worker.bindings.writes)
         self.worker = worker
         self.number = number
@@ -49,7 +49,7 @@ class RemoteHandle(BaseHandle):
             self.worker.note_ended(self)
 
 
-class Worker(Holder):
+class RemoteWorker(HandleHolder):
     """For the node's event loop, unless a method says otherwise. `send` queues a message for the worker."""
 
     def __init__(
@@ -63,7 +63,7 @@ class Worker(Holder):
         self._last_number = 0
         self._handles: dict[int, RemoteHandle] = {}  # those that the worker was sent, until they are released
         self._ended: deque[RemoteHandle] = deque()  # those whose end it has not been sent yet
-        self._is_telling = False
+        self._is_send_scheduled = False
         self._fences = self._runtime.owned.fences
         self.bindings.serve_worker(self, lambda handle: handle.worker.release(handle))
         self.bindings.workers_connected += 1
@@ -99,7 +99,7 @@ class Worker(Holder):
         """Return a new deadline as a duration in milliseconds. All events that must precede it are queued by then."""
         valid_ms = self._deadline.grant()
         self._end_fenced()
-        self._tell_ended()
+        self._send_ended()
         if self._wants_arrivals:
             self.bindings.arrivals.add_taker(self)
         return valid_ms
@@ -117,12 +117,12 @@ class Worker(Holder):
     def note_ended(self, handle: RemoteHandle) -> None:
         """Tell the worker soon that a handle has ended. The watchdog's thread may call this, too."""
         self._ended.append(handle)
-        if not self._is_telling:
-            self._is_telling = True
-            self._runtime.post(self._tell_ended)
+        if not self._is_send_scheduled:
+            self._is_send_scheduled = True
+            self._runtime.post(self._send_ended)
 
-    def _tell_ended(self) -> None:
-        self._is_telling = False
+    def _send_ended(self) -> None:
+        self._is_send_scheduled = False
         while self._ended:
             self._ask_once(self._ended.popleft())
 
@@ -167,7 +167,7 @@ class Worker(Holder):
         """Fail the call that waits for this release. The next one asks the worker again."""
         if self._end_here(handle):
             self.bindings.arrivals.orphan(handle)
-        self._tell_ended()
+        self._send_ended()
         handle.is_asked = False
         if handle.answer is not None and handle.answer.cancelled():  # The call has timed out before this answer.
             self.bindings.offer(handle.session_id)
@@ -184,7 +184,7 @@ class Worker(Holder):
     def forget(self, handle: BaseHandle) -> None:
         number = cast("RemoteHandle", handle).number
         if number in self._handles:
-            self._tell_ended()
+            self._send_ended()
             del self._handles[number]
             self._send({"event": "forget", "handle": number})
 
@@ -223,7 +223,7 @@ class Worker(Holder):
     async def wait_stopped(self) -> None:
         """The node grants nothing any more, so this ends with the last deadline at the latest."""
         while self._handles and self._deadline.may_run:  # noqa: ASYNC110 - either of the two ends it
-            await asyncio.sleep(waiting.LOOK_AGAIN_S)
+            await asyncio.sleep(waiting.POLL_S)
 
 
 def _answer(handle: RemoteHandle, problem: str | None) -> None:
