@@ -105,7 +105,6 @@ class Replica:
         self.due = DueIndex(machine)
         self.is_joined = False
         self.early_ends = 0  # counts the actual and possible early ends of this node's lease. Any thread may read it.
-        )
         self.gone: frozenset[str] = frozenset()  # the other nodes whose sessions may be taken over
         self.recent_events = RecentEvents()
         self.outcomes: dict[tuple[str, str], int] = {}  # counts by (operation, "committed" or the reason)
