@@ -287,12 +287,12 @@ async def _with_progress(run: Run) -> dict[str, Any]:
 
 def cancel_when_interrupted(work: asyncio.Future[Any]) -> None:
     """Cancel the work at the first signal. Further signals do not disturb the cleaning up."""
-    is_told = False
+    was_interrupted = False
 
     def interrupted() -> None:
-        nonlocal is_told
-        if not is_told:
-            is_told = True
+        nonlocal was_interrupted
+        if not was_interrupted:
+            was_interrupted = True
             click.echo("Interrupted. Cleaning up before the end.")
             work.cancel()
 

@@ -52,8 +52,8 @@ def as_op(event: Event, asked: Mapping[str, Any]) -> Event:
     rest = {name: value for name, value in event.items() if name not in ("node", "value")}
     if event["type"] == "ok":
         return {**rest, "value": {**asked, "result": event.get("value")}}
-    told = {} if event["type"] == "invoke" else _fields(event.get("value"))
-    return {**told, **rest, "value": asked}
+    details = {} if event["type"] == "invoke" else _fields(event.get("value"))
+    return {**details, **rest, "value": asked}
 
 
 def _fields(value: Any) -> dict[str, Any]:

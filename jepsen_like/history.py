@@ -236,7 +236,7 @@ class Op:
         """Whether the op changes nothing."""
         return self.invoke["f"] in READS
 
-    def told(self, name: str) -> Any:
+    def field(self, name: str) -> Any:
         """Return a field such as `op_id`, wherever it is. The completion counts before the invoke."""
         for event in (self.completion, self.invoke):
             if event is None:
@@ -250,8 +250,8 @@ class Op:
     @property
     def op_ids(self) -> list[str]:
         """All ids under which the op is in the log."""
-        one = self.told("op_id")
-        several = self.told("op_ids") or []
+        one = self.field("op_id")
+        several = self.field("op_ids") or []
         return [str(op_id) for op_id in ([] if one is None else [one]) + [i for i in several if i != one]]
 
     def __str__(self) -> str:

@@ -17,7 +17,7 @@ from typing import Any
 
 from jepsen_like.cluster.cluster import Cluster
 from jepsen_like.history import Writer
-from jepsen_like.workloads.base import Book, Caller, Op, Workload
+from jepsen_like.workloads.base import Book, Caller, Invocation, Workload
 
 WATCH_EVERY_S = 0.25
 PACKETS_UNANSWERED_MAX = 20_000  # How many packets are remembered. Answers to older ones do not count.
@@ -110,7 +110,7 @@ class Load:
                 await self._stopping.wait()
         return not self._stopping.is_set()
 
-    async def do(self, caller: Caller, process: int, node: str, op: Op) -> int:
+    async def do(self, caller: Caller, process: int, node: str, op: Invocation) -> int:
         """Do one op and record it. Returns the process under which the worker goes on."""
         record = self._recorder.op
         record("invoke", process, op.f, op.key, op.args, node)

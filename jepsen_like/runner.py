@@ -29,7 +29,7 @@ from jepsen_like.nemeses import schedule
 from jepsen_like.nemeses.restore import Restore
 from jepsen_like.report import write_report
 from jepsen_like.scratch import scratch_directory
-from jepsen_like.workloads.base import Caller, Op, Workload
+from jepsen_like.workloads.base import Caller, Invocation, Workload
 from jepsen_like.workloads.catalogue import WORKLOADS
 from jepsen_like.workloads.raftstore_caller import RaftstoreCaller
 
@@ -132,7 +132,7 @@ class Run:
         for problem in self.problems:
             errors.add(PROBLEM, problem)
         why = "nothing was run: none of the faults asked for is available" if self.is_unavailable else ""
-        return replace(errors.verdict("run", self._told(), unknown=why), remark=self._about_missing_faults())
+        return replace(errors.verdict("run", self._stats(), unknown=why), remark=self._about_missing_faults())
 
     def _about_missing_faults(self) -> str:
         """Name each fault that was asked for and has never happened, because a pass says nothing about it."""
@@ -141,7 +141,7 @@ class Run:
         reasons = {name: self.impossible.get(name) or self.nemeses.why_never(name) for name in self.plan.nemeses}
         return " ".join(f"The fault `{name}` never happened: {why}." for name, why in reasons.items() if why)
 
-    def _told(self) -> dict[str, Any]:
+    def _stats(self) -> dict[str, Any]:
         if self.nemeses is None or self.recorder is None:
             return {}
         return {
@@ -231,8 +231,8 @@ class Run:
         assert self.recorder is not None
         recorder = self.recorder
         plan = self.plan
-        _tell_quorum(cluster, recorder)
-        cluster.tell = lambda f, node, value: recorder.event("nemesis", f, value, node=node)
+        _record_quorum(cluster, recorder)
+        cluster.record = lambda f, node, value: recorder.event("nemesis", f, value, node=node)
         cluster.now_ns = recorder.now_ns
         load = Load(cluster, workload, recorder, lambda: self._caller_for(cluster), plan.seed)
         began_s = recorder.now_s()
@@ -255,7 +255,7 @@ class Run:
                 await self._heal()  # under load, because a late restore may begin a new cluster only now
             load.stop()
             await _ended(tasks, LAST_OPS_WAIT_S)
-        await self._last_words(cluster, load)
+        await self._final_reads(cluster, load)
 
     async def _heal(self) -> None:
         assert self.nemeses is not None
@@ -278,7 +278,7 @@ class Run:
 
     # -- afterwards --------------------------------------------------------------------------------------------------
 
-    async def _last_words(self, cluster: FaultyCluster, load: Load) -> None:
+    async def _final_reads(self, cluster: FaultyCluster, load: Load) -> None:
         """Read every session from every node, and store the last state of each node.
 
         All faults are healed by now, so the cluster must serve again.
@@ -293,7 +293,7 @@ class Run:
             caller = self._caller_for(cluster)
             process = load.new_process()
             for key in keys:
-                process = await load.do(caller, process, node, Op("get", key, {}))
+                process = await load.do(caller, process, node, Invocation("get", key, {}))
             await caller.close()
 
         await asyncio.gather(*(read(node) for node in cluster.node_ids))
@@ -332,7 +332,7 @@ async def _ended(tasks: Sequence[asyncio.Task[Any]], wait_s: float) -> None:
             raise result
 
 
-def _tell_quorum(cluster: FaultyCluster, recorder: Recorder) -> None:
+def _record_quorum(cluster: FaultyCluster, recorder: Recorder) -> None:
     """Write into the history whether each node can reach a majority, now and whenever that changes."""
     known: dict[str, bool] = {}
 

@@ -20,7 +20,7 @@ from jepsen_like.bench.parts import COMPARISON, PARTS, run_parts
 from jepsen_like.bench.peers import PEERS, USUAL
 from jepsen_like.bench.peers.base import Peer, cores
 from jepsen_like.bench.peers.raftstore import of_installation
-from jepsen_like.bench.plan import KINDS, Plan, cases_of
+from jepsen_like.bench.plan import KINDS, BenchPlan, cases_of
 from jepsen_like.bench.trials import gateway_findings, sized
 from jepsen_like.bench.trials.gateway_site import CLIENTS_MAX
 from jepsen_like.bench.trials.gateways import MEASUREMENTS, MODES
@@ -185,7 +185,7 @@ def bench_command(
         measured |= {peer.name: peer for peer in map(of_installation, sizes["beside"])}
     if working_set is None:
         working_set = int(usual["working_set"])
-    plan = Plan(
+    plan = BenchPlan(
         tuple(measured),
         cases_of(concurrency, few=quick, working_set=working_set) if COMPARISON in parts else (),
         round_count or int(usual["rounds"]),
@@ -200,7 +200,7 @@ def bench_command(
     console.print(f"{', '.join(parts)}: about {estimate_s:.0f} s and the starts of nodes")
     try:
         work = run_parts(plan, measured, trials, lambda text: console.print(text, markup=False))
-        found = asyncio.run(_until_told(work))
+        found = asyncio.run(_until_signal(work))
     except (KeyboardInterrupt, asyncio.CancelledError):
         console.print("interrupted; nothing is left running")
         sys.exit(INTERRUPTED)
@@ -216,7 +216,7 @@ def present(names: tuple[str, ...]) -> tuple[dict[str, Peer], dict[str, str]]:
     return {name: PEERS[name] for name in names if name not in absent}, absent
 
 
-async def _until_told(work: Coroutine[Any, Any, dict[str, Any]]) -> dict[str, Any]:
+async def _until_signal(work: Coroutine[Any, Any, dict[str, Any]]) -> dict[str, Any]:
     """Do the work until it ends or a signal comes. SIGTERM cleans up in the same way as Ctrl-C."""
     task = asyncio.create_task(work)
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -225,7 +225,7 @@ async def _until_told(work: Coroutine[Any, Any, dict[str, Any]]) -> dict[str, An
 
 
 def complete(
-    plan: Plan, measured: Mapping[str, Peer], absent: Mapping[str, str], found: Mapping[str, Any]
+    plan: BenchPlan, measured: Mapping[str, Peer], absent: Mapping[str, str], found: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return everything that bench.json holds."""
     limits = results.limits(found["limits"])

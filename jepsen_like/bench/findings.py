@@ -13,7 +13,7 @@ from typing import Any
 from rich.table import Table
 
 from jepsen_like.bench.results import OURS
-from jepsen_like.bench.trials.base import Finding
+from jepsen_like.bench.trials.base import Figure
 
 FULL = "transition/256/all"
 LEADER = "transition/1/leader"
@@ -43,14 +43,14 @@ Entries = Mapping[tuple[str, str], Mapping[str, Any]]
 
 def compared(
     summary: Sequence[Mapping[str, Any]], known: Mapping[str, float], *, is_asked: bool = True
-) -> list[Finding]:
+) -> list[Figure]:
     """Return the findings for throughput, latency and reads. Ratios compare figures of the same run only."""
     entries = {(entry["case"], entry["peer"]): entry for entry in summary}
     found = [*_rates(entries), *_latencies(entries, known), *_reads(entries, known)]
     return found if is_asked else [dataclasses.replace(finding, note=NOT_COMPARED) for finding in found]
 
 
-def _rates(entries: Entries) -> list[Finding]:
+def _rates(entries: Entries) -> list[Figure]:
     goal = f"the goal beyond is {RATE_GOAL:,.0f}"
     rate = _value(entries, FULL, OURS, "per_second")
     return [
@@ -78,7 +78,7 @@ def _rates(entries: Entries) -> list[Finding]:
     ]
 
 
-def _latencies(entries: Entries, known: Mapping[str, float]) -> list[Finding]:
+def _latencies(entries: Entries, known: Mapping[str, float]) -> list[Figure]:
     leader, follower = (_value(entries, case, OURS, "p50_us") for case in (LEADER, FOLLOWER))
     more = None if leader is None or follower is None else follower - leader
     return [
@@ -109,7 +109,7 @@ def _latencies(entries: Entries, known: Mapping[str, float]) -> list[Finding]:
     ]
 
 
-def _reads(entries: Entries, known: Mapping[str, float]) -> list[Finding]:
+def _reads(entries: Entries, known: Mapping[str, float]) -> list[Figure]:
     reads = [
         _finding(
             "3",
@@ -136,8 +136,8 @@ def _finding(
     *,
     at_least: bool = False,
     note: str = "",
-) -> Finding:
-    return Finding(target, what, measured, unit, bound, at_least, note if measured is not None else f"needs {needs}")
+) -> Figure:
+    return Figure(target, what, measured, unit, bound, at_least, note if measured is not None else f"needs {needs}")
 
 
 def _value(entries: Entries, case: str, peer: str, name: str) -> float | None:
@@ -149,7 +149,7 @@ def _round_trips_us(known: Mapping[str, float], count: int) -> float:
     return count * known.get("tls_round_trip_ms", 0.0) * 1_000
 
 
-def rows(findings: Sequence[Finding]) -> list[dict[str, Any]]:
+def rows(findings: Sequence[Figure]) -> list[dict[str, Any]]:
     """Return the findings that have a bound, as the key `targets` holds them."""
     return [
         {
@@ -168,7 +168,7 @@ def rows(findings: Sequence[Finding]) -> list[dict[str, Any]]:
     ]
 
 
-def figures(findings: Sequence[Finding]) -> list[dict[str, Any]]:
+def figures(findings: Sequence[Figure]) -> list[dict[str, Any]]:
     """Return what the trials that were asked for have measured, as the key `figures` holds it."""
     return [
         {"what": finding.what, "measured": finding.measured, "unit": finding.unit, "note": finding.note}

@@ -43,7 +43,7 @@ class SyncCounter:
         return call
 
 
-class Host:
+class CallerHost:
     """The requests that the benchmark can make. Each method is one, with its arguments."""
 
     def __init__(self, target: Target, syncs: SyncCounter) -> None:
@@ -79,7 +79,7 @@ async def serve(given: Mapping[str, Any], syncs: SyncCounter) -> None:
     loop = asyncio.get_running_loop()
     target: Target = importlib.import_module(f"jepsen_like.bench.targets.{given['target']}").target(given)
     await target.open()
-    host = Host(target, syncs)
+    host = CallerHost(target, syncs)
     try:
         print(json.dumps({"ready": True}), flush=True)
         while line := await loop.run_in_executor(None, sys.stdin.readline):

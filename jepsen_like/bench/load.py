@@ -17,7 +17,7 @@ from typing import Any
 
 from jepsen_like.bench.histogram import HdrHistogram
 from jepsen_like.bench.plan import MANY
-from jepsen_like.bench.targets.base import DataPath, Refused, Target
+from jepsen_like.bench.targets.base import OwningTarget, Refused, Target
 
 RACERS = 8  # So many callers share a session in the case "race".
 CREATES_AT_ONCE = 64
@@ -161,7 +161,7 @@ class BenchLoad:
 
         Each latency is the mean of OWNS_BATCH calls.
         """
-        if not isinstance(self._target, DataPath):
+        if not isinstance(self._target, OwningTarget):
             raise ValueError("this peer answers over the network only: it has no owns()")
         session_id = self._ids[0]
         version = self._versions[session_id]

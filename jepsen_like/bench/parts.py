@@ -11,17 +11,17 @@ from typing import Any
 from jepsen_like.bench import limits
 from jepsen_like.bench.findings import NOT_ASKED
 from jepsen_like.bench.peers.base import Peer
-from jepsen_like.bench.plan import Plan
+from jepsen_like.bench.plan import BenchPlan
 from jepsen_like.bench.run import Say, in_directory, rounds
 from jepsen_like.bench.trials import TRIALS
-from jepsen_like.bench.trials.base import Finding, Trial
+from jepsen_like.bench.trials.base import Figure, Trial
 from raftstore.errors import RaftstoreError
 
 COMPARISON = "comparison"
 PARTS = (COMPARISON, *TRIALS)
 
 
-async def run_parts(plan: Plan, peers: Mapping[str, Peer], trials: Sequence[Trial], say: Say) -> dict[str, Any]:
+async def run_parts(plan: BenchPlan, peers: Mapping[str, Peer], trials: Sequence[Trial], say: Say) -> dict[str, Any]:
     """Run all parts. Returns what `rounds` found, the figures of the trials by name, and the findings of both.
 
     Without peers there is no comparison.
@@ -31,7 +31,7 @@ async def run_parts(plan: Plan, peers: Mapping[str, Peer], trials: Sequence[Tria
         say("the machine's own limits ...")
         found["limits"].append(await in_directory(limits.measure))
     figures: dict[str, Any] = {}
-    findings: list[Finding] = []
+    findings: list[Figure] = []
     for trial in trials:
         say(f"{trial.name}: {trial.about} (about {trial.estimate_seconds:.0f} s) ...")
         try:
@@ -48,6 +48,6 @@ async def run_parts(plan: Plan, peers: Mapping[str, Peer], trials: Sequence[Tria
     return {**found, "trials": figures, "findings": findings}
 
 
-def missing(trial: Trial, why: str) -> Finding:
+def missing(trial: Trial, why: str) -> Figure:
     """Return the finding of a trial that measured nothing, with the reason."""
-    return Finding(trial.target, f"{trial.name}: {trial.about}", None, "", 0.0, note=why.partition("\n")[0])
+    return Figure(trial.target, f"{trial.name}: {trial.about}", None, "", 0.0, note=why.partition("\n")[0])

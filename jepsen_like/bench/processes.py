@@ -100,9 +100,9 @@ def sent_bytes(ports: Collection[int]) -> int | None:
         return None
     wanted = " or ".join(f"sport = :{port} or dport = :{port}" for port in sorted(ports))
     try:
-        told = subprocess.run(
+        output = subprocess.run(
             ["ss", "-tinOH", f"( {wanted} )"], capture_output=True, text=True, timeout=SS_TIMEOUT_S, check=True
         ).stdout
     except (OSError, subprocess.SubprocessError):
         return None
-    return sum(int(found) for found in _SENT.findall(told))
+    return sum(int(found) for found in _SENT.findall(output))

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from jepsen_like.bench import limits, processes
 from jepsen_like.bench.histogram import HdrHistogram, merged
 from jepsen_like.bench.peers.base import CALLERS, BenchCluster, Peer
-from jepsen_like.bench.plan import Case, Plan
+from jepsen_like.bench.plan import BenchPlan, Case
 from jepsen_like.scratch import scratch_directory
 from raftstore.errors import RaftstoreError
 
@@ -34,7 +34,7 @@ class Usage:
     syncs: int | None
 
 
-async def rounds(plan: Plan, peers: Mapping[str, Peer], say: Say) -> dict[str, Any]:
+async def rounds(plan: BenchPlan, peers: Mapping[str, Peer], say: Say) -> dict[str, Any]:
     """Run all rounds. Returns every measurement, the limits of the machine at each turn, and what went wrong."""
     rows: list[dict[str, Any]] = []
     problems: list[str] = []
@@ -59,7 +59,7 @@ async def in_directory(work: Callable[[Path], Awaitable[T]]) -> T:
         return await work(directory)
 
 
-async def _turn(plan: Plan, peer: Peer, number: int, directory: Path, say: Say) -> list[dict[str, Any]]:
+async def _turn(plan: BenchPlan, peer: Peer, number: int, directory: Path, say: Say) -> list[dict[str, Any]]:
     say(f"round {number + 1} of {plan.rounds}: {peer.name} starts ...")
     cluster = await peer.start(directory)
     try:

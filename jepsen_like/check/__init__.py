@@ -11,7 +11,7 @@
 | `extra_calls.py`, `loop_watch.py` | In that process: the calls that are rare otherwise, and who blocks the loop. |
 | `probing.py` | Asks the user's probe, from outside of these processes. |
 | `account.py` | When one gateway certainly served which client. **Read here why no conviction is false.** |
-| `patience.py` | When a client that is still not served counts against the gateway. |
+| `overdue.py` | When a client that is still not served counts against the gateway. |
 | `findings.py`, `hints.py` | What is wrong with three such accounts, and which mistake may be behind it. |
 | `warnings.py` | What breaks no promise, and is worth mending all the same. |
 | `outcome.py`, `record.py` | The verdict as text, and the files and pages of a run. |

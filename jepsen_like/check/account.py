@@ -27,7 +27,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from jepsen_like.check.journal import Note
-from jepsen_like.checkers.dual_owner import Sight
+from jepsen_like.checkers.dual_owner import Sighting
 
 CARRY = "`carry`"
 ENDPOINTS = "`endpoints`"
@@ -35,7 +35,7 @@ PROBE = "the probe"
 NEVER_NS = 1 << 63
 
 
-class Step(Enum):
+class ClientStep(Enum):
     """What has happened to a client at one gateway."""
 
     CARRY_CALLED = auto()
@@ -85,7 +85,7 @@ class Account:
         self.prefix: str | None = None  # None until a process has made its gateway
         self.attached_ns = NEVER_NS
         self.tick: Note = {"at": 0, "has_lease": False, "why_not": "it has not started"}
-        self.steps: dict[str, list[tuple[int, Step]]] = {}
+        self.steps: dict[str, list[tuple[int, ClientStep]]] = {}
         self.owned_ns: dict[tuple[str, int], int] = {}  # when the node last owned a client under an epoch
         self.lingerings: list[Lingering] = []
         self.returns: set[Lingering] = set()  # those whose witness had seen the client gone after its release
@@ -158,7 +158,7 @@ class Account:
         self._running = {key: span for key, span in self._running.items() if span.witness == PROBE}
         self._released_ns.clear()  # `prepare` may bring back old clients, if `endpoints` names them.
         for client in self._carried_ns:
-            self._step(client, note["at"], Step.RESTARTED)
+            self._step(client, note["at"], ClientStep.RESTARTED)
         if self.is_in_user_space:
             self._move_deadline(note["at"], 0)  # That gate has ended with the former process.
 
@@ -181,7 +181,7 @@ class Account:
                     self.repeated.add((client, at_ns))
                 self._released_ns.pop(client, None)
                 self._excused.discard(client)
-            self._step(client, at_ns, Step.CARRY_CALLED if note["what"] == "carry" else Step.RELEASE_CALLED)
+            self._step(client, at_ns, ClientStep.CARRY_CALLED if note["what"] == "carry" else ClientStep.RELEASE_CALLED)
 
     def _end_call(self, note: Note) -> None:
         what = note["what"]
@@ -201,12 +201,12 @@ class Account:
             if what == "carry":
                 self.entry_sums[client] = note.get("entry_sum")
                 self._carried_ns[client] = at_ns
-                self._step(client, at_ns, Step.CARRIED)
+                self._step(client, at_ns, ClientStep.CARRIED)
                 if not self.has_probe:
                     self._begin_span(client, Span(CARRY, at_ns, at_ns, at_ns))
             elif ("carry", client) not in self.calls and client not in self._carried_ns:  # A reset can overlap.
                 self._released_ns.setdefault(client, at_ns)
-                self._step(client, at_ns, Step.RELEASED)
+                self._step(client, at_ns, ClientStep.RELEASED)
 
     def _clients_of(self, note: Note) -> list[str]:
         """Return the clients whose state a call changes. The release of an absent one changes nothing."""
@@ -222,11 +222,11 @@ class Account:
         for client, carried_ns in self._carried_ns.items():
             if asked_ns < carried_ns:
                 continue
-            if client not in clients and self.steps[client][-1][1] is Step.LISTED:
+            if client not in clients and self.steps[client][-1][1] is ClientStep.LISTED:
                 self._running.pop((client, CARRY), None)  # A data path may lose a client, if it says so.
                 if released is not None:
                     self.thrown_out.append(ThrownOut(client, released))
-            self._step(client, asked_ns, Step.LISTED if client in clients else Step.OMITTED)
+            self._step(client, asked_ns, ClientStep.LISTED if client in clients else ClientStep.OMITTED)
         self._extend_claims(asked_ns)
         for client, witness in list(self._running):
             if witness == ENDPOINTS and client not in clients:
@@ -266,13 +266,13 @@ class Account:
             self.lingerings.append(Lingering(client, witness, released_ns, asked_ns))
             if (client, witness) in self._gone:
                 self.returns.add(self.lingerings[-1])
-            self._step(client, asked_ns, Step.LINGERED)
+            self._step(client, asked_ns, ClientStep.LINGERED)
 
     def _begin_span(self, client: str, span: Span) -> None:
         self._running[client, span.witness] = span
         self._spans.setdefault(client, []).append(span)
 
-    def _step(self, client: str, at_ns: int, step: Step) -> None:
+    def _step(self, client: str, at_ns: int, step: ClientStep) -> None:
         steps = self.steps.setdefault(client, [])
         if not steps or steps[-1][1] is not step:
             steps.append((at_ns, step))
@@ -325,15 +325,15 @@ class Account:
             return False
         return any(self._while_valid(witness, span.last_asked, span.last_asked + 1))
 
-    def sights(self, client: str) -> list[Sight]:
+    def sights(self, client: str) -> list[Sighting]:
         """Return the intervals and moments in which the client's packets certainly passed here."""
         spans = self._spans.get(client, ())
         certain = [part for s in spans for part in self._while_valid(s.witness, s.first_answered, s.last_asked)]
-        found = [Sight(*part, self.node, None, True, 0) for part in _joined(certain)]
+        found = [Sighting(*part, self.node, None, True, 0) for part in _joined(certain)]
         for span in spans:
             moment = span.first_asked, span.first_answered
             if span.last_asked <= span.first_answered and moment in self._while_valid(span.witness, *moment):
-                found.append(Sight(*moment, self.node, None, False, 0))
+                found.append(Sighting(*moment, self.node, None, False, 0))
         return found
 
     def _while_valid(self, witness: str, begin_ns: int, end_ns: int) -> Iterator[tuple[int, int]]:
@@ -346,11 +346,11 @@ class Account:
             if max(begin_ns, opened_ns) < min(end_ns, shut_ns):
                 yield max(begin_ns, opened_ns), min(end_ns, shut_ns)
 
-    def story(self, client: str, at_ns: int) -> list[tuple[int, Step]]:
+    def story(self, client: str, at_ns: int) -> list[tuple[int, ClientStep]]:
         """Return the steps of a client from the last call of `carry` before this time up to the next one."""
-        found: list[tuple[int, Step]] = []
+        found: list[tuple[int, ClientStep]] = []
         for step_ns, step in self.steps.get(client, ()):
-            if step is Step.CARRY_CALLED:
+            if step is ClientStep.CARRY_CALLED:
                 if step_ns > at_ns:
                     break
                 found = []

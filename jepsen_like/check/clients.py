@@ -12,7 +12,7 @@ from raftstore.client import Client
 ARRIVED = Binding("check", "udp", "127.0.0.1:9")  # where the clients of a hook seem to be
 
 
-class Clients:
+class BaseClients:
     """What the clients of both kinds of gateway have in common."""
 
     def __init__(self, gateways: Gateways) -> None:
@@ -45,7 +45,7 @@ class Clients:
                 await api.migrate(client, expected_version=session.state_version, to=to)
 
 
-class TableClients(Clients):
+class TableClients(BaseClients):
     """The clients of a `Gateway`, which are entries of the shared table."""
 
     async def change(self, name: str, entry: bytes | None) -> None:
@@ -55,7 +55,7 @@ class TableClients(Clients):
             await api.change_table(table.version, {name: entry})
 
 
-class HookClients(Clients):
+class HookClients(BaseClients):
     """The clients of a hook. No VPN lets them in, so each one arrives at one gateway and is moved to another.
 
     That one calls `acquire`, under the same locks as in production.

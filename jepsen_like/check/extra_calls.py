@@ -19,7 +19,7 @@ from raftstore.gateway.api import engine_of
 
 EXTRA_TRIES = 5  # A call that fails so often in a row has not failed by chance.
 TRY_PAUSE_S = 0.02
-LOOK_PAUSE_S = 0.1
+POLL_S = 0.1
 LEFT_NS = 10**9  # By then the check has seen whether a released client lingers.
 
 Call = Callable[[], Awaitable[object]]
@@ -51,14 +51,14 @@ class ExtraCalls:
         self._carries += 1
         if self._carries % 2 == 0 or not self._gateway.node.owns(session.session_id, session.epoch):
             return
-        if problem := await self._insist("carry", session.session_id, carry):
+        if problem := await self._retry("carry", session.session_id, carry):
             raise problem  # The client may be there half way, and the library takes it out.
 
     async def release_absent(self, release: Callable[[str], Awaitable[None]], *, is_first_process: bool) -> None:
         """Release a client that has left, and one that was never here. Only a node's first process knows the latter."""
         kinds = [self._never_here, self._long_gone] if is_first_process else [self._long_gone]
         while kinds:
-            await asyncio.sleep(LOOK_PAUSE_S)
+            await asyncio.sleep(POLL_S)
             for absent in list(kinds):
                 if found := absent():
                     kinds.remove(absent)
@@ -80,9 +80,9 @@ class ExtraCalls:
 
     async def _release(self, client: str, release: Callable[[str], Awaitable[None]]) -> None:
         async with engine_of(self._gateway).sessions.lock(client):
-            await self._insist("release", client, lambda: release(client))
+            await self._retry("release", client, lambda: release(client))
 
-    async def _insist(self, method: str, client: str, call: Call) -> Exception | None:
+    async def _retry(self, method: str, client: str, call: Call) -> Exception | None:
         """Make a call until it returns, and return its last error if it never does.
 
         A data path may fail for a while. So the method is blamed only if `endpoints` answers after each failure, and no

@@ -22,7 +22,7 @@ OPERATOR_PAUSE_S = 0.2
 
 
 @dataclass
-class Fault:
+class InjectedFault:
     """What was done to a node, from when to when."""
 
     kind: str
@@ -38,7 +38,7 @@ class Faults:
         self._gateways = gateways
         self._accounts = accounts
         self._clients = clients
-        self.done: list[Fault] = []
+        self.done: list[InjectedFault] = []
         self.down: set[str] = set()  # nodes whose processes were ended on purpose
         self._unordered: dict[str, int] = {}  # crashed gateways without a gate, and since when
         self._turn = asyncio.Lock()  # An order must not wait at a paused node, and strike when it is no longer true.
@@ -111,7 +111,7 @@ class Faults:
         await self._gateways.cut({(a, b) for a, b in both_ways(alone, self._gateways.node_ids) if a != b})
 
     def _begin(self, kind: str, node: str) -> None:
-        self.done.append(Fault(kind, node, now_ns()))
+        self.done.append(InjectedFault(kind, node, now_ns()))
 
     def _end(self, node: str, *kinds: str) -> None:
         for fault in self.done:
@@ -136,4 +136,4 @@ class Faults:
                 with contextlib.suppress(RaftstoreError):  # The lease has not ended yet.
                     await api.failover_all(node)
                     del self._unordered[node]
-                    self.done.append(Fault(ORDER, node, now_ns(), now_ns()))
+                    self.done.append(InjectedFault(ORDER, node, now_ns(), now_ns()))

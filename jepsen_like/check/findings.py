@@ -63,10 +63,10 @@ class Judge:
         sights = [sight for account in self._accounts.values() for sight in account.sights(client)]
         for first, second in dual_owner.at_once(sights):
             at_ns = second.begin if second.is_exact else second.end  # `carry` may have come after the question.
-            former, later = sorted((first.node, second.node), key=lambda node: self._carried_ns(node, client, at_ns))
+            previous, later = sorted((first.node, second.node), key=lambda node: self._carried_ns(node, client, at_ns))
             length = f", for at least {_ms(min(first.end, second.end) - at_ns)}" if second.is_exact else ""
-            sentence = f"{client} was served by {former} and {later} at once{length}"
-            yield Finding(TWO, client, at_ns, sentence, self._hint(former, client, at_ns))
+            sentence = f"{client} was served by {previous} and {later} at once{length}"
+            yield Finding(TWO, client, at_ns, sentence, self._hint(previous, client, at_ns))
 
     def _carried_ns(self, node: str, client: str, at_ns: int) -> int:
         story = self._accounts[node].story(client, at_ns)
@@ -116,10 +116,10 @@ class Judge:
     def _hint(self, node: str, client: str, at_ns: int) -> str:
         is_removed = any(one.client == client and one.asked_ns <= at_ns < one.back_ns for one in self._removals)
         account = self._accounts[node]
-        is_changed = not self.has_present_entry(account, client)
+        is_changed = not self.has_current_entry(account, client)
         return hints.for_serving(account, client, at_ns, is_removed=is_removed, is_changed=is_changed)
 
-    def has_present_entry(self, account: Account, client: str) -> bool:
+    def has_current_entry(self, account: Account, client: str) -> bool:
         """Return False if the client's entry was changed, and this gateway has not carried it with the new one."""
         return client not in self.changed or self.changed[client] == account.entry_sums.get(client)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from jepsen_like.check.account import Account, Lingering, Step
+from jepsen_like.check.account import Account, ClientStep, Lingering
 
 HOW_TO_GATE = (
     "Call `self.gate.attach_tunnel` there. A data path in this process can ask a `UserSpaceGate` instead, and with "
@@ -23,7 +23,7 @@ def for_serving(account: Account, client: str, at_ns: int, *, is_removed: bool, 
     story = account.story(client, at_ns)
     steps = [step for _, step in story]
     before = [step for step_ns, step in story if step_ns <= at_ns]
-    is_left_to_the_gate = Step.RELEASED not in before and Step.OMITTED not in before
+    is_left_to_the_gate = ClientStep.RELEASED not in before and ClientStep.OMITTED not in before
     if account.has_gate and not account.is_gated and is_left_to_the_gate:
         return (
             f"`prepare` has never attached `self.gate`, so nothing stopped the packets at {node} when its lease ended. "
@@ -34,18 +34,18 @@ def for_serving(account: Account, client: str, at_ns: int, *, is_removed: bool, 
             f"Packets of {client} passed at {node} while its gate was shut. With a `UserSpaceGate` the data path must "
             "ask `self.gate.allows` before each packet."
         )
-    if Step.LINGERED in steps:
+    if ClientStep.LINGERED in steps:
         return _for_lingering(account, client, story, is_removed=is_removed, is_changed=is_changed)
-    if Step.OMITTED in steps and Step.RESTARTED in steps[: steps.index(Step.OMITTED)]:
+    if ClientStep.OMITTED in steps and ClientStep.RESTARTED in steps[: steps.index(ClientStep.OMITTED)]:
         return (
             f"After the restart of {node}, `endpoints` did not list {client}, whom the former process had left in the "
             "data path. So `release` was never called. `endpoints` must ask the data path, and not its own memory."
         )
-    if Step.OMITTED in steps:
+    if ClientStep.OMITTED in steps:
         return _for_omission(account, client)
-    if Step.CARRY_CALLED not in steps:
+    if ClientStep.CARRY_CALLED not in steps:
         return f"{node} served {client} although nobody had told it to. Let a client in only in `carry`."
-    if Step.RELEASE_CALLED in steps and Step.RELEASED not in steps:
+    if ClientStep.RELEASE_CALLED in steps and ClientStep.RELEASED not in steps:
         return f"`release` of {client} at {node} has failed or has not returned."
     if account.is_gated and is_left_to_the_gate and not account.was_shut(at_ns):
         return (
@@ -68,9 +68,9 @@ def _for_omission(account: Account, client: str) -> str:
 
 
 def _for_lingering(
-    account: Account, client: str, story: list[tuple[int, Step]], *, is_removed: bool, is_changed: bool
+    account: Account, client: str, story: list[tuple[int, ClientStep]], *, is_removed: bool, is_changed: bool
 ) -> str:
-    seen_ns = next(step_ns for step_ns, step in story if step is Step.LINGERED)
+    seen_ns = next(step_ns for step_ns, step in story if step is ClientStep.LINGERED)
     lingering = next(one for one in account.lingerings if (one.client, one.asked_ns) == (client, seen_ns))
     if lingering in account.returns:
         return (
@@ -105,17 +105,17 @@ def for_not_serving(accounts: Iterable[Account], client: str, at_ns: int) -> str
     steps = [step for _, step in story]
     # The library carries a client again that is not listed, so the last `carry` may be too recent to have been omitted.
     recent = [step for _, step in account.steps.get(client, ())[-_STEPS_OF_TWO_CARRIES:]]
-    if Step.OMITTED in (*steps, *recent) and not account.has_probe:
+    if ClientStep.OMITTED in (*steps, *recent) and not account.has_probe:
         return (
             f"`endpoints` at {account.node} does not list {client} after `carry`. Either `carry` has not let the "
             "client in, which it must do each time, or `endpoints` leaves clients out."
         )
-    if Step.CARRIED in steps and Step.RELEASE_CALLED not in steps:
+    if ClientStep.CARRIED in steps and ClientStep.RELEASE_CALLED not in steps:
         return (
             f"`carry` of {client} at {account.node} has returned, but its packets do not pass. `carry` must let the "
             "client in each time, also after `release` and after a restart."
         )
-    if Step.CARRY_CALLED in steps and Step.CARRIED not in steps:
+    if ClientStep.CARRY_CALLED in steps and ClientStep.CARRIED not in steps:
         return f"`carry` of {client} at {account.node} has failed or has not returned."
     unready = [f"{one.node} is not ready: {one.tick['why_not']}." for one in stories if one.tick["why_not"]]
     return " ".join(unready) or f"No gateway was told to carry {client}. Look at the logs."

@@ -16,7 +16,7 @@ from jepsen_like.check.journal import JournalWriter
 from jepsen_like.check.user_code import users_lines
 
 BLOCKED_MS = 300
-LOOKS = 6
+SAMPLES = 6
 
 
 def watch_loop(journal: JournalWriter) -> None:
@@ -26,15 +26,15 @@ def watch_loop(journal: JournalWriter) -> None:
 
 
 def _watch(loop: asyncio.AbstractEventLoop, thread_id: int, journal: JournalWriter) -> None:
-    pause_s = BLOCKED_MS / LOOKS / 1_000
+    pause_s = BLOCKED_MS / SAMPLES / 1_000
     with contextlib.suppress(RuntimeError):  # The loop is closed.
         while True:
             has_turned = threading.Event()
             loop.call_soon_threadsafe(has_turned.set)
-            looks = 0
+            samples = 0
             while not has_turned.wait(pause_s):
                 lines = users_lines(sys._current_frames().get(thread_id))
-                looks += bool(lines)
-                if lines and looks == LOOKS:
+                samples += bool(lines)
+                if lines and samples == SAMPLES:
                     journal.note("blocked", text=lines)
             time.sleep(pause_s)

@@ -6,14 +6,14 @@ import textwrap
 from collections import Counter
 from dataclasses import dataclass
 
-from jepsen_like.check.faults import ORDER, Fault
+from jepsen_like.check.faults import ORDER, InjectedFault
 from jepsen_like.check.findings import KINDS
 from jepsen_like.check.run import Check
 from jepsen_like.check.warnings import warnings_of
 from jepsen_like.checkers.verdict import Valid
 
-FAULTS_TOLD = 5
-ERRORS_TOLD = 3
+FAULTS_SHOWN = 5
+ERRORS_SHOWN = 3
 WIDTH = 100
 
 
@@ -78,12 +78,12 @@ class Outcome:
         alike: dict[tuple[str, str], list[tuple[str, int]]] = {}  # Errors of one line differ only in their clients.
         for (method, text), count in errors.items():
             alike.setdefault((method, text.rpartition("\n")[0]), []).append((text, count))
-        told = [
+        shown = [
             f"`{self.method(method)}` has failed {sum(count for _, count in found)} x, for example:\n{found[0][0]}"
-            for (method, _), found in list(alike.items())[:ERRORS_TOLD]
+            for (method, _), found in list(alike.items())[:ERRORS_SHOWN]
         ]
         refusals = {note["what"]: note["text"] for one in self.check.accounts.values() for note in one.refusals}
-        return told + [f"An extra call of `{method}` has failed:\n{text}" for method, text in refusals.items()]
+        return shown + [f"An extra call of `{method}` has failed:\n{text}" for method, text in refusals.items()]
 
     def _warnings(self) -> list[str]:
         found = warnings_of(list(self.check.accounts.values()))
@@ -102,8 +102,8 @@ class Outcome:
             f"CONVICTED: {worst.kind}.",
             f"  At {self.check.seconds(worst.at_ns):.2f} s, {worst.sentence}.",
             _wrapped(f"Likely mistake: {self.in_own_words(worst.hint)}", "  "),
-            f"  Faults before it{', the last ones' if len(before) > FAULTS_TOLD else ''}:{'' if before else ' none'}",
-            *(f"    {self._fault(fault)}" for fault in before[-FAULTS_TOLD:]),
+            f"  Faults before it{', the last ones' if len(before) > FAULTS_SHOWN else ''}:{'' if before else ' none'}",
+            *(f"    {self._fault(fault)}" for fault in before[-FAULTS_SHOWN:]),
             *(f"  Also found: {count} x {kind}." for kind, count in others.items()),
         ]
 
@@ -111,7 +111,7 @@ class Outcome:
         """Return a text with the names that the user's code has."""
         return text.replace("`carry`", f"`{self.method('carry')}`")
 
-    def _fault(self, fault: Fault) -> str:
+    def _fault(self, fault: InjectedFault) -> str:
         end = "" if fault.end_ns is None or fault.kind == ORDER else f", until {self.check.seconds(fault.end_ns):.2f} s"
         return f"{self.check.seconds(fault.begin_ns):.2f} s: {fault.kind} of {fault.node}{end}"
 

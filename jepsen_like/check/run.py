@@ -17,7 +17,7 @@ from jepsen_like.check.faults import Faults
 from jepsen_like.check.findings import LINGERED, Finding, Judge, Removal
 from jepsen_like.check.gateways import NODES, Gateways, home_of, journal_of
 from jepsen_like.check.journal import JournalReader, now_ns, sum_of
-from jepsen_like.check.patience import CHECK_WAIT_MAX_S, FRESH_NS, LOOK_S, PATIENCE_S, Patience
+from jepsen_like.check.overdue import CHECK_WAIT_MAX_S, FRESH_NS, GRACE_S, POLL_S, OverdueTimer
 from jepsen_like.check.probing import Prober
 from jepsen_like.check.subject import Subject
 from jepsen_like.check.user_code import CouldNotCheck
@@ -27,7 +27,7 @@ from raftstore import InvalidArgument, RaftstoreError
 JUDGE_S = 0.25  # or ten times as long as the last judging took
 AFTERMATH_S = 5.0  # A client that lingers may be about to be served twice, which is the clearer finding.
 MOVE_AGAIN_S = 0.5
-OWN_ENDS_MAX = 5  # So many processes that end by themselves are started again. Then there is no verdict.
+UNEXPECTED_EXITS_MAX = 5  # So many processes that end by themselves are started again. Then there is no verdict.
 FIRST_ERRORS_MAX = 6  # After so many exceptions before any `carry` has succeeded, there is no verdict.
 
 T = TypeVar("T")
@@ -63,8 +63,8 @@ class Check:
             if subject.probe is not None
         }
         self._added = 0
-        self._own_ends = 0
-        self._last_words: dict[str, str] = {}
+        self._unexpected_exits = 0
+        self._exit_messages: dict[str, str] = {}
         self._arriving = asyncio.Lock()  # No client of a hook arrives while it is removed.
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -131,7 +131,7 @@ class Check:
     async def _watch(self) -> None:
         due = 0.0
         while not self.findings:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             ended = [node for node in NODES if node not in self.faults.down and not self.gateways.is_running(node)]
             self._read()
             for node in ended:
@@ -159,7 +159,7 @@ class Check:
                     again = " again, where an earlier process had run" if account.tick["at"] else ""
                     raise CouldNotCheck(f"{node} could not start{again}:\n{note['text']}")
                 if note["f"] == "gave-up":
-                    self._last_words[node] = note["text"]
+                    self._exit_messages[node] = note["text"]
                 account.take(note)
             for answer in answers:
                 account.probed(*answer)
@@ -169,9 +169,9 @@ class Check:
 
     def _start_again(self, node: str) -> None:
         """Do what systemd does for a process that has ended by itself."""
-        why = self._last_words.pop(node, "") or f"its log ends with:\n{self.gateways.log_end(node)}"
-        self._own_ends += 1
-        if self._own_ends > OWN_ENDS_MAX or not self.accounts[node].tick["at"]:
+        why = self._exit_messages.pop(node, "") or f"its log ends with:\n{self.gateways.log_end(node)}"
+        self._unexpected_exits += 1
+        if self._unexpected_exits > UNEXPECTED_EXITS_MAX or not self.accounts[node].tick["at"]:
             raise CouldNotCheck(f"the process of {node} ends by itself: {why}")
         self.remarks.append(f"The process of {node} ended by itself, and was started again: {why}")
         self.gateways.start(node)
@@ -180,7 +180,7 @@ class Check:
     def serving(self, client: str, since_ns: int = 0, *, trusts_carry: bool = True) -> list[str]:
         """Return the gateways that were seen to serve the client just now, after this time, and by its entry."""
         since_ns = max(since_ns, now_ns() - FRESH_NS) if not self.probers else since_ns
-        current = [one for one in self.accounts.values() if self._judge.has_present_entry(one, client)]
+        current = [one for one in self.accounts.values() if self._judge.has_current_entry(one, client)]
         return [one.node for one in current if one.serves(client, since_ns, trusts_carry=trusts_carry)]
 
     async def add(self, client: str, entry: bytes | None = None) -> None:
@@ -195,7 +195,7 @@ class Check:
         if client not in self.clients:
             self.clients.append(client)
         if not self.subject.hook:
-            await self._insist(partial(self._table.change, self._name_of(client), entry), f"add {client}")
+            await self._retry(partial(self._table.change, self._name_of(client), entry), f"add {client}")
         self.wanted.append(client)
 
     async def change(self, client: str, entry: bytes | None = None) -> None:
@@ -205,7 +205,7 @@ class Check:
         entry = self._next_entry(client, None) if entry is None else entry
         self._judge.changed[client] = sum_of(entry)
         self.changes += 1
-        await self._insist(partial(self._table.change, self._name_of(client), entry), f"change {client}")
+        await self._retry(partial(self._table.change, self._name_of(client), entry), f"change {client}")
 
     def _next_entry(self, client: str, given: bytes | None) -> bytes:
         self._added += 1
@@ -218,9 +218,9 @@ class Check:
             self.wanted.remove(client)
         self.removals.append(removal)
         if self.subject.hook:
-            await self._insist(partial(self._hook.end, client), f"remove {client}")
+            await self._retry(partial(self._hook.end, client), f"remove {client}")
         else:
-            await self._insist(partial(self._table.change, self._name_of(client), None), f"remove {client}")
+            await self._retry(partial(self._table.change, self._name_of(client), None), f"remove {client}")
         removal.done_ns = now_ns()
 
     async def try_move(self, client: str, to: str) -> None:
@@ -246,7 +246,7 @@ class Check:
     def _name_of(self, client: str) -> str:
         return f"{self.accounts[NODES[0]].prefix}{client}"
 
-    async def _insist(self, attempt: Callable[[], Awaitable[None]], what: str) -> None:
+    async def _retry(self, attempt: Callable[[], Awaitable[None]], what: str) -> None:
         deadline = time.monotonic() + CHECK_WAIT_MAX_S
         while True:
             try:
@@ -254,13 +254,13 @@ class Check:
             except RaftstoreError as problem:
                 if isinstance(problem, InvalidArgument) or time.monotonic() > deadline:
                     raise CouldNotCheck(f"it was not possible to {what}: {problem}") from None
-            await asyncio.sleep(2 * LOOK_S)
+            await asyncio.sleep(2 * POLL_S)
 
     async def _reconnect(self) -> None:
         """Let the clients of a hook connect when nobody has them. One that was let in does not try again."""
         tried_ns: dict[str, int] = {}
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             for turn, client in enumerate(list(self.wanted)):
                 if any(account.holds(client, now_ns() - FRESH_NS) for account in self.accounts.values()):
                     tried_ns[client] = now_ns()
@@ -275,7 +275,7 @@ class Check:
     async def wait_served(self, client: str, among: tuple[str, ...] = NODES) -> str:
         """Wait until one of these gateways is seen to serve the client, and return it."""
         since_ns = now_ns()
-        async for is_overdue in self._looks(f"{client} to be served by {' or '.join(among)}"):
+        async for is_overdue in self._polls(f"{client} to be served by {' or '.join(among)}"):
             serving = self.serving(client, since_ns)
             if found := [node for node in serving if node in among]:
                 return found[0]
@@ -293,7 +293,7 @@ class Check:
         serving = partial(self.serving, trusts_carry=trusts_carry or bool(self.subject.hook))
         since_ns = now_ns()
         seen_ns: dict[str, int] = {}
-        async for is_overdue in self._looks("the gateways to serve their clients, and only those"):
+        async for is_overdue in self._polls("the gateways to serve their clients, and only those"):
             seen_ns |= {client: now_ns() for client in self.wanted if serving(client, since_ns)}
             unready = [one for one in self.accounts.values() if one.tick["at"] < since_ns or one.tick["why_not"]]
             if unready and not is_overdue:
@@ -306,7 +306,7 @@ class Check:
                 continue  # That `endpoints` has not answered yet does not show that a removed client has left.
             unserved = [client for client in self.wanted if not serving(client, since_ns)]
             if is_overdue:  # One lost packet of the probe convicts nobody.
-                unserved = [client for client in unserved if seen_ns.get(client, 0) < now_ns() - PATIENCE_S / 2 * 1e9]
+                unserved = [client for client in unserved if seen_ns.get(client, 0) < now_ns() - GRACE_S / 2 * 1e9]
             kept = [
                 (removal, node)
                 for removal in self.removals
@@ -334,18 +334,18 @@ class Check:
         return why + (f"\nThe probe has raised:\n{refusal}" if refusal else "")
 
     async def _until(self, holds: Callable[[], bool], what: str) -> None:
-        async for _ in self._looks(what):
+        async for _ in self._polls(what):
             if holds():
                 return
 
-    async def _looks(self, what: str) -> AsyncIterator[bool]:
+    async def _polls(self, what: str) -> AsyncIterator[bool]:
         """Yield again and again whether the gateways have had all the time that they can need."""
         accounts = list(self.accounts.values())
-        patience = Patience(accounts, self.clients, self.subject.lease_ms)
-        while not patience.is_spent:
-            await self.watched(asyncio.sleep(LOOK_S))
+        timer = OverdueTimer(accounts, self.clients, self.subject.lease_ms)
+        while not timer.has_timed_out:
+            await self.watched(asyncio.sleep(POLL_S))
             has_only_failed = self.clients and not any(one.successes["carry"] for one in accounts)
             if has_only_failed and sum(one.errors.total() for one in accounts) > FIRST_ERRORS_MAX:
                 raise CouldNotCheck(self._why_nothing_is_served())
-            yield patience.look()
-        raise CouldNotCheck(f"the check has waited in vain for {what}. {patience.what_holds_up()}")
+            yield timer.poll()
+        raise CouldNotCheck(f"the check has waited in vain for {what}. {timer.why_stuck()}")

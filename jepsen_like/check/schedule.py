@@ -15,7 +15,7 @@ from typing import NamedTuple
 from jepsen_like.check.faults import CRASH, CUT_OFF, DRAIN, PAUSE
 from jepsen_like.check.gateways import NODES
 from jepsen_like.check.journal import now_ns
-from jepsen_like.check.patience import LOOK_S
+from jepsen_like.check.overdue import POLL_S
 from jepsen_like.check.run import Check
 
 FIRST_CLIENTS = 4
@@ -29,7 +29,7 @@ LONG_LEASES = (2.0, 2.8)  # long enough for a takeover
 SHORT_LEASES = (0.0, 0.6)
 
 
-class Planned(NamedTuple):
+class PlannedFault(NamedTuple):
     """One fault, after a calm time."""
 
     calm_s: float
@@ -38,14 +38,14 @@ class Planned(NamedTuple):
     pick: int  # chooses the gateway
 
 
-def plan(seed: int) -> Iterator[Planned]:
+def plan(seed: int) -> Iterator[PlannedFault]:
     """Yield faults without end. The same seed gives the same ones."""
     rng = random.Random(f"{seed}:faults")
     long = [(kind, LONG_LEASES) for kind in (CRASH, PAUSE, CUT_OFF)] + [(DRAIN, SHORT_LEASES)]
     short = [(kind, SHORT_LEASES) for kind in (CRASH, PAUSE, CUT_OFF)]
     for faults in itertools.cycle((long, short)):
         for kind, leases in rng.sample(faults, len(faults)):
-            yield Planned(rng.uniform(*CALM_S), kind, rng.uniform(*leases), rng.randrange(6))
+            yield PlannedFault(rng.uniform(*CALM_S), kind, rng.uniform(*leases), rng.randrange(6))
 
 
 async def carry_out(check: Check, seed: int, time_limit_s: float, say: Callable[[str], None]) -> None:
@@ -103,8 +103,8 @@ async def _moves(check: Check, rng: random.Random, end_s: float) -> None:
 
 async def _arrives(check: Check, client: str, node: str, since_ns: int) -> bool:
     """Wait a moment until this gateway lets the client in, and return whether it does."""
-    for _ in range(round(ARRIVAL_WAIT_S / LOOK_S)):
-        await asyncio.sleep(LOOK_S)
+    for _ in range(round(ARRIVAL_WAIT_S / POLL_S)):
+        await asyncio.sleep(POLL_S)
         if check.accounts[node].holds(client, since_ns):
             return True
     return False

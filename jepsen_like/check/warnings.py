@@ -10,7 +10,7 @@ from jepsen_like.check.account import Account
 from jepsen_like.check.hints import HOW_TO_GATE
 from jepsen_like.check.loop_watch import BLOCKED_MS
 
-PLACES_TOLD = 3
+PLACES_SHOWN = 3
 
 
 class Caution(NamedTuple):
@@ -23,7 +23,7 @@ class Caution(NamedTuple):
 def warnings_of(accounts: Sequence[Account]) -> Iterator[Caution]:
     """Yield all warnings of a run."""
     blocked = sum((account.blocked for account in accounts), Counter[str]())
-    for lines, count in blocked.most_common(PLACES_TOLD):
+    for lines, count in blocked.most_common(PLACES_SHOWN):
         yield Caution(
             f"Your code has blocked the event loop for more than {BLOCKED_MS} ms, {count} x. Meanwhile no client is "
             "carried or released, and the gate's deadline stands still. Pass such work to `asyncio.to_thread`:",

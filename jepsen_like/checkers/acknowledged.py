@@ -50,7 +50,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     for op in ops:
         if op.type != "ok":
             _by_id(op, log, made, errors)
-    stats["told_later"] = _told_later(history, log, errors)
+    stats["told_later"] = _late_outcomes(history, log, errors)
     stats["strays"] = _strays(ops, log, made, errors)
     stats["transitions"] = len(log.transitions)
     stats["unknown_happened"] = len({op.index for op in made.values() if op.type == "info"})
@@ -106,8 +106,8 @@ def _happened(op: Op, log: _Log, made: dict[int, Op], errors: Errors) -> None:
         found = log.by_version(str(op.key), version)
         if len(found) != 1:
             if found or log.is_whole:
-                told = f"{op}: acknowledged, and version {version} has {len(found)} transitions in the log"
-                errors.add(TWICE if found else MISSING, told)
+                message = f"{op}: acknowledged, and version {version} has {len(found)} transitions in the log"
+                errors.add(TWICE if found else MISSING, message)
             continue
         entries += found
         _is_mine(op, name, found[0].event, errors)
@@ -160,7 +160,7 @@ def _by_id(op: Op, log: _Log, made: dict[int, Op], errors: Errors) -> None:
             errors.add(TWICE, f"{op}: {len(entries)} transitions under {one_id}")
 
 
-def _told_later(history: Iterable[Event], log: _Log, errors: Errors) -> int:
+def _late_outcomes(history: Iterable[Event], log: _Log, errors: Errors) -> int:
     """Check what nodes said later about the outcome of an op. Returns how many outcomes they knew."""
     count = 0
     for event in history:
@@ -180,7 +180,7 @@ def _told_later(history: Iterable[Event], log: _Log, errors: Errors) -> int:
 
 def _in_time(op: Op, event: Event, errors: Errors) -> None:
     """Check that an op was not applied after its deadline."""
-    deadline_ms = op.told("deadline_ms")
+    deadline_ms = op.field("deadline_ms")
     if deadline_ms is not None and event["at_ms"] > deadline_ms:
         stamped = f"audit event {event['number']} is stamped {event['at_ms']} ms"
         errors.add(LATE, f"{op}: {stamped}, after the deadline {deadline_ms} ms")

@@ -32,7 +32,7 @@ from jepsen_like.history import Event, Finals
 
 NAME = "attach_rules"
 UNDID_AN_END = "attach brought about a session that it must not"
-IGNORED_TERMS = "attach did not go by its arguments"
+IGNORED_ARGUMENTS = "attach did not go by its arguments"
 WRONG_WINNER = "a race was not decided by the highest nonce"
 WRONG_ANSWER = "the answer of attach does not say what has happened"
 NO_TRACE = "a refusal was neither audited nor counted"
@@ -58,7 +58,7 @@ class Call:
         self.has_rotted = has_rotted  # The fault `rot` changes the time of creation, which tells two lives apart.
         self.asked: Fields = value["asked"]
         self.nonce: int | None = self.asked["nonce"]
-        self.has_looked: bool = value["looked"]
+        self.has_read: bool = value["looked"]
         self.first: Fields | None = value["first"]
         self.steps: Sequence[Fields] = value["steps"]
         self.end: Fields = value["end"] or {}
@@ -87,13 +87,13 @@ class Call:
 
     def __str__(self) -> str:
         event = self.event
-        told = f"{self.outcome or 'no answer'} {self.reason or ''}".rstrip()
-        return f"attach of {event['key']} at {event['node']} (event {event['index']}, nonce {self.nonce}, {told})"
+        answer = f"{self.outcome or 'no answer'} {self.reason or ''}".rstrip()
+        return f"attach of {event['key']} at {event['node']} (event {event['index']}, nonce {self.nonce}, {answer})"
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check all calls of `attach`. "not checked" if none was recorded."""
-    errors = Errors(UNDID_AN_END, IGNORED_TERMS, WRONG_WINNER, WRONG_ANSWER, NO_TRACE)
+    errors = Errors(UNDID_AN_END, IGNORED_ARGUMENTS, WRONG_WINNER, WRONG_ANSWER, NO_TRACE)
     moves = [event for event in history if event["process"] == "observer" and event["f"] == "freeze"]
     freezes: dict[tuple[str, str], list[Fields]] = {}  # by session and target
     for move in moves:
@@ -110,9 +110,9 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
         if event["process"] == "observer" and event["f"] == "attach"
     }
     for call in calls.values():
-        findings = [*_ends(call), *_terms(call), *_steps_in_a_race(call, calls)]
+        findings = [*_ends(call), *_arguments(call), *_steps_in_a_race(call, calls)]
         if call.end:
-            findings += [*_first_look(call), *_answer(call), *_trace(call)]
+            findings += [*_first_read(call), *_answer(call), *_trace(call)]
         for kind, what in findings:
             errors.add(kind, f"{call} {what}")
     for move in moves:
@@ -138,25 +138,25 @@ def _ends(call: Call) -> Iterator[Finding]:
         yield UNDID_AN_END, "returned another life of the session than that of its first look"
 
 
-def _terms(call: Call) -> Iterator[Finding]:
+def _arguments(call: Call) -> Iterator[Finding]:
     """A session gets the binding of the call, and a new one also its time to live, its policy and its value."""
     may_lack_value = call.end.get("blind", True)  # A snapshot keeps no value of a session that has ended since.
     for step in call.steps:
         if step["op"] in BEGINS and step["outcome"] == "ok":
             for name in ("ttl_ms", "policy") if may_lack_value else ("ttl_ms", "policy", "value"):
                 if call.asked[name] not in (None, step["session"].get(name)):
-                    yield IGNORED_TERMS, f"made a session with the {name} {step['session'].get(name)}"
+                    yield IGNORED_ARGUMENTS, f"made a session with the {name} {step['session'].get(name)}"
     if call.outcome == "ok" and call.end["session"]["binding"] != call.asked["binding"]:
-        yield IGNORED_TERMS, f"returned the binding {call.end['session']['binding']}"
+        yield IGNORED_ARGUMENTS, f"returned the binding {call.end['session']['binding']}"
 
 
-def _first_look(call: Call) -> Iterator[Finding]:
+def _first_read(call: Call) -> Iterator[Finding]:
     """The first look alone decides whether the epoch is wrong, and whether the request is a replay."""
     first = call.first
     is_refused_at_once = call.outcome == "fail" and not call.steps
     is_wrong_epoch = first is not None and call.asked["expected_epoch"] not in (None, first["epoch"])
     if is_wrong_epoch and not is_refused_at_once:
-        yield IGNORED_TERMS, f"went on, although it expected the epoch {call.asked['expected_epoch']}"
+        yield IGNORED_ARGUMENTS, f"went on, although it expected the epoch {call.asked['expected_epoch']}"
     if call.reason == "EPOCH_MISMATCH" and not is_wrong_epoch:
         yield WRONG_ANSWER, "found the epoch that it expected"
     if call.is_used_up(first) and not call.is_repeated(first) and not is_refused_at_once:
@@ -178,8 +178,10 @@ def _steps_in_a_race(call: Call, calls: Mapping[int, Call]) -> Iterator[Finding]
             yield WRONG_WINNER, f"asked for a {step['op']}, although its nonce was used up"
         has_begun |= seen is not None and any(freeze["version"] <= seen["state_version"] for freeze in call.freezes)
         # Only a call that has succeeded in the end was certainly still waiting, and was not about to give up.
-        rivals = [calls[index] for index in step["waiting"] if calls[index].outcome == "ok"]
-        if not has_begun and any(rival.nonce is not None and rival.nonce > call.nonce for rival in rivals):
+        competitors = [calls[index] for index in step["waiting"] if calls[index].outcome == "ok"]
+        if not has_begun and any(
+            competitor.nonce is not None and competitor.nonce > call.nonce for competitor in competitors
+        ):
             yield WRONG_WINNER, f"asked for a {step['op']}, although a call with a higher nonce waited there"
         has_begun |= step["outcome"] != "fail"
 
@@ -216,4 +218,4 @@ def _explains(call: Call, move: Event) -> bool:
     if freeze not in call.freezes or call.event["key"] != move["key"] or call.event["index"] > move["index"]:
         return False
     was_over = call.outcome == "ok" and call.end["session"]["state_version"] < freeze["version"]
-    return call.has_looked and not (was_over or call.promises_no_effect or call.is_used_up(freeze))
+    return call.has_read and not (was_over or call.promises_no_effect or call.is_used_up(freeze))

@@ -37,12 +37,12 @@ def faults(history: Iterable[Event]) -> list[Fault]:
     ordered and when it took effect (`effective` is true). Then only the effects count.
     """
     history = list(history)
-    told = any(event["f"] in ("fault", "heal") and _details(event).get("effective") for event in history)
+    has_effects = any(event["f"] in ("fault", "heal") and _details(event).get("effective") for event in history)
     found: list[Fault] = []
     open_faults: list[int] = []
     for event in history:
         value = _details(event)
-        if event["f"] not in ("fault", "heal") or (told and not value.get("effective")):
+        if event["f"] not in ("fault", "heal") or (has_effects and not value.get("effective")):
             continue
         kind = value.get("kind")
         if event["f"] == "fault":
@@ -86,20 +86,20 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     asked = sorted(op.invoke["time"] for op in ops)
     end = history[-1]["time"] if history else 0
     limit = test.get("recovery_max_ms")
-    told: list[dict[str, Any]] = []
+    per_fault: list[dict[str, Any]] = []
     for fault in faults(history):
         figures = _figures(fault, good, end)
-        told.append(figures)
+        per_fault.append(figures)
         if limit is not None and fault.end is not None and _too_long(fault.end, good, asked, end, limit * MS):
             healed = f"after it was healed at {fault.end / 1e9:.3f} s"
             errors.add(TOO_LONG, f"{fault.kind}: no success within {limit} ms {healed}")
-    recoveries = [figures["recovery_ms"] for figures in told if figures["recovery_ms"] is not None]
+    recoveries = [figures["recovery_ms"] for figures in per_fault if figures["recovery_ms"] is not None]
     stats = {
         "ok": len(good),
         "ops": len(ops),
         "longest_gap_ms": round(_longest_gap(good, 0, end) / MS, 3),
         "recovery_max_ms": max(recoveries, default=None),
-        "faults": told[:FAULTS_MAX],
+        "faults": per_fault[:FAULTS_MAX],
     }
     why = "these are figures, and this run sets no limit for them" if limit is None else ""
     return errors.verdict(NAME, stats, not_checked=why)

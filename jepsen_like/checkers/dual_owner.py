@@ -29,7 +29,7 @@ SAME_EPOCH = "two nodes acted for one session under the same epoch"
 WENT_ON = "a node went on acting after the next owner had begun"
 
 
-class Sight(NamedTuple):
+class Sighting(NamedTuple):
     """One proof that a node acted for a session.
 
     If `is_exact`, the node acted from `begin` to `end`. Otherwise it acted at some moment between them.
@@ -62,12 +62,12 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     return errors.verdict(NAME, stats, unknown="" if count else "nobody asked who owns a session")
 
 
-def gather(history: Iterable[Event], uncertainty_ns: int) -> dict[str, list[Sight]]:
+def gather(history: Iterable[Event], uncertainty_ns: int) -> dict[str, list[Sighting]]:
     """Return everything that shows a node acting for a session, by session.
 
     `uncertainty_ns` is how far the clocks behind the times of a history may differ. Single moments are widened by it.
     """
-    sights: dict[str, list[Sight]] = {}
+    sights: dict[str, list[Sighting]] = {}
     for position, event in enumerate(history):
         if event["f"] not in ("owns", "packet") or event["type"] != "ok":
             continue
@@ -77,29 +77,29 @@ def gather(history: Iterable[Event], uncertainty_ns: int) -> dict[str, list[Sigh
         index = event.get("index", position)
         is_former = bool(value.get("former"))
         if "from" in value:
-            sight = Sight(value["from"], value["to"], event["node"], value.get("epoch"), True, index, is_former)
+            sight = Sighting(value["from"], value["to"], event["node"], value.get("epoch"), True, index, is_former)
         else:
             asked = value.get("asked", event["time"]) - uncertainty_ns
-            sight = Sight(
+            sight = Sighting(
                 asked, event["time"] + uncertainty_ns, event["node"], value.get("epoch"), False, index, is_former
             )
         sights.setdefault(event["key"], []).append(sight)
     return sights
 
 
-def at_once(sights: Sequence[Sight]) -> Iterator[tuple[Sight, Sight]]:
+def at_once(sights: Sequence[Sighting]) -> Iterator[tuple[Sighting, Sighting]]:
     """Yield pairs of sights of one session that prove two nodes to have acted at once. The first one began earlier."""
     yield from _overlaps([sight for sight in sights if sight.is_exact])
     yield from _inside(sights)
 
 
-def _overlaps(intervals: Sequence[Sight]) -> Iterator[tuple[Sight, Sight]]:
+def _overlaps(intervals: Sequence[Sighting]) -> Iterator[tuple[Sighting, Sighting]]:
     """Look for exact intervals of two nodes that overlap. They may touch.
 
     The intervals are gone through in the order of time. To compare each with the one of every node that reaches
     furthest is enough, because if any earlier interval overlaps, that one does.
     """
-    furthest: dict[str, Sight] = {}
+    furthest: dict[str, Sighting] = {}
     for sight in sorted(intervals, key=_in_time):
         for node, other in furthest.items():
             if (
@@ -112,9 +112,9 @@ def _overlaps(intervals: Sequence[Sight]) -> Iterator[tuple[Sight, Sight]]:
             furthest[sight.node] = sight
 
 
-def _inside(sights: Sequence[Sight]) -> Iterator[tuple[Sight, Sight]]:
+def _inside(sights: Sequence[Sighting]) -> Iterator[tuple[Sighting, Sighting]]:
     """Look for a moment of one node that lies within the interval of another."""
-    running: dict[str, Sight] = {}  # by node, the interval that reaches furthest
+    running: dict[str, Sighting] = {}  # by node, the interval that reaches furthest
     for sight in sorted(sights, key=_in_time):
         if sight.is_exact:
             if sight.node not in running or running[sight.node].end < sight.end:
@@ -125,16 +125,16 @@ def _inside(sights: Sequence[Sight]) -> Iterator[tuple[Sight, Sight]]:
                 yield interval, sight
 
 
-def _epochs(key: str, sights: Iterable[Sight], errors: Errors) -> None:
+def _epochs(key: str, sights: Iterable[Sighting], errors: Errors) -> None:
     """Look for an epoch with two nodes, and for a node that acted after a higher epoch had begun."""
     numbered = [sight for sight in sights if sight.epoch is not None]
-    owners: dict[int, Sight] = {}
+    owners: dict[int, Sighting] = {}
     for sight in numbered:
         assert sight.epoch is not None
         other = owners.setdefault(sight.epoch, sight)
         if other.node != sight.node:
             errors.add(SAME_EPOCH, f"{key}: two nodes under one epoch: {other} and {sight}")
-    highest: Sight | None = None  # the highest epoch that had certainly begun before the sight that is looked at
+    highest: Sighting | None = None  # the highest epoch that had certainly begun before the sight that is looked at
     by_end = sorted(numbered, key=lambda sight: (_over(sight), sight.position))
     over = 0
     for sight in sorted(numbered, key=lambda sight: (last_moment(sight), sight.position)):
@@ -146,15 +146,15 @@ def _epochs(key: str, sights: Iterable[Sight], errors: Errors) -> None:
             errors.add(WENT_ON, f"{key}: an epoch went back: {sight} after {highest}")
 
 
-def _in_time(sight: Sight) -> tuple[int, int, int]:
+def _in_time(sight: Sighting) -> tuple[int, int, int]:
     return sight.begin, sight.end, sight.position
 
 
-def _over(sight: Sight) -> int:
+def _over(sight: Sighting) -> int:
     """Return a time at which the epoch of this sight had certainly begun."""
     return sight.begin if sight.is_exact else sight.end
 
 
-def last_moment(sight: Sight) -> int:
+def last_moment(sight: Sighting) -> int:
     """Return the last time at which the node certainly still acted."""
     return sight.end if sight.is_exact else sight.begin

@@ -76,8 +76,8 @@ def split(history: Sequence[Event], finals: Finals | None = None) -> list[Era]:
         for place in range(len(eras)) if node is None and type(process) is not int else (era,):
             eras[place].append(event)
     last = first_state(eras[-1])["last_event"]
-    present = {node: final for node, final in finals_of(history, finals).items() if node not in behind}
-    return [*(Era(era, {}) for era in eras[:-1]), Era(eras[-1], {n: _since(f, last) for n, f in present.items()})]
+    current = {node: final for node, final in finals_of(history, finals).items() if node not in behind}
+    return [*(Era(era, {}) for era in eras[:-1]), Era(eras[-1], {n: _since(f, last) for n, f in current.items()})]
 
 
 def _since(final: Mapping[str, Any], last_event: int) -> Mapping[str, Any]:
@@ -100,11 +100,11 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     for number, era in enumerate(eras):
         if number:
             _kept(eras[number - 1].history, era.history[0], errors)
-        told = list(_numbers(era))
-        for value, what in told:
+        seen = list(_numbers(era))
+        for value, what in seen:
             if value <= highest[0]:
                 errors.add(NOT_ABOVE, f"{what} told {value} after a restore, and {highest[1]} told {highest[0]} before")
-        highest = max([highest, *told])
+        highest = max([highest, *seen])
     return errors.verdict(NAME, {"eras": len(eras)}, not_checked="" if len(eras) > 1 else "nobody restored a cluster")
 
 
@@ -123,11 +123,11 @@ def _numbers(era: Era) -> Iterator[tuple[int, str]]:
             yield from _of(session, f"the last state of {node}")
 
 
-def _of(told: Mapping[str, Any], who: str) -> Iterator[tuple[int, str]]:
+def _of(seen: Mapping[str, Any], who: str) -> Iterator[tuple[int, str]]:
     """Yield the numbers in an answer. A table without any change has version 0, which is no token."""
     for name in ("epoch", "state_version", "version"):
-        if told.get(name):
-            yield told[name], who
+        if seen.get(name):
+            yield seen[name], who
 
 
 def _kept(before: Iterable[Event], restore: Event, errors: Errors) -> None:

@@ -81,7 +81,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     """Check all handles. test["has_on_release"] says whether the servers have that callback."""
     errors = Errors(TWO_LIVE, TRUE_AGAIN, NEVER_ENDED, WRONG_RELEASE, LOST_WITHOUT_CAUSE)
     handles = handles_of(history)
-    patience_ms = int(test.get("lease_ttl_ms", 0)) + END_SLACK_MS
+    timeout_ms = int(test.get("lease_ttl_ms", 0)) + END_SLACK_MS
     live: dict[str, dict[str, Handle]] = {}  # by session and name
     for event in history:
         if not event["f"].startswith("handle_"):
@@ -100,7 +100,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
             errors.add(TRUE_AGAIN, f"{handle} is still true at event {event['index']} ({event['f']})")
         elif value.get("reason") == "WORKER_LOST" and handle.was_live and not handle.has_lapsed_by(event):
             errors.add(LOST_WITHOUT_CAUSE, f"{handle} was taken from a worker whose deadline had not passed")
-        elif value.get("false_ms", 0) > patience_ms:
+        elif value.get("false_ms", 0) > timeout_ms:
             errors.add(NEVER_ENDED, f"{handle} has been false for {value['false_ms']} ms at event {event['index']}")
     if test.get("has_on_release"):
         for what in (*_wrong_releases(list(handles.values())), *_early_successors(list(handles.values()))):

@@ -40,7 +40,7 @@ AFTERMATH_NS = 5_000_000_000  # A call that has not succeeded may still make an 
 Finding = tuple[str, str]
 
 
-class Story:
+class SessionHistory:
     """All that one cluster has seen of one session."""
 
     def __init__(self) -> None:
@@ -63,23 +63,25 @@ class Story:
         """Each transition of a reconnect with its life, and the calls with its binding. They share a proof."""
         found = []
         for transition in self.transitions:
-            told = transition["value"]
-            calls = [call for call in self.calls if call["value"].get("binding") == told["detail"]]
-            if told["op"] == "reconnect" and calls:
-                found.append((transition, self.life_at(told["state_version"]), calls))
+            fields = transition["value"]
+            calls = [call for call in self.calls if call["value"].get("binding") == fields["detail"]]
+            if fields["op"] == "reconnect" and calls:
+                found.append((transition, self.life_at(fields["state_version"]), calls))
         return found
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check all recorded calls of hosts. "not checked" if there are none."""
     errors = Errors(PROOF_TWICE, OTHER_LIFE, WRONG_LOGIN, EVICTED, VALUE_LOST)
-    stories: dict[tuple[str, str], Story] = {}  # by cluster and session
+    stories: dict[tuple[str, str], SessionHistory] = {}  # by cluster and session
     for event in history:
         if event["f"] in ("host_call", "transition"):
-            story = stories.setdefault((event["value"]["cluster"], event["key"]), Story())
+            story = stories.setdefault((event["value"]["cluster"], event["key"]), SessionHistory())
             (story.calls if event["f"] == "host_call" else story.transitions).append(event)
     for handle in handles_of(history).values():
-        stories.setdefault((handle.opened["value"]["cluster"], handle.opened["key"]), Story()).handles.append(handle)
+        stories.setdefault((handle.opened["value"]["cluster"], handle.opened["key"]), SessionHistory()).handles.append(
+            handle
+        )
     faults = [event for event in history if event["f"] == "fault" and isinstance(event["value"], Mapping)]
     rots = [fault for fault in faults if fault["value"].get("kind") == "rot"]
     for story in stories.values():
@@ -101,7 +103,7 @@ def _spends(earlier: Event, later: Event) -> bool:
     return first["counter"] is not None and bool(second["counter"] <= first["counter"])
 
 
-def _proofs(story: Story) -> Iterator[Finding]:
+def _proofs(story: SessionHistory) -> Iterator[Finding]:
     """A reconnect binds only the verified life, with an unspent proof, and succeeds only by a transition of its own."""
     counted: list[tuple[int, Event]] = []
     for transition, life, calls in story.reconnects:
@@ -114,27 +116,27 @@ def _proofs(story: Story) -> Iterator[Finding]:
         counted.append((life, calls[0]))
     unclaimed = Counter(call["value"]["binding"] for _, call in counted)
     for call in story.calls:
-        told = call["value"]
-        if told["call"] == "reconnect" and told["outcome"] == "ok":
-            unclaimed[told["binding"]] -= 1
-            if unclaimed[told["binding"]] < 0:
+        fields = call["value"]
+        if fields["call"] == "reconnect" and fields["outcome"] == "ok":
+            unclaimed[fields["binding"]] -= 1
+            if unclaimed[fields["binding"]] < 0:
                 yield PROOF_TWICE, f"{_words(call)} got a handle without a transition that spent its proof"
 
 
-def _logins(story: Story) -> Iterator[Finding]:
+def _logins(story: SessionHistory) -> Iterator[Finding]:
     """A login begins one life if it succeeds, none if it is refused, and at most one otherwise."""
     births = Counter(one["value"]["detail"] for one in story.transitions if one["value"]["event"] in BIRTHS)
     for call in story.calls:
-        told = call["value"]
-        if told["call"] != "login":
+        fields = call["value"]
+        if fields["call"] != "login":
             continue
-        if births[told["binding"]] not in {"ok": (1,), "fail": (0,), "info": (0, 1)}[told["outcome"]]:
-            yield WRONG_LOGIN, f"{_words(call)} began {births[told['binding']]} lives, and ended {told['outcome']}"
-        elif told["outcome"] == "ok" and told["got_value"] != told["value"]:
-            yield WRONG_LOGIN, f"{_words(call)} got a handle with the value {told['got_value']}"
+        if births[fields["binding"]] not in {"ok": (1,), "fail": (0,), "info": (0, 1)}[fields["outcome"]]:
+            yield WRONG_LOGIN, f"{_words(call)} began {births[fields['binding']]} lives, and ended {fields['outcome']}"
+        elif fields["outcome"] == "ok" and fields["got_value"] != fields["value"]:
+            yield WRONG_LOGIN, f"{_words(call)} got a handle with the value {fields['got_value']}"
 
 
-def _evictions(story: Story) -> Iterator[Finding]:
+def _evictions(story: SessionHistory) -> Iterator[Finding]:
     """A handle that ends for a call needs a drain or a call that was fresh when it began."""
     stale = [call for call in story.calls if _is_stale(story, call)]
     fresh = [call for call in story.calls if call not in stale]
@@ -149,14 +151,14 @@ def _evictions(story: Story) -> Iterator[Finding]:
             yield EVICTED, f"{handle} ended with {handle.reason} for {_words(suspects[-1])}, which came too late"
 
 
-def _is_stale(story: Story, call: Event) -> bool:
+def _is_stale(story: SessionHistory, call: Event) -> bool:
     """Whether the call is a reconnect whose life had ended, or whose proof was spent, before it began."""
     life = story.verified_life(call) if call["value"]["call"] == "reconnect" else None
     if life is None:
         return False
     before = [one["value"] for one in story.transitions if one["index"] < call["index"]]
     version = call["value"]["verified"]["state_version"]
-    if any(told["to_state"] == "TERMINATED" and told["state_version"] > version for told in before):
+    if any(fields["to_state"] == "TERMINATED" and fields["state_version"] > version for fields in before):
         return True
     return any(
         transition["index"] < call["index"] and its_life == life and _spends(calls[0], call)
@@ -166,9 +168,11 @@ def _is_stale(story: Story, call: Event) -> bool:
 
 def _may_act(call: Event, event: Event) -> bool:
     """Whether the call was under way at that event, or may still have had effects."""
-    told = call["value"]
-    aftermath_ns = 0 if told["outcome"] == "ok" else AFTERMATH_NS
-    return call["index"] < event["index"] and (told["until"] is None or event["time"] <= told["until"] + aftermath_ns)
+    fields = call["value"]
+    aftermath_ns = 0 if fields["outcome"] == "ok" else AFTERMATH_NS
+    return call["index"] < event["index"] and (
+        fields["until"] is None or event["time"] <= fields["until"] + aftermath_ns
+    )
 
 
 def _has_rotted(handle: Handle, until: Event, rots: Sequence[Event]) -> bool:
@@ -187,7 +191,7 @@ def _is_between_bindings(by_version: Mapping[int, Event], version: int, last_val
     return (was_late and not was_saved) or by_version[version]["value"]["event"] in BETWEEN_BINDINGS
 
 
-def _last_values(story: Story, rots: Sequence[Event]) -> Iterator[Finding]:
+def _last_values(story: SessionHistory, rots: Sequence[Event]) -> Iterator[Finding]:
     """A process that has ended a handle by choice saves its last value before it moves or reconnects the session."""
     by_version = {one["value"]["state_version"]: one for one in story.transitions}
     for handle in story.handles:

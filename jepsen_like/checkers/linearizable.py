@@ -44,17 +44,17 @@ class Budget:
     def __init__(self, steps_max: int, until: float) -> None:
         self.left = steps_max
         self._until = until
-        self._look = 0
+        self._calls = 0
 
     def spend(self, cost: int) -> None:
         """Count `cost` steps. Raises OutOfBudgetError when none are left, or when the time is up."""
         self.left -= cost
-        self._look += 1
-        if self.left < 0 or (not self._look % 1024 and time.monotonic() > self._until):
+        self._calls += 1
+        if self.left < 0 or (not self._calls % 1024 and time.monotonic() > self._until):
             raise OutOfBudgetError
 
 
-class Outcome(NamedTuple):
+class SearchResult(NamedTuple):
     """The result of one search.
 
     `stuck` is the first answer that nothing explains. `state` and `last` show how far the longest attempt came.
@@ -82,7 +82,7 @@ class _Link:
         self.next: _Link | None = None
 
 
-def search(model: Model, steps: Sequence[Step], budget: Budget, initial: Any = None) -> Outcome:
+def search(model: Model, steps: Sequence[Step], budget: Budget, initial: Any = None) -> SearchResult:
     """Find out whether the steps can have taken effect in some order, from the first state of the model or `initial`.
 
     Raises OutOfBudgetError if that takes too long.
@@ -95,7 +95,7 @@ def search(model: Model, steps: Sequence[Step], budget: Budget, initial: Any = N
     over = _Over(head)
     path: list[tuple[list[_Move], _Link | None, Any]] = []
     moves, stuck = _moves(head, state, model)
-    furthest = Outcome(False, stuck, state)
+    furthest = SearchResult(False, stuck, state)
     fewest = missing
     cost = _cost(steps)
     while missing:
@@ -114,7 +114,7 @@ def search(model: Model, steps: Sequence[Step], budget: Budget, initial: Any = N
                 missing -= _take_out(link)
             moves, stuck = _moves(head, state, model)
             if missing < fewest or (missing == fewest and not moves):
-                furthest = Outcome(False, stuck, state, _last(path))
+                furthest = SearchResult(False, stuck, state, _last(path))
                 fewest = missing
         elif path:
             moves, link, state = path.pop()
@@ -123,7 +123,7 @@ def search(model: Model, steps: Sequence[Step], budget: Budget, initial: Any = N
                 done ^= link.bit
         else:
             return furthest
-    return Outcome(True)
+    return SearchResult(True)
 
 
 class _Over:
@@ -304,7 +304,7 @@ def check_ops(
     return errors.verdict(NAME, stats, unknown=why, not_checked="" if ops else "nobody asked for a session")
 
 
-def _explain(key: str, outcome: Outcome, model: Model) -> str:
+def _explain(key: str, outcome: SearchResult, model: Model) -> str:
     assert outcome.stuck is not None  # a search without an answer to explain succeeds
     after = f"after {'; '.join(map(str, outcome.last))}" if outcome.last else "before any op"
     return (

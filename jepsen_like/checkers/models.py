@@ -110,7 +110,7 @@ class State(NamedTuple):
 ABSENT = State(0, 0, None, None, None)
 
 
-class Request(NamedTuple):
+class Arguments(NamedTuple):
     """What the caller of an op asked for."""
 
     node: str | None
@@ -139,67 +139,67 @@ def ended(state: State) -> State:
     return State(state.version + 1, state.epoch, state.owner, TERMINATED, None)
 
 
-def _revive(state: State, asked: Request) -> State | None:
+def _revive(state: State, asked: Arguments) -> State | None:
     """Begin the session again. Even its last owner is a new one then."""
     begun = state._replace(owner=None, value=asked.value)
     return bound(begun, asked.node, asked.binding) if state.state == TERMINATED else None
 
 
-def _reattach(state: State, asked: Request) -> State | None:
+def _reattach(state: State, asked: Arguments) -> State | None:
     return bound(state, asked.node, asked.binding) if state.owner == asked.node and state.state in LIVE else None
 
 
-def _reconnect(state: State, asked: Request) -> State | None:
+def _reconnect(state: State, asked: Arguments) -> State | None:
     return _reattach(state if asked.value is None else state._replace(value=asked.value), asked)
 
 
-def _detach(state: State, asked: Request) -> State | None:
+def _detach(state: State, asked: Arguments) -> State | None:
     return bound(state, asked.node, None) if state.owner == asked.node and state.state == ATTACHED else None
 
 
-def _renew(state: State, asked: Request) -> State | None:
+def _renew(state: State, asked: Arguments) -> State | None:
     if state.owner != asked.node or state.state not in LIVE:
         return None
     return state._replace(version=state.version + 1)
 
 
-def _set_value(state: State, asked: Request) -> State | None:
+def _set_value(state: State, asked: Arguments) -> State | None:
     return _renew(state._replace(value=asked.value), asked)
 
 
-def _freeze(state: State, asked: Request) -> State | None:
+def _freeze(state: State, asked: Arguments) -> State | None:
     if state.owner != asked.node or state.state not in LIVE or asked.to == asked.node:
         return None
     return State(state.version + 1, state.epoch, state.owner, FROZEN, None, state.value, asked.to)
 
 
-def _transfer(state: State, asked: Request) -> State | None:
+def _transfer(state: State, asked: Arguments) -> State | None:
     if state.owner != asked.node or state.state != FROZEN or state.transferred:
         return None
     return moved(state, state.target) if asked.to in (None, state.target) else None
 
 
-def _thaw(state: State, asked: Request) -> State | None:
+def _thaw(state: State, asked: Arguments) -> State | None:
     may = state.owner == asked.node and state.state == FROZEN and not state.transferred
     return bound(state, state.owner, None) if may else None
 
 
-def _resume(state: State, asked: Request) -> State | None:
+def _resume(state: State, asked: Arguments) -> State | None:
     may = state.owner == asked.node and state.state == FROZEN and state.transferred
     return bound(state, asked.node, asked.binding) if may else None
 
 
-def _failover(state: State, asked: Request) -> State | None:
+def _failover(state: State, asked: Arguments) -> State | None:
     may = state.owner != asked.node and state.state not in (None, TERMINATED)
     return bound(state, asked.node, asked.binding) if may else None
 
 
-def _terminate(state: State, asked: Request) -> State | None:
+def _terminate(state: State, asked: Arguments) -> State | None:
     may = state.state not in (None, TERMINATED) and (asked.operator or state.owner == asked.node)
     return ended(state) if may else None
 
 
-EFFECTS: dict[str, Callable[[State, Request], State | None]] = {
+EFFECTS: dict[str, Callable[[State, Arguments], State | None]] = {
     "revive": _revive,
     "login": _revive,
     "reattach": _reattach,
@@ -344,7 +344,7 @@ def _step(op: Op, f: str, expected: int | None, session: Mapping[str, Any] | Non
     effect = EFFECTS[f]
     args = op.args
     binding = binding_of(args.get("binding"))
-    asked = Request(op.node, binding, args.get("to"), bool(args.get("operator")), args.get("value"))
+    asked = Arguments(op.node, binding, args.get("to"), bool(args.get("operator")), args.get("value"))
     seen = None if session is None or op.type != "ok" else seen_of(session)
     if expected is None and seen is not None:
         expected = seen[0] - 1

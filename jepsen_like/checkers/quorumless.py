@@ -34,7 +34,7 @@ DEAF_SLACK_MS = 100
 DEFAULTS_MS = {"election_timeout_max_ms": 600, "lease_ttl_ms": 3_000}
 
 
-class Minority:
+class QuorumTimeline:
     """When each node lacked a majority, or whatever else the events `f` say with a true or a false value."""
 
     def __init__(self, history: Iterable[Event], f: str = "quorum") -> None:
@@ -74,7 +74,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     The verdict is "not checked" if every node had its majority all the time, or lost it too briefly to have to stop.
     """
     errors = Errors(ACTED, ANSWERED, IN_DOUBT, SLOW)
-    minority = Minority(history)
+    minority = QuorumTimeline(history)
     allowed_ns = sum(int(test.get(name, value)) for name, value in DEFAULTS_MS.items()) * MS
     late_ns = allowed_ns + int(test.get("answer_delay_max_ms", ANSWER_DELAY_MS)) * MS
     refused: list[float] = []
@@ -94,7 +94,9 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     return errors.verdict(NAME, stats, not_checked=why)
 
 
-def _judge(op: Op, minority: Minority, allowed_ns: int, late_ns: int, answered: list[float], errors: Errors) -> None:
+def _judge(
+    op: Op, minority: QuorumTimeline, allowed_ns: int, late_ns: int, answered: list[float], errors: Errors
+) -> None:
     """Check one op. If its node lacked a majority and had to refuse, note how long the refusal took."""
     if op.completion is None or op.f == "get-local":
         return
@@ -110,7 +112,7 @@ def _judge(op: Op, minority: Minority, allowed_ns: int, late_ns: int, answered: 
 def _in_doubt(history: Sequence[Event], test: Mapping[str, Any], errors: Errors) -> int:
     """Look for ops that a node took although it heard nobody. Returns how many ops were asked of such nodes."""
     turned = [{**event, "value": not event["value"]} for event in history if event["f"] == "deaf"]
-    deaf = Minority(turned, "deaf")
+    deaf = QuorumTimeline(turned, "deaf")
     election_ms = int(test.get("election_timeout_max_ms", DEFAULTS_MS["election_timeout_max_ms"]))
     drift_ppm = int(test.get("max_clock_drift_ppm", 0))
     allowed_ns = (2 * election_ms * (1_000_000 + 2 * drift_ppm) // 1_000_000 + DEAF_SLACK_MS) * MS
@@ -121,12 +123,12 @@ def _in_doubt(history: Sequence[Event], test: Mapping[str, Any], errors: Errors)
             continue
         count += 1
         if op.type == "info" and op.completion is not None and op.reason != "CALLER_LEFT":
-            told_ms = (op.invoke["time"] - since) / MS
-            errors.add(IN_DOUBT, f"{op}: taken {told_ms:.0f} ms after {op.node} last heard anybody, and left in doubt")
+            deaf_ms = (op.invoke["time"] - since) / MS
+            errors.add(IN_DOUBT, f"{op}: taken {deaf_ms:.0f} ms after {op.node} last heard anybody, and left in doubt")
     return count
 
 
-def _data_path(event: Event, position: int, minority: Minority, allowed_ns: int, errors: Errors) -> None:
+def _data_path(event: Event, position: int, minority: QuorumTimeline, allowed_ns: int, errors: Errors) -> None:
     """Check one proof that a node acted for a session: the node must not have lacked a majority for too long."""
     value: Mapping[str, Any] = event.get("value") or {}
     if event["f"] == "owns" and not value.get("owns", "from" in value):

@@ -20,14 +20,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jepsen_like.checkers.dual_owner import Sight, gather, last_moment
+from jepsen_like.checkers.dual_owner import Sighting, gather, last_moment
 from jepsen_like.checkers.verdict import Errors, Verdict
 from jepsen_like.history import BINDS, Event, Finals, Op, pair
 
 NAME = "unconfirmed"
 NO_GROUND = "a node acted for a session, and no binding there was acknowledged"
 GIVES_UP = ("detach", "migrate", "freeze", "transfer", "terminate")
-FOR_EVER = 1 << 62
+FOREVER = 1 << 62
 
 Place = tuple[str | None, str | None]  # node, session
 
@@ -70,13 +70,13 @@ def _grounds(ops: Iterable[Op], history: Iterable[Event], delay_ns: int) -> dict
         if op.f in BINDS and op.args.get("binding") is not None and op.type != "fail":
             session: Mapping[str, Any] = op.session or {}
             is_over = op.type == "info" and op.completion is not None
-            end = op.completion["time"] + delay_ns if is_over and op.completion is not None else FOR_EVER
+            end = op.completion["time"] + delay_ns if is_over and op.completion is not None else FOREVER
             ground = Ground(op.invoke["time"], end, session.get("epoch"), session.get("state_version"))
             grounds.setdefault((op.node, op.key), []).append(ground)
     for event in history:
         if event["f"] == "confirmed":
             value: Mapping[str, Any] = event.get("value") or {}
-            ground = Ground(event["time"], FOR_EVER, value.get("epoch"), value.get("state_version"))
+            ground = Ground(event["time"], FOREVER, value.get("epoch"), value.get("state_version"))
             grounds.setdefault((event.get("node"), event.get("key")), []).append(ground)
     return grounds
 
@@ -91,7 +91,7 @@ def _given_up(ops: Iterable[Op]) -> dict[Place, list[tuple[int, int]]]:
     return ends
 
 
-def _founds(ground: Ground, sight: Sight, ends: Iterable[tuple[int, int]]) -> bool:
+def _founds(ground: Ground, sight: Sighting, ends: Iterable[tuple[int, int]]) -> bool:
     """Whether this can be the reason why the node acts at that moment."""
     if not ground.begin <= sight.end <= ground.end or not _is_epoch(ground, sight):
         return False
@@ -99,5 +99,5 @@ def _founds(ground: Ground, sight: Sight, ends: Iterable[tuple[int, int]]) -> bo
     return version is None or not any(time < last_moment(sight) and later > version for time, later in ends)
 
 
-def _is_epoch(ground: Ground, sight: Sight) -> bool:
+def _is_epoch(ground: Ground, sight: Sighting) -> bool:
     return ground.epoch is None or sight.epoch is None or ground.epoch == sight.epoch

@@ -52,9 +52,9 @@ class Verdict:
         return {**asdict(self), "kinds": [kind._asdict() for kind in self.kinds]}
 
     @classmethod
-    def from_dict(cls, told: Mapping[str, Any]) -> Verdict:
+    def from_dict(cls, data: Mapping[str, Any]) -> Verdict:
         """Return the verdict that `as_dict` has written."""
-        return cls(**{**told, "kinds": [ErrorKind(**kind) for kind in told["kinds"]]})
+        return cls(**{**data, "kinds": [ErrorKind(**kind) for kind in data["kinds"]]})
 
 
 class Errors:

@@ -40,14 +40,14 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     whole = any(trail.is_whole for trail in trails)
     for session_id, events in lines.items():
         _one_line(session_id, events, sessions_of(begun).get(session_id), whole, errors)
-    told = _Told(lines, errors)
-    told.hear_final("the restored cluster", begun)
+    seen = _Witnesses(lines, errors)
+    seen.hear_final("the restored cluster", begun)
     for op in ops:
         _arithmetic(op, errors)
-        told.hear_op(op)
+        seen.hear_op(op)
     _never_back(ops, errors)
     for node, final in last_states.items():
-        told.hear_final(node, final)
+        seen.hear_final(node, final)
     _nothing_lost(ops, last_states, floor, errors)
     stats = {"ops": len(ops), "sessions": len(lines), "transitions": sum(map(len, lines.values()))}
     return errors.verdict(NAME, stats, not_checked="" if ops or lines else "nobody asked for a session")
@@ -110,7 +110,7 @@ def _follows(what: str, event: Event, before: Event, errors: Errors) -> None:
         errors.add(BROKEN_LINE, f"{what} {'before' if is_revived else 'after'} the end of the session")
 
 
-class _Told:
+class _Witnesses:
     """Remembers the state that the first witness told for each version of a session, and compares all others to it."""
 
     def __init__(self, lines: Line, errors: Errors) -> None:
@@ -138,13 +138,13 @@ class _Told:
         state = (session.get("state"), session.get("owner"), session.get("epoch"))
         known, other = self._known.setdefault(at, (state, source))
         if known != state:
-            told = f"{_words(state)} by {source}, but {_words(known)} by {other}"
-            self._errors.add(FORKED, f"{session_id} version {at[1]}: {told}")
+            seen = f"{_words(state)} by {source}, but {_words(known)} by {other}"
+            self._errors.add(FORKED, f"{session_id} version {at[1]}: {seen}")
         binding = binding_of(session.get("binding"))
         bound, other = self._bindings.setdefault(at, (binding, source))
         if bound != binding:
-            told = f"binding {binding} by {source}, but {bound} by {other}"
-            self._errors.add(FORKED, f"{session_id} version {at[1]}: {told}")
+            seen = f"binding {binding} by {source}, but {bound} by {other}"
+            self._errors.add(FORKED, f"{session_id} version {at[1]}: {seen}")
 
 
 def _words(state: tuple[Any, ...]) -> str:
@@ -204,13 +204,13 @@ def _nothing_lost(ops: Iterable[Op], finals: Mapping[str, Mapping[str, Any]], fl
     last = {node: sessions_of(final) for node, final in finals.items() if final.get("sessions") is not None}
     if not last:
         return
-    told: dict[str, tuple[int, Op]] = {}
+    seen: dict[str, tuple[int, Op]] = {}
     for op in ops:
         if op.session is not None and op.key is not None and op.f != "get-local":
             version = op.session["state_version"]
-            if version > told.get(op.key, (0, op))[0]:
-                told[op.key] = (version, op)
-    for key, (version, op) in told.items():
+            if version > seen.get(op.key, (0, op))[0]:
+                seen[op.key] = (version, op)
+    for key, (version, op) in seen.items():
         ends = {node: sessions[key]["state_version"] if key in sessions else floor for node, sessions in last.items()}
         short = [node for node, end in ends.items() if end < version]
         if short:

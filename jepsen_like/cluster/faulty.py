@@ -66,7 +66,7 @@ class FaultyCluster(Cluster):
         # Called with "fault" when a node is rebuilt, and with "heal" when it serves again.
         self.on_rebuild: Callable[[str, str, str], None] = lambda f, node, why: None
         # Writes an event about a node into the history, whose times `now_ns` tells.
-        self.tell: Callable[[str, str, Any], None] = lambda f, node, value: None
+        self.record: Callable[[str, str, Any], None] = lambda f, node, value: None
         self.now_ns: Callable[[], int] = time.monotonic_ns
         self.disks: PowerDisks | None = None
         self.without_power: set[str] = set()

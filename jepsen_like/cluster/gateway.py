@@ -23,7 +23,7 @@ from raftstore.store.node.node import Node
 PACKET_BYTES_MAX = 256
 
 
-class DataPath(asyncio.DatagramProtocol):
+class GatewayDataPath(asyncio.DatagramProtocol):
     """Answers "NUMBER SESSION" with "NUMBER NODE EPOCH SESSION", but only while the node owns the session."""
 
     def __init__(self, node: Node) -> None:
@@ -44,7 +44,7 @@ class DataPath(asyncio.DatagramProtocol):
 async def data_path(node: Node, host: str, port: int) -> AsyncIterator[None]:
     """Answer clients on this UDP port while the context lasts."""
     loop = asyncio.get_running_loop()
-    transport, _ = await loop.create_datagram_endpoint(lambda: DataPath(node), local_addr=(host, port))
+    transport, _ = await loop.create_datagram_endpoint(lambda: GatewayDataPath(node), local_addr=(host, port))
     try:
         yield
     finally:

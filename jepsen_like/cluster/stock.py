@@ -171,7 +171,7 @@ def _fail(reason: str) -> Answer:
     return {"type": "fail", "value": {"reason": reason, "session": None}, "error": reason}
 
 
-class DataPath(asyncio.DatagramProtocol):
+class StockDataPath(asyncio.DatagramProtocol):
     """Answers packets as the data path of the gateway does."""
 
     def __init__(self, node: StockNode) -> None:
@@ -197,7 +197,7 @@ async def run(given: Mapping[str, Any]) -> None:
     socket_path.unlink(missing_ok=True)
     stock = StockNode(node, given["nodes"], data / "journal")
     host, port = given["udp"]
-    await asyncio.get_running_loop().create_datagram_endpoint(lambda: DataPath(stock), local_addr=(host, port))
+    await asyncio.get_running_loop().create_datagram_endpoint(lambda: StockDataPath(stock), local_addr=(host, port))
     server = await asyncio.start_unix_server(stock.serve, str(socket_path), limit=LINE_BYTES_MAX)
     await server.serve_forever()
 

@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from jepsen_like.cluster.faulty import FaultyCluster
 from jepsen_like.cluster.hosts import Hosts
-from jepsen_like.workloads.base import Op, Outcome
+from jepsen_like.workloads.base import Completion, Invocation
 from raftstore.status import Status
 
 CALL_TIMEOUT_S = 3.0
@@ -122,7 +122,7 @@ class StockCaller:
         self._endpoint = endpoint
         self._lines: dict[str, Lines] = {}
 
-    async def call(self, node: str, op: Op) -> Outcome:
+    async def call(self, node: str, op: Invocation) -> Completion:
         lines = self._lines.setdefault(node, Lines(self._endpoint(node)))
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
@@ -130,8 +130,8 @@ class StockCaller:
         except (OSError, TimeoutError, ValueError) as problem:
             lines.close()
             is_open = lines.was_sent and not op.f.startswith("get")
-            return Outcome("info" if is_open else "fail", None, type(problem).__name__)
-        return Outcome(answer["type"], answer["value"], answer.get("error"))
+            return Completion("info" if is_open else "fail", None, type(problem).__name__)
+        return Completion(answer["type"], answer["value"], answer.get("error"))
 
     async def close(self) -> None:
         for lines in self._lines.values():

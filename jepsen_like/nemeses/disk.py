@@ -20,8 +20,8 @@ from raftstore.testing.waiting import WaitFailed, until
 
 ERRORS = {"write-eio": ("writes", "EIO"), "full": ("writes", "ENOSPC"), "sync-eio": ("syncs", "EIO")}
 DAMAGES = ("flip", "truncate")
-START_LOOK_S = 6.0  # how long a node may need to find that its files are damaged, and to end
-END_LOOK_S = 0.5  # how long a process may go on after a failed write
+START_WAIT_S = 6.0  # how long a node may need to find that its files are damaged, and to end
+EXIT_WAIT_S = 0.5  # how long a process may go on after a failed write
 POLL_S = 0.1
 DAMAGED_BYTES_MIN = 8_192  # smaller files are not damaged
 SNAPSHOT_SHARE = 0.5  # the share of damages that hit a snapshot, if there is one
@@ -96,7 +96,7 @@ class Disk:
             shim.heal_disk()
         ailing = set(cluster.may_end)
         if ailing:
-            await asyncio.sleep(END_LOOK_S)  # a node that has just met the error may be about to end
+            await asyncio.sleep(EXIT_WAIT_S)  # a node that has just met the error may be about to end
         cluster.start_all()
         cluster.may_end -= ailing
 
@@ -108,7 +108,7 @@ async def judged_its_files(cluster: FaultyCluster, node: str) -> None:
         return not cluster.is_running(node) or await cluster.status(node) is not None
 
     with contextlib.suppress(WaitFailed):
-        await until(answers_or_has_ended, within_s=START_LOOK_S, poll_s=POLL_S)
+        await until(answers_or_has_ended, within_s=START_WAIT_S, poll_s=POLL_S)
 
 
 async def rebuild_refusing(cluster: FaultyCluster) -> None:

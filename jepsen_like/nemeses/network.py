@@ -39,8 +39,8 @@ class Partition:
             order = [first, *(node for node in order if node != first)]
         pairs = pairs_of(detail["form"], order)
         await cluster.cut(pairs)
-        told = {"form": detail["form"], "pairs": [list(pair) for pair in sorted(pairs)]}
-        return Done(sorted({node for pair in pairs for node in pair}), told)
+        applied = {"form": detail["form"], "pairs": [list(pair) for pair in sorted(pairs)]}
+        return Done(sorted({node for pair in pairs for node in pair}), applied)
 
     async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         await cluster.cut([])

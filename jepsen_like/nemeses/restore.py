@@ -18,12 +18,12 @@ from pathlib import Path
 import raftstore.manage.backup.saving
 from jepsen_like.cluster.faulty import FaultyCluster, Restoration
 from jepsen_like.cluster.programs import Raftstore
+from jepsen_like.history_values import restore_value
 from jepsen_like.nemeses.disk import back
 from jepsen_like.nemeses.fault import Detail, Done, NotNow, check_whole, started_to_be_refused
 from jepsen_like.nemeses.members import adding, change
 from jepsen_like.sim.defects import patched
 from jepsen_like.sim.releases import NEW
-from jepsen_like.told import restore_told
 from raftstore.manage.backup.recovery import CONFIRMATION
 from raftstore.manage.backup.saving import load_backup, stopped_node
 from raftstore.members import Member
@@ -93,7 +93,7 @@ class Restore:
             await return_with_old_disk(cluster, case.former)
             cluster.kill(case.former)
             cluster.wipe(case.former)
-            cluster.tell("emptied", case.former, None)
+            cluster.record("emptied", case.former, None)
             case.has_returned = True
         await change(cluster, adding(Member(case.former, cluster.hosts.peer(case.former))))
         cluster.restoration = None
@@ -150,7 +150,7 @@ async def begin_again(cluster: FaultyCluster, case: Restoration) -> None:
         if status != 0:
             raise NotNow(f"the cluster was not restored: {said}")
         begun = await asyncio.to_thread(state_in, directory)
-        cluster.tell("restore", case.first, restore_told(saved, begun, saved_from, [case.former]))
+        cluster.record("restore", case.first, restore_value(saved, begun, saved_from, [case.former]))
         case.has_begun = True
         cluster.regrowing.update(members)
         cluster.changing.difference_update(members)

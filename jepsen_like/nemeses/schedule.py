@@ -50,7 +50,7 @@ HEAL_WAIT_S = 90.0  # for one family; a cluster may have to be restored
 UNDO_AGAIN_S = 0.5
 REBUILD_WAIT_S = 3 * BACK_WAIT_S
 
-Tell = Callable[[str, dict[str, Any]], None]
+Record = Callable[[str, dict[str, Any]], None]
 
 
 class Planned(NamedTuple):
@@ -108,12 +108,12 @@ class Nemeses:
     """Carries out a plan. `tell(f, value)` writes into the history, and `current` says what happens now."""
 
     def __init__(
-        self, cluster: FaultyCluster, lanes: Sequence[Sequence[Planned]], now_s: Callable[[], float], tell: Tell
+        self, cluster: FaultyCluster, lanes: Sequence[Sequence[Planned]], now_s: Callable[[], float], record: Record
     ):
         self._cluster = cluster
         self._lanes = lanes
         self._now_s = now_s
-        self._tell = tell
+        self._record = record
         self.current: dict[str, str] = {}
         self.done: dict[str, int] = {}
         self.left_out: dict[str, int] = {}
@@ -181,12 +181,12 @@ class Nemeses:
 
     def _say(self, f: str, kind: str, effective: bool, nodes: Sequence[str], detail: Mapping[str, Any]) -> None:
         value = {"kind": kind, "effective": effective, "nodes": list(nodes), "detail": dict(detail)}
-        self._tell(f, value)
+        self._record(f, value)
 
     async def heal(self) -> None:
         """Undo every fault, and start every node. Raises RuntimeError at the end if some of that failed."""
         self._cluster.changing.clear()
-        self._tell("heal", {"kind": ALL, "effective": False, "nodes": [], "detail": {}})
+        self._record("heal", {"kind": ALL, "effective": False, "nodes": [], "detail": {}})
         problems = []
         steps = [(name, HEAL_WAIT_S, nemesis.heal) for name, nemesis in NEMESES.items()]
         steps.append(("rebuild", REBUILD_WAIT_S, rebuild_refusing))  # last, because only started nodes can refuse
@@ -196,6 +196,6 @@ class Nemeses:
                     await step(self._cluster)
             except Exception as problem:  # reported below, after all other steps
                 problems.append(f"{name}: {problem!r}")
-        self._tell("heal", {"kind": ALL, "effective": True, "nodes": [], "detail": {"problems": problems}})
+        self._record("heal", {"kind": ALL, "effective": True, "nodes": [], "detail": {"problems": problems}})
         if problems:
             raise RuntimeError("; ".join(problems))

@@ -80,12 +80,12 @@ def listed(run: Path, store: Path) -> Listed:
     )
 
 
-def _row(run: Path, store: Path, **told: Any) -> Listed:
+def _row(run: Path, store: Path, **fields: Any) -> Listed:
     return Listed(
         path=run.relative_to(store).as_posix(),
         name=run.name if run.parent == store else run.parent.name,
         time=format_time(int(_when(run) * 1000), "seconds"),
-        **told,
+        **fields,
     )
 
 

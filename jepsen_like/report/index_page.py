@@ -91,10 +91,10 @@ def _summary(material: Material) -> str:
 
 
 def _missing(material: Material, plots: Mapping[str, str]) -> str:
-    told = [*material.missing, *(f"{name}: {why}" for name, why in plots.items() if why)]
-    if not told:
+    parts = [*material.missing, *(f"{name}: {why}" for name, why in plots.items() if why)]
+    if not parts:
         return ""
-    return f'<h2>What is missing</h2><ul class="missing" id="missing">{_items(map(_text, told))}</ul>'
+    return f'<h2>What is missing</h2><ul class="missing" id="missing">{_items(map(_text, parts))}</ul>'
 
 
 def _again(material: Material) -> str:
@@ -147,8 +147,8 @@ def _errors(kind: ErrorKind, places: Places) -> str:
 
 
 def _figures(check: Verdict) -> str:
-    told = [f"{_cut(sentence, VALUE_CHARACTERS_MAX)}." for sentence in figures.sentences(check.checker, check.stats)]
-    return f'<div class="stats">{_text(" ".join(told))}</div>' if told else ""
+    parts = [f"{_cut(sentence, VALUE_CHARACTERS_MAX)}." for sentence in figures.sentences(check.checker, check.stats)]
+    return f'<div class="stats">{_text(" ".join(parts))}</div>' if parts else ""
 
 
 def _short(value: Any) -> str:
@@ -205,11 +205,11 @@ def _parameters(material: Material) -> str:
         if name not in ("plan", "remarks")
     ]
     plan = material.test.get("plan")
-    told = (
+    parts = (
         "" if plan is None else f"<details><summary>plan of faults</summary><pre>{_text(_plan(plan))}</pre></details>"
     )
     return (
-        f'<h2>Parameters</h2><div class="scroll"><table id="test">{"".join(rows)}</table></div>{told}' if rows else ""
+        f'<h2>Parameters</h2><div class="scroll"><table id="test">{"".join(rows)}</table></div>{parts}' if rows else ""
     )
 
 

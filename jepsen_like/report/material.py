@@ -57,9 +57,9 @@ class Material:
     @property
     def nodes(self) -> list[str]:
         """The nodes that the run names, and then all others that an event names."""
-        told = [str(node) for node in _list(self.test.get("nodes"))]
+        data = [str(node) for node in _list(self.test.get("nodes"))]
         seen = {str(event["node"]) for event in self.events if event.get("node") is not None}
-        return told + sorted(seen - set(told), key=natural)
+        return data + sorted(seen - set(data), key=natural)
 
 
 def read(directory: Path) -> Material:
@@ -155,8 +155,8 @@ def pair_leniently(events: Iterable[Event]) -> list[Op]:
 
 def checks_of(results: Mapping[str, Any]) -> list[Verdict]:
     """Return the verdicts of the checkers, failures first. Leaves out what is damaged in them."""
-    told = results.get("checkers")
-    checks = [_check(str(name), value) for name, value in _dict(told).items() if isinstance(value, Mapping)]
+    data = results.get("checkers")
+    checks = [_check(str(name), value) for name, value in _dict(data).items() if isinstance(value, Mapping)]
     order = {False: 0, "unknown": 1, True: 2, "not checked": 3}
     return sorted(checks, key=lambda check: order[check.valid])
 
@@ -168,21 +168,21 @@ def _covered(results: Mapping[str, Any]) -> list[str]:
         return []
 
 
-def _check(name: str, told: Mapping[str, Any]) -> Verdict:
+def _check(name: str, data: Mapping[str, Any]) -> Verdict:
     kinds = [
         ErrorKind(str(kind.get("what")), int(kind["total"]), [str(text) for text in _list(kind.get("examples"))])
-        for kind in _list(told.get("kinds"))
+        for kind in _list(data.get("kinds"))
         if isinstance(kind, Mapping) and type(kind.get("total")) is int
     ]
-    valid: Valid = "not checked" if told.get("valid") == "not checked" else valid_of(told)
-    why = str(told.get("why") or "")
-    remark = str(told.get("remark") or "")
-    return Verdict(valid, name, kinds, why, _dict(told.get("stats")), remark)
+    valid: Valid = "not checked" if data.get("valid") == "not checked" else valid_of(data)
+    why = str(data.get("why") or "")
+    remark = str(data.get("remark") or "")
+    return Verdict(valid, name, kinds, why, _dict(data.get("stats")), remark)
 
 
-def valid_of(told: Mapping[str, Any]) -> bool | Literal["unknown"]:
+def valid_of(data: Mapping[str, Any]) -> bool | Literal["unknown"]:
     """Whether a run passed. Anything but True and False is "unknown", because it is no verdict."""
-    valid = told.get("valid")
+    valid = data.get("valid")
     return valid if valid is True or valid is False else "unknown"
 
 

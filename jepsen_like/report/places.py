@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from jepsen_like.history import Event
-from jepsen_like.told import with_seconds
+from jepsen_like.history_values import with_seconds
 
 _RESTS_ON = re.compile(r"\bevents? (\d+)(?: to (\d+))?")
 _TWO_OWNERS = ("dual_owner", "two_gateways")  # among the kinds of violation in a simulation

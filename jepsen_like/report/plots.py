@@ -106,14 +106,14 @@ def write(material: Material, directory: Path) -> dict[str, str]:
         return dict.fromkeys(PLOTS, f"matplotlib is not installed; to get it: {HOW_TO_GET}")
     if not any(op.completion is not None for op in material.ops):
         return dict.fromkeys(PLOTS, "no op of this run was ever answered")
-    told = {}
+    errors = {}
     for name, draw in PLOTS.items():
         try:
             _figure(material, draw, directory / name)
-            told[name] = ""
+            errors[name] = ""
         except Exception as problem:  # The page with the verdict must be written, whatever matplotlib does.
-            told[name] = f"could not be drawn: {type(problem).__name__}: {problem}"
-    return told
+            errors[name] = f"could not be drawn: {type(problem).__name__}: {problem}"
+    return errors
 
 
 def _figure(material: Material, draw: Callable[[Axes, Material], None], path: Path) -> None:

@@ -177,7 +177,7 @@ class Timeline:
                 segment[1] = max(segment[0], segment[1])
         return lanes
 
-    def _bars(self, sights: Mapping[str, Sequence[dual_owner.Sight]]) -> dict[str, list[list[int]]]:
+    def _bars(self, sights: Mapping[str, Sequence[dual_owner.Sighting]]) -> dict[str, list[list[int]]]:
         """By session: [begin, end, node, epoch, how many sights, 1 if exact]"""
         lanes: dict[str, list[list[int]]] = {}
         left = BARS_MAX
@@ -275,7 +275,7 @@ def _objections(material: Material) -> Iterable[tuple[str, str]]:
             yield dual_owner.NAME, error
 
 
-def _sights(material: Material) -> dict[str, list[dual_owner.Sight]]:
+def _sights(material: Material) -> dict[str, list[dual_owner.Sighting]]:
     """Return who acted for each session, in the order of time. Empty if the history is too odd to say."""
     usable = [event for event in material.events if event.get("key") is not None and event.get("node") is not None]
     try:
@@ -285,16 +285,16 @@ def _sights(material: Material) -> dict[str, list[dual_owner.Sight]]:
         return {}
 
 
-def joined(sights: Iterable[dual_owner.Sight]) -> list[tuple[int, int, str, int | None, int, bool]]:
+def joined(sights: Iterable[dual_owner.Sighting]) -> list[tuple[int, int, str, int | None, int, bool]]:
     """Return bars as (begin, end, node, epoch, count, is exact). Each joins what was seen of one node under one epoch.
 
     A node that was seen once acted at some moment between the question and the answer. So a bar of several such moments
     reaches only from the end of the first to the begin of the last, where the node certainly acted.
     """
     bars: list[tuple[int, int, str, int | None, int, bool]] = []
-    running: dict[tuple[str, int | None], list[dual_owner.Sight]] = {}
+    running: dict[tuple[str, int | None], list[dual_owner.Sighting]] = {}
 
-    def close(found: Sequence[dual_owner.Sight]) -> None:
+    def close(found: Sequence[dual_owner.Sighting]) -> None:
         first = found[0]
         last = found[-1]
         begin, end = (first.end, last.begin) if first.end < last.begin else (first.begin, first.begin)

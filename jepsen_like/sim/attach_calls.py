@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Sequence
 from random import Random
 from typing import Any
 
+from jepsen_like.history_values import session_value
 from jepsen_like.sim.load import SimLoad, kind_of
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
-from jepsen_like.told import session_told
 from raftstore import ops
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.store.node.node import Node
@@ -165,4 +165,4 @@ async def _noting(told: dict[str, Any], call: Awaitable[Session]) -> Session:
 
 def _with_terms(session: Session) -> dict[str, Any]:
     ttl_ms = session.expires_at_ms - session.created_at_ms  # until the first renewal
-    return session_told(session) | {"created_at_ms": session.created_at_ms, "ttl_ms": ttl_ms, "policy": session.policy}
+    return session_value(session) | {"created_at_ms": session.created_at_ms, "ttl_ms": ttl_ms, "policy": session.policy}

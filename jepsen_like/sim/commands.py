@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import click
 
+from jepsen_like.history_values import with_seconds
 from jepsen_like.report import write_report
 from jepsen_like.sim.defects_host import HOST_MUTANTS
 from jepsen_like.sim.mutants import MUTANTS, mode_of
@@ -18,7 +19,6 @@ from jepsen_like.sim.plan import describe, shrink
 from jepsen_like.sim.plan_extras import EXTRAS
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed, run_seeds
 from jepsen_like.sim.schedules import SCHEDULES, run_schedule
-from jepsen_like.told import with_seconds
 from raftstore import __version__
 from raftstore.config.tables import MODES
 from raftstore.system.time_options import Duration

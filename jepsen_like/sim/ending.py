@@ -17,12 +17,12 @@ from contextlib import suppress
 from random import Random
 from typing import Any
 
+from jepsen_like.history_values import state_value
 from jepsen_like.sim.faults import Faults
 from jepsen_like.sim.load import SimLoad
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import CHANGE_MAX_MS, World
-from jepsen_like.told import state_told
 from raftstore.errors import RaftstoreError, Rejected
 from raftstore.store.audit.lines import parse_line
 from raftstore.store.audit.read import list_files, open_lines
@@ -406,7 +406,7 @@ class Ending:
         self._await_audit(None, QUIET_MS)
         for process in self._working():
             machine = process.core.replica.machine
-            told = state_told(machine)
+            told = state_value(machine)
             value = {
                 "sessions": told["sessions"],
                 **({} if self.world.plan.has_gateways else {"table": told["table"]}),

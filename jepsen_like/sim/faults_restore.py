@@ -15,12 +15,12 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+from jepsen_like.history_values import restore_value
 from jepsen_like.sim.disk import SimDisk
 from jepsen_like.sim.faults_members import COMES_BACK_MS, MemberFaults
 from jepsen_like.sim.process import SimMachine
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
-from jepsen_like.told import restore_told
 from raftstore.errors import StorageError
 from raftstore.manage.backup.recovery import make_directory
 from raftstore.manage.backup.saving import SavedState, load_backup, stopped_node
@@ -90,7 +90,7 @@ def begin_again(world: World, founder: SimMachine, source: Source, rng: Random, 
         entropy=rng.randbytes,
     )
     disk.kill(disk.cursor)  # Everything that was synced is durable.
-    value = restore_told(source.saved.machine, begun, source.saved_from, away(world))
+    value = restore_value(source.saved.machine, begun, source.saved_from, away(world))
     world.record("nemesis", "info", "restore", node=founder.node_id, value=value)
     return begun.floor
 

@@ -15,10 +15,10 @@ from random import Random
 from typing import Any
 
 from jepsen_like.history import BINDS
+from jepsen_like.history_values import session_value
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
-from jepsen_like.told import session_told
 from raftstore import ops
 from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.store.node.node import Node
@@ -232,7 +232,7 @@ class SimLoad:
 
         def done(outcome: str, reason: str | None, session: Session | None) -> None:
             self._note(known, session, reason, rng)
-            told = None if session is None else session_told(session)
+            told = None if session is None else session_value(session)
             if told is not None and self.plan.has_values and _snapshots_installed(process) > snapshots:
                 told["from_snapshot"] = True  # It may be, at least.
             result: Any = told if outcome == "ok" else {"reason": reason, "session": told}

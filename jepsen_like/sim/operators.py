@@ -12,9 +12,9 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any
 
+from jepsen_like.history_values import entries_value, table_value
 from jepsen_like.sim.load import SimLoad
 from jepsen_like.sim.process import Process
-from jepsen_like.told import entries_told, table_told
 from raftstore.errors import OutcomeUnknown, RaftstoreError
 from raftstore.ops import BULK_ENTRY_BYTES_MIN, TABLE_CHANGES_MAX
 from raftstore.types import Table
@@ -52,7 +52,7 @@ class Operators:
             table = node.table()
         is_bulk = self._load.plan.entry_bytes >= BULK_ENTRY_BYTES_MIN and rng.random() < IN_BULK
         changes = _of_guests(table, rng) if is_bulk else _of_clients(table, rng)
-        value = {"expected_version": table.version, "changes": entries_told(changes)}
+        value = {"expected_version": table.version, "changes": entries_value(changes)}
         version = await self._ask(process, "change_table", value, lambda: node.change_table(table.version, changes))
         if is_bulk and version is not None:
             self._world.reached["bulk change"] += 1
@@ -71,7 +71,7 @@ class Operators:
             reason = str(getattr(problem, "reason", problem))
             self._world.record(caller, outcome, f, value={"reason": reason}, node=node, error=reason)
             return None
-        told = table_told(answer) if isinstance(answer, Table) else {"version": answer}
+        told = table_value(answer) if isinstance(answer, Table) else {"version": answer}
         self._world.record(caller, "ok", f, value=told, node=node)
         return answer
 

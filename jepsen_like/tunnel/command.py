@@ -30,7 +30,7 @@ from jepsen_like.tunnel.faults import FAULTS, NOTHING_HANGS, STALL
 from jepsen_like.tunnel.losses.command import losses_command
 from jepsen_like.tunnel.modes import SITES
 from jepsen_like.tunnel.site import CHECK_EVERY_MS, ROUTED, Setup
-from jepsen_like.tunnel.trials import Laboratory, Trial
+from jepsen_like.tunnel.trials import FaultTrial, Laboratory
 from jepsen_like.tunnel.user import why_no_laboratory
 from jepsen_like.tunnel.waiting import TrialError
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
@@ -46,7 +46,7 @@ CLIENTS_MAX = 1_000  # Each has a network device, and with wireguard-go also a p
 KEEPALIVED = "keepalived"
 
 
-class Rival(click.Choice):  # type: ignore[type-arg]  # Older releases of click have no generic Choice.
+class Competitor(click.Choice):  # type: ignore[type-arg]  # Older releases of click have no generic Choice.
     """One of the choices, or the directory of a virtual environment with another release."""
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> object:
@@ -122,7 +122,7 @@ class Rival(click.Choice):  # type: ignore[type-arg]  # Older releases of click 
 @click.option(
     "--beside",
     metavar="OTHERS",
-    type=Rival([KEEPALIVED]),
+    type=Competitor([KEEPALIVED]),
     help="Break other gateways as well, as often as --tries says: keepalived, or the directory of a virtual "
     "environment with another release.",
 )
@@ -189,7 +189,7 @@ def tunnel_command(
     if minutes is not None:
         end_s = time.monotonic() + 60 * minutes
         plan = itertools.takewhile(lambda _: time.monotonic() < end_s, at_random(chosen, seed))
-    trials: list[Trial] = []
+    trials: list[FaultTrial] = []
     directory = make_directory(store, "tunnel", is_test=False)
     problems: list[str] = []
     try:
@@ -250,7 +250,7 @@ def _setup(mode: str, network: str | None, ipv6: bool, delay_ms: int | None, che
 
 
 async def _run(
-    opening: AbstractAsyncContextManager[Laboratory], plan: Iterable[str], trials: list[Trial], suffix: str = ""
+    opening: AbstractAsyncContextManager[Laboratory], plan: Iterable[str], trials: list[FaultTrial], suffix: str = ""
 ) -> None:
     """Add a trial for each fault of the plan. Its name ends with `suffix`."""
     click.echo(f"The gateways start, with {implementation()}.", err=True)
@@ -271,7 +271,7 @@ def at_random(faults: Sequence[str], seed: int) -> Iterator[str]:
         yield from chance.sample(faults, len(faults))
 
 
-def table_of(trials: Sequence[Trial]) -> Table:
+def table_of(trials: Sequence[FaultTrial]) -> Table:
     """Return one row for each fault. `docs/testing.md` explains the columns."""
     table = Table("fault", "tries", "median", "longest", "TCP", "last client", "later")
     for fault in dict.fromkeys(trial.fault for trial in trials):

@@ -1,7 +1,7 @@
 """Thousands of WireGuard clients in one process, which answer handshake initiations. `answering.py` starts it.
 
-Each line of its input is a JSON list, with the name of a method of `Clients` and its arguments. It answers each with a
-`Tally`. One raw socket serves all clients, so nothing listens at their ports.
+Each line of its input is a JSON list, with the name of a method of `CrowdClients` and its arguments. It answers each
+with a `Tally`. One raw socket serves all clients, so nothing listens at their ports.
 
 The clients share the CPUs with the gateways. So each takes its static key for its ephemeral key too, which saves two of
 the three X25519 operations of a response. A gateway cannot tell, and does all of its work.
@@ -85,7 +85,7 @@ class _Client:
     is_served: bool = False
 
 
-class Clients:
+class CrowdClients:
     """The clients with the numbers from 0 to `count` - 1."""
 
     def __init__(self, seed: str, count: int, gateway_key: bytes) -> None:
@@ -233,7 +233,7 @@ class Clients:
 
 def main(seed: str, count: str, gateway_key: str) -> None:
     """Serve the clients until the input ends."""
-    clients = Clients(seed, int(count), bytes.fromhex(gateway_key))
+    clients = CrowdClients(seed, int(count), bytes.fromhex(gateway_key))
     while True:
         ready, _, _ = select.select([clients.socket, sys.stdin], [], [], clients.send_due())
         clients.read()

@@ -52,7 +52,7 @@ table inet cut_off {{
 _CONNECT_AGAIN = "add table inet cut_off; delete table inet cut_off"  # This also works if there is no such table.
 
 
-class Faults:
+class TunnelFaults:
     """Breaks and heals the gateways of a site. `user` is `CLIENT`."""
 
     def __init__(self, site: ModeSite, user: User) -> None:
@@ -135,8 +135,8 @@ class Faults:
             self._site.hosts[node_id].run("ip", "neighbour", "flush", "all")
 
     def _plug(self, node_id: str, state: str) -> None:
-        for card in self._site.net.cards:
-            plug(self._site.net, self._site.hosts[node_id], card, state)
+        for interface in self._site.net.cards:
+            plug(self._site.net, self._site.hosts[node_id], interface, state)
 
     async def restart_others(self, owner: str) -> None:
         """Restart all gateways but this one, the usual successors of the user last. So they have the least time."""

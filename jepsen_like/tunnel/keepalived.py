@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 
 from jepsen_like.tunnel.traffic import Traffic, longest_gap_ms
-from jepsen_like.tunnel.trials import FLOWING, Trial
+from jepsen_like.tunnel.trials import FLOWING, FaultTrial
 from jepsen_like.tunnel.user import User, plug, udp
 from raftstore.system.programs import which
 from raftstore.testing.child import ChildProcess
@@ -45,7 +45,7 @@ vrrp_instance gateways {{
 """
 
 
-class Host:
+class KeepalivedHost:
     """A gateway with keepalived."""
 
     def __init__(
@@ -94,7 +94,7 @@ class Host:
                 plug(self._net, self._host, side, "down")
 
 
-def run(fault: str) -> Trial:
+def run(fault: str) -> FaultTrial:
     """Break the gateway that serves the client, and wait until another one does. Raises WaitFailed if none does."""
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -103,16 +103,16 @@ def run(fault: str) -> Trial:
         user = stack.enter_context(contextlib.closing(User(net, net.near)))
         for clients, gateway in zip(CLIENTS, INNER, strict=True):
             net.inside.run("ip", "route", "add", clients, "via", gateway)
-        hosts = [Host(net, number, user, directory, stack) for number in (1, 2, 3)]
+        hosts = [KeepalivedHost(net, number, user, directory, stack) for number in (1, 2, 3)]
         wait_until(lambda: sum(host.has_address() for host in hosts) == 1, "one host has the virtual IP")
         user.connect(f"{SHARED[0]}:{PORT}")
         traffic = stack.enter_context(contextlib.closing(Traffic(net, user)))
         wait_until(lambda: len(traffic.answers) > FLOWING and bool(traffic.tcp_answers), "the traffic flows")
         [broken] = [host for host in hosts if host.has_address()]
         start_s = time.monotonic()
-        former = traffic.served[user.addresses[0]].gateway
+        previous = traffic.served[user.addresses[0]].gateway
         broken.break_(fault)
-        wait_until(lambda: traffic.served[user.addresses[0]].gateway != former, "another host serves the client")
+        wait_until(lambda: traffic.served[user.addresses[0]].gateway != previous, "another host serves the client")
         middle_s = time.monotonic()
         enough = len(traffic.answers) + FLOWING
         wait_until(
@@ -120,7 +120,7 @@ def run(fault: str) -> Trial:
         )
         end_s = time.monotonic()
         successor = next(host.name for host in hosts if host is not broken and host.has_address())
-        return Trial(
+        return FaultTrial(
             fault=f"{fault} (keepalived)",
             gateway=broken.name,
             successor=successor,

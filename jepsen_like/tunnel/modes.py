@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from jepsen_like.tunnel.balancer import HEALTH_PORT, Balancer, translate
-from jepsen_like.tunnel.networks import CARD, VXLAN, Lan, RoutedNetwork, addresses
+from jepsen_like.tunnel.networks import INTERFACE, VXLAN, Lan, RoutedNetwork, addresses
 from jepsen_like.tunnel.site import LAN, ROUTED, TRANSLATING, ModeSite, Order, Setup
 from raftstore import deploy
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
@@ -45,7 +45,7 @@ class FloatingSite(ModeSite):
 
     def __init__(self, setup: Setup, timing: Mapping[str, int] | None) -> None:
         net = RoutedNetwork(gateways=3) if setup.network == ROUTED else Lan(gateways=3)
-        super().__init__(setup, timing, net, outer=CARD, inner=CARD)
+        super().__init__(setup, timing, net, outer=INTERFACE, inner=INTERFACE)
         self._programs: dict[str, Path] = {}
         if isinstance(net, RoutedNetwork):
             net.check_sources()
@@ -61,7 +61,7 @@ class FloatingSite(ModeSite):
         }
         lines = [
             "#!/bin/sh -e",
-            f"ip link show {CARD} | grep -q LOWER_UP",
+            f"ip link show {INTERFACE} | grep -q LOWER_UP",
             f"sleep {self.setup.announce_delay_ms / 1_000}",
             *(f"export {name}={shlex.quote(value)}" for name, value in settings.items()),
             f'exec {shlex.quote(str(ANNOUNCE_ROUTE))} "$@"',
@@ -93,7 +93,7 @@ class BalancedSite(ModeSite):
     def __init__(self, setup: Setup, timing: Mapping[str, int] | None) -> None:
         net = RoutedNetwork(gateways=3)
         net.add_vxlan()
-        keys: dict[str, object] = {"outer": CARD, "inner": VXLAN, "health_port": HEALTH_PORT}
+        keys: dict[str, object] = {"outer": INTERFACE, "inner": VXLAN, "health_port": HEALTH_PORT}
         if setup.network == TRANSLATING:
             translate(net, setup.address)
             keys |= {"address": "", "endpoint": setup.endpoint}

@@ -14,7 +14,7 @@ from jepsen_like.tunnel.user import NAT
 from raftstore.testing.namespace import Namespace
 from raftstore.testing.network import CLIENTS, INSIDE, SHARED, SIDES, GatewayNetwork
 
-CARD = "eth0"
+INTERFACE = "eth0"
 VXLAN = "vxlan0"
 INSIDE_NUMBER = 100
 ROUTER_NUMBER = 254
@@ -53,16 +53,16 @@ def _route_by_default(host: Namespace, device: str, router: tuple[str, str]) -> 
     host.ip(*(f"route add default via {address} dev {device}" for address in router))
 
 
-class OneCardNetwork(GatewayNetwork, ABC):
+class OneInterfaceNetwork(GatewayNetwork, ABC):
     """The clients, their NAT and the router. A subclass says how the others are connected to the router."""
 
-    cards = (CARD,)
+    cards = (INTERFACE,)
 
     def _build(self, gateways: int) -> None:
         self.router = self.add_host()
         _set(self.router, _FORWARD | _NO_DAD | _ANY_SOURCE | _HASH)
         self._add_clients()
-        self.gateways = [self._add_server(number, CARD) for number in range(1, gateways + 1)]
+        self.gateways = [self._add_server(number, INTERFACE) for number in range(1, gateways + 1)]
         self.inside = self._add_server(INSIDE_NUMBER, "inner")
 
     def _add_clients(self) -> None:
@@ -88,7 +88,7 @@ class OneCardNetwork(GatewayNetwork, ABC):
         """Give the host this device, with the addresses of its number and a way to the router."""
 
 
-class Lan(OneCardNetwork):
+class Lan(OneInterfaceNetwork):
     """The gateways and the inside host share a LAN, on which the router asks for the virtual IP by ARP or NDP."""
 
     _LENGTHS = (16, 64)  # The clients' ranges are a part of it.
@@ -104,7 +104,7 @@ class Lan(OneCardNetwork):
         _configure(host, device, addresses(number), self._LENGTHS)
 
 
-class RoutedNetwork(OneCardNetwork):
+class RoutedNetwork(OneInterfaceNetwork):
     """Each host is alone with the router, as in a cloud. So ARP, NDP and multicast reach nobody else.
 
     A switch lies in each link, so the router does not see when a host loses its power. The router has no route to the
@@ -145,7 +145,7 @@ class RoutedNetwork(OneCardNetwork):
         """Join the gateways by a VXLAN. Whichever of them gets a packet for a client asks there for her gateway."""
         numbers = range(1, len(self.gateways) + 1)
         for number, host in zip(numbers, self.gateways, strict=True):
-            host.ip(f"link add {VXLAN} type vxlan id 82 dstport 4789 dev {CARD}")
+            host.ip(f"link add {VXLAN} type vxlan id 82 dstport 4789 dev {INTERFACE}")
             _set(host, _FORWARD | {f"ipv4/conf/{VXLAN}/rp_filter": 2})
             _configure(host, VXLAN, addresses(number, _OVERLAY))
             host.ip(*(f"route add {clients} dev {VXLAN}" for clients in CLIENTS))

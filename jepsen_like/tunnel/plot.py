@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from jepsen_like.report.plots import DPI, HOW_TO_GET
-from jepsen_like.tunnel.trials import Trial
+from jepsen_like.tunnel.trials import FaultTrial
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 APART = 0.15  # how far the dots of datagrams lie above the middle of their row, and those of TCP below it
 
 
-def write(trials: Sequence[Trial], path: Path) -> str:
+def write(trials: Sequence[FaultTrial], path: Path) -> str:
     """Write the picture to a file. Returns an empty text, or why there is no picture."""
     if importlib.util.find_spec("matplotlib") is None:
         return f"matplotlib is not installed; type `{HOW_TO_GET}`"
@@ -26,7 +26,7 @@ def write(trials: Sequence[Trial], path: Path) -> str:
     return ""
 
 
-def figure_of(trials: Sequence[Trial]) -> Figure:
+def figure_of(trials: Sequence[FaultTrial]) -> Figure:
     """Return the picture. Its axis is logarithmic, because silences last from milliseconds to half a minute."""
     from matplotlib.figure import Figure
 

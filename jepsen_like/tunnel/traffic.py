@@ -93,7 +93,7 @@ class Traffic:
     # --- the clients --------------------------------------------------------------------------------------------------
     def _send(self, turn: int) -> None:
         for address in self.addresses[turn::TURNS]:
-            self._forget_hardware(address)
+            self._flush_arp_entry(address)
         self.sent += 1
         for sender in (self._datagrams, *self._crowd[turn::TURNS]):
             with contextlib.suppress(OSError):
@@ -161,7 +161,7 @@ class Traffic:
         with contextlib.suppress(OSError):
             stream.send(said)
 
-    def _forget_hardware(self, address: str) -> None:
+    def _flush_arp_entry(self, address: str) -> None:
         """Remove the client from the ARP table."""
         request = struct.pack("HH4s8x16xi16x16s", socket.AF_INET, 0, socket.inet_aton(address), 0, b"inner")
         try:

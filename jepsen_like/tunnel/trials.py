@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from jepsen_like.tunnel.faults import CLIENT, STALL, Faults
+from jepsen_like.tunnel.faults import CLIENT, STALL, TunnelFaults
 from jepsen_like.tunnel.modes import SITES
 from jepsen_like.tunnel.site import ModeSite, Setup
 from jepsen_like.tunnel.traffic import Traffic, longest_gap_ms
@@ -29,7 +29,7 @@ FLOWING = 100  # So many answers mean that packets pass.
 
 
 @dataclass(frozen=True)
-class Trial:
+class FaultTrial:
     """What one fault did to the clients."""
 
     fault: str
@@ -54,7 +54,7 @@ class Laboratory:
         self.user = user
         self._crowd = crowd
         self._entries = {CLIENT: user.entry, **crowd.entries}
-        self._faults = Faults(site, user)
+        self._faults = TunnelFaults(site, user)
         self._known_overlaps = 0
         self._healed_s = 0.0  # when the last fault was healed
         self.traffic: Traffic
@@ -100,7 +100,7 @@ class Laboratory:
         self._crowd.connect(self.site.setup.endpoint)
         await asyncio.to_thread(self.user.connect, endpoint)
 
-    async def run(self, fault: str, *, as_leader: bool = False) -> Trial:
+    async def run(self, fault: str, *, as_leader: bool = False) -> FaultTrial:
         """Break the gateway that serves the user, wait until she is served anew, and heal.
 
         With `as_leader` that gateway also leads the cluster, so that the others have an election on top of the fault.
@@ -114,15 +114,15 @@ class Laboratory:
         traffic = self.traffic
         first_packet = len(traffic.arrived) - 1
         broken = traffic.broken
-        former = traffic.served[self.user.addresses[0]].gateway
+        previous = traffic.served[self.user.addresses[0]].gateway
 
         async def is_back() -> bool:
-            return traffic.served[self.user.addresses[0]].gateway == former
+            return traffic.served[self.user.addresses[0]].gateway == previous
 
         if fault == "rolling":
             await self._faults.restart_others(before.owner)
             await until(is_back, f"{before.owner} serves the user")  # A balancer moves her whenever a gateway goes.
-        concerned = [address for address, last in traffic.served.items() if last.gateway == former]
+        concerned = [address for address, last in traffic.served.items() if last.gateway == previous]
         last_ms = None
         start_s = time.monotonic()
         await self._faults.inject(fault, before.owner)
@@ -131,7 +131,7 @@ class Laboratory:
         elif fault != STALL:  # which nobody should notice
 
             async def have_left() -> bool:
-                return all(traffic.served[address].gateway != former for address in concerned)
+                return all(traffic.served[address].gateway != previous for address in concerned)
 
             await until(have_left, f"other gateways than {before.owner} serve its clients")
             last_s = max(traffic.served[address].since_s for address in concerned)
@@ -150,7 +150,7 @@ class Laboratory:
         moved = moves([gateway for _, gateway in traffic.arrived[first_packet:last_packet]])
         if moved > (epochs := after.epoch - before.epoch):
             problems.append(f"packets changed their gateway {moved} times, and the owner changed {epochs} times")
-        return Trial(
+        return FaultTrial(
             fault=fault,
             gateway=before.owner,
             successor=successor,
@@ -200,5 +200,5 @@ class Laboratory:
 
 def overlaps_in_words(overlaps: Iterable[tuple[str, str, str]]) -> list[str]:
     """Return one sentence for each two gateways that carried clients together."""
-    looks = Counter((client, " and ".join(sorted(both))) for client, *both in overlaps)
-    return [f"{both} had {client} at the same time, as {n} looks have found" for (client, both), n in looks.items()]
+    polls = Counter((client, " and ".join(sorted(both))) for client, *both in overlaps)
+    return [f"{both} had {client} at the same time, as {n} looks have found" for (client, both), n in polls.items()]

@@ -10,7 +10,7 @@ from raftstore.testing import waiting
 
 T = TypeVar("T")
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 POLL_S = 0.02
 
 
@@ -21,6 +21,6 @@ class TrialError(Exception):
 async def until(ask: Callable[[], Awaitable[T | None]], what: str, error: Callable[[str], Exception] = TrialError) -> T:
     """Ask until the answer is not false, and return it. A refusal or an error of the cluster is no answer."""
     try:
-        return await waiting.until(ask, within_s=PATIENCE_S, poll_s=POLL_S, forgiven=(RaftstoreError,))
+        return await waiting.until(ask, within_s=TIMEOUT_S, poll_s=POLL_S, forgiven=(RaftstoreError,))
     except (waiting.WaitFailed, TimeoutError):
-        raise error(f"this did not happen within {PATIENCE_S:g} seconds: {what}") from None
+        raise error(f"this did not happen within {TIMEOUT_S:g} seconds: {what}") from None

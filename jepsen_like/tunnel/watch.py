@@ -16,8 +16,8 @@ from raftstore.system.clock import SystemClock
 from raftstore.testing.devices import UserspaceDevice, uses_kernel
 from raftstore.testing.network import Site
 
-LOOK_EVERY_S = 0.001
-LOOK_LATER_S = 0.0002  # in addition for each client, because a device tells everything about all of them
+POLL_S = 0.001
+POLL_PER_CLIENT_S = 0.0002  # in addition for each client, because a device tells everything about all of them
 
 
 class Carriers:
@@ -31,22 +31,22 @@ class Carriers:
 
     def __init__(self) -> None:
         self.overlaps: list[tuple[str, str, str]] = []  # a client, and two gateways that carried it together
-        self._present: dict[str, Set[str]] = {}  # the clients that the last look at each gateway has found
+        self._current: dict[str, Set[str]] = {}  # the clients that the last look at each gateway has found
         # for two gateways: the clients that the second one had since the last look at the first one
         self._meanwhile: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
 
     def add(self, gateway: str, clients: Set[str]) -> None:
         """Add the next look."""
-        stayed = self._present.get(gateway, frozenset()) & clients
-        for other in [node for node in self._present if node != gateway]:
+        stayed = self._current.get(gateway, frozenset()) & clients
+        for other in [node for node in self._current if node != gateway]:
             both = stayed & self._meanwhile.pop((gateway, other), set())
             self.overlaps += [(client, gateway, other) for client in both]
             self._meanwhile[other, gateway] |= clients
-        self._present[gateway] = clients
+        self._current[gateway] = clients
 
     def of(self, client: str) -> set[str]:
         """Return the gateways that had this client at the last look."""
-        return {gateway for gateway, clients in self._present.items() if client in clients}
+        return {gateway for gateway, clients in self._current.items() if client in clients}
 
 
 def moves(gateways: Sequence[object]) -> int:
@@ -71,7 +71,7 @@ class Watch:
         self._site = site
         self._names = names
         self._needs_addresses = site.config.wireguard is not None and site.config.wireguard.mode == BALANCED
-        self._looks = 0
+        self._polls = 0
         self._start_s = time.monotonic()
         self._gates = {
             node_id: Gate.open(node_id, bpffs=f"/proc/{host.pid}/root/sys/fs/bpf", watch=True)
@@ -83,15 +83,15 @@ class Watch:
         self._work = self._thread.submit(self._run)
 
     def _run(self) -> None:
-        while not self._has_ended.wait(LOOK_EVERY_S + LOOK_LATER_S * len(self._names)):
+        while not self._has_ended.wait(POLL_S + POLL_PER_CLIENT_S * len(self._names)):
             for node_id in self._gates:
                 self.carriers.add(node_id, self._carried(node_id))
-            self._looks += 1
+            self._polls += 1
 
     @property
     def looks_per_s(self) -> float:
         """How often each gateway was looked at. What lasts much shorter can escape."""
-        return self._looks / (time.monotonic() - self._start_s)
+        return self._polls / (time.monotonic() - self._start_s)
 
     def _carried(self, node_id: str) -> set[str]:
         peers = self._peers(node_id) if self._is_open(node_id) else {}

@@ -17,7 +17,7 @@ LIVE = ("ATTACHED", "RECOVERING")
 STALE_SHARE = 0.12  # the share of operations that name a wrong version on purpose
 
 
-class Op(NamedTuple):
+class Invocation(NamedTuple):
     """What a worker asks for. `args` are the arguments as the history shows them."""
 
     f: str
@@ -25,7 +25,7 @@ class Op(NamedTuple):
     args: dict[str, Any]
 
 
-class Outcome(NamedTuple):
+class Completion(NamedTuple):
     """How an operation ended: `type` is ok, fail or info. The other fields are those of the history."""
 
     type: str
@@ -37,7 +37,7 @@ class Outcome(NamedTuple):
 class Caller(Protocol):
     """Sends the operations of one worker to any of the nodes."""
 
-    async def call(self, node: str, op: Op) -> Outcome: ...
+    async def call(self, node: str, op: Invocation) -> Completion: ...
 
     async def close(self) -> None: ...
 
@@ -105,7 +105,7 @@ class Workload:
     probes_every_s: float = 0.05  # how often each node is asked whether it owns a session; 0 means never
     packets_per_s: float = 0.0  # to each node for each session; above 0, the nodes run with a gateway
 
-    def next_op(self, rng: random.Random, node: str, nodes: Sequence[str], book: Book) -> Op:
+    def next_op(self, rng: random.Random, node: str, nodes: Sequence[str], book: Book) -> Invocation:
         """Choose what a worker at `node` asks for next."""
         mine = book.owned_by(node)
         key = rng.choice(mine if mine and rng.random() < self.at_home_share else book.keys)
@@ -133,15 +133,17 @@ def version_of(known: Mapping[str, Any], rng: random.Random) -> int:
     return max(1, version)
 
 
-def op_of(f: str, key: str, known: Mapping[str, Any], rng: random.Random, node: str, nodes: Sequence[str]) -> Op:
+def op_of(
+    f: str, key: str, known: Mapping[str, Any], rng: random.Random, node: str, nodes: Sequence[str]
+) -> Invocation:
     """Make an operation of kind `f` on a session, with arguments that make sense for it."""
     others = [other for other in nodes if other != node] or [node]
     args: dict[str, Any] = {"expected_version": version_of(known, rng)} if known else {}
     match f:
         case "create":
-            return Op(f, key, {"binding": fresh_binding(rng, node) if rng.random() < 0.7 else None})
+            return Invocation(f, key, {"binding": fresh_binding(rng, node) if rng.random() < 0.7 else None})
         case "get" | "get-local":
-            return Op(f, key, {})
+            return Invocation(f, key, {})
         case "reattach":
             args["binding"] = fresh_binding(rng, node)
         case "failover" | "resume":
@@ -152,4 +154,4 @@ def op_of(f: str, key: str, known: Mapping[str, Any], rng: random.Random, node: 
             args["to"] = rng.choice(others)
         case "terminate":
             args["operator"] = known.get("owner") != node
-    return Op(f, key, args)
+    return Invocation(f, key, args)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from jepsen_like.workloads.base import Op, Outcome
+from jepsen_like.workloads.base import Completion, Invocation
 from raftstore.client import Client, NoAnswer, RequestFailed, Unreachable
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.types import Binding, Session
@@ -24,7 +24,7 @@ class RaftstoreCaller:
         self._endpoint = endpoint
         self._clients: dict[str, Client] = {}
 
-    async def call(self, node: str, op: Op) -> Outcome:
+    async def call(self, node: str, op: Invocation) -> Completion:
         if node not in self._clients:
             self._clients[node] = Client(self._endpoint(node), timeout_s=CALL_TIMEOUT_S)
         client = self._clients[node]
@@ -33,30 +33,30 @@ class RaftstoreCaller:
                 session = await client.get(op.key, consistency=READS[op.f])
             else:
                 session = (await client.op(op.f, op.key, **arguments(op))).session
-            return Outcome("ok", shown(session))
+            return Completion("ok", shown(session))
         except Rejected as refusal:
             value = {"reason": str(refusal.reason), "session": shown(refusal.session)}
-            return Outcome("fail", value, str(refusal.reason))
+            return Completion("fail", value, str(refusal.reason))
         except Unavailable as refusal:
-            return Outcome("fail", {"reason": str(refusal.reason), "session": None}, str(refusal.reason))
+            return Completion("fail", {"reason": str(refusal.reason), "session": None}, str(refusal.reason))
         except OutcomeUnknown as unknown:
-            return Outcome("info", None, str(unknown.reason), {"op_id": str(unknown.op_id)})
+            return Completion("info", None, str(unknown.reason), {"op_id": str(unknown.op_id)})
         except Unreachable as problem:
-            return Outcome("fail", {"reason": "UNREACHABLE", "session": None}, problem.detail)
+            return Completion("fail", {"reason": "UNREACHABLE", "session": None}, problem.detail)
         except NoAnswer as problem:
             kind = "info" if problem.may_have_happened else "fail"
-            return Outcome(kind, {"reason": "NO_ANSWER", "session": None}, problem.detail)
+            return Completion(kind, {"reason": "NO_ANSWER", "session": None}, problem.detail)
         except InvalidArgument as problem:
-            return Outcome("fail", {"reason": "INVALID", "session": None}, str(problem))
+            return Completion("fail", {"reason": "INVALID", "session": None}, str(problem))
         except RequestFailed as problem:
-            return Outcome("info", {"reason": "FAILED", "session": None}, str(problem))
+            return Completion("info", {"reason": "FAILED", "session": None}, str(problem))
 
     async def close(self) -> None:
         for client in self._clients.values():
             await client.close()
 
 
-def arguments(op: Op) -> dict[str, Any]:
+def arguments(op: Invocation) -> dict[str, Any]:
     """Return the arguments of an operation as the API takes them."""
     given = dict(op.args)
     transport_id = given.pop("binding", None)

@@ -98,7 +98,7 @@ def test_ops_are_paired_by_process() -> None:
     assert (renew.type, renew.call, renew.ret) == ("ok", 1, 3)
     assert renew.session == {"state_version": 3}
     assert (detach.type, detach.ret, detach.completion, detach.op_ids) == ("info", None, None, ["n1:00:7"])
-    assert (create.type, create.ret, create.reason, create.told("deadline_ms")) == ("info", None, "DEADLINE_PASSED", 9)
+    assert (create.type, create.ret, create.reason, create.field("deadline_ms")) == ("info", None, "DEADLINE_PASSED", 9)
 
 
 @pytest.mark.parametrize(

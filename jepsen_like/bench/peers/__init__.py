@@ -5,8 +5,8 @@ from __future__ import annotations
 from jepsen_like.bench.peers.base import Peer
 from jepsen_like.bench.peers.etcd import Etcd
 from jepsen_like.bench.peers.raftstore import RaftstoreEmbedded, RaftstoreHttp, RaftstoreWorker
-from jepsen_like.bench.peers.redis import Redis
-from jepsen_like.bench.peers.stock import Stock
+from jepsen_like.bench.peers.redis import RedisPeer
+from jepsen_like.bench.peers.stock import StockPeer
 
 SAME_LOOP = "the same with the node on the callers' event loop instead of a thread of its own"
 SAVES = "the same, but a transition is the `save` of 100 bytes, which is one commit"
@@ -20,8 +20,8 @@ PEERS: dict[str, Peer] = {
         RaftstoreHttp(),
         Etcd("etcd-aetcd", "Raft; every sync on, no TLS; through its asyncio client aetcd", "etcd_aetcd"),
         Etcd("etcd-wire", "Raft; every sync on, no TLS; prebuilt gRPC messages; a transition is one Txn", "etcd_wire"),
-        Redis(),
-        Stock(),
+        RedisPeer(),
+        StockPeer(),
     )
 }
 USUAL = tuple(name for name in PEERS if name != "raftstore-same-loop")

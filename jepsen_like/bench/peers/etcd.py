@@ -46,8 +46,8 @@ class Etcd:
             return Presence(None, HOW_TO_GET)
         if self.target == "etcd_aetcd" and importlib.util.find_spec("aetcd") is None:
             return Presence(None, CLIENT_HOW_TO_GET)
-        told = subprocess.run([program, "--version"], capture_output=True, text=True, check=False).stdout
-        version = told.partition("\n")[0].rpartition(" ")[2]
+        output = subprocess.run([program, "--version"], capture_output=True, text=True, check=False).stdout
+        version = output.partition("\n")[0].rpartition(" ")[2]
         numbers = re.match(r"(\d+)\.(\d+)", version)
         if numbers is None or (int(numbers[1]), int(numbers[2])) < VERSION_MIN:
             return Presence(None, TOO_OLD.format(program=program, version=version or "of an unknown version"))
@@ -120,8 +120,8 @@ class EtcdCluster(BenchCluster):
             return None
 
     async def syncs(self) -> int | None:
-        told = await asyncio.gather(*(self._ask_http(node, "metrics") for node in self.servers.node_ids))
-        return None if None in told else sum(syncs_in(text or "") for text in told)
+        output = await asyncio.gather(*(self._ask_http(node, "metrics") for node in self.servers.node_ids))
+        return None if None in output else sum(syncs_in(text or "") for text in output)
 
 
 def syncs_in(metrics: str) -> int:

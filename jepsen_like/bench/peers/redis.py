@@ -27,7 +27,7 @@ MASTER = NODES[0]
 
 
 @dataclass(frozen=True)
-class Redis:
+class RedisPeer:
     """The callers of all nodes speak to the master.
 
     So the bytes on the wire hold their requests as well as the replication.
@@ -43,8 +43,8 @@ class Redis:
         program = shutil.which("redis-server")
         if program is None:
             return Presence(None, HOW_TO_GET)
-        told = subprocess.run([program, "--version"], capture_output=True, text=True, check=False).stdout
-        found = re.search(r"v=(\S+)", told)
+        output = subprocess.run([program, "--version"], capture_output=True, text=True, check=False).stdout
+        found = re.search(r"v=(\S+)", output)
         return Presence("unknown" if found is None else found.group(1))
 
     def supports(self, case: Case) -> bool:
@@ -92,7 +92,7 @@ async def _ready(port: int) -> None:
 
 
 async def _replicas_follow(port: int) -> bool:
-    _, connection = await asyncio.get_running_loop().create_connection(redis_wire.Connection, "127.0.0.1", port)
+    _, connection = await asyncio.get_running_loop().create_connection(redis_wire.RedisConnection, "127.0.0.1", port)
     with contextlib.closing(connection):
-        told = await connection.ask(redis_wire.command(b"INFO", b"replication"))
-    return isinstance(told, bytes) and told.count(b"state=online") == len(NODES) - 1
+        output = await connection.ask(redis_wire.command(b"INFO", b"replication"))
+    return isinstance(output, bytes) and output.count(b"state=online") == len(NODES) - 1

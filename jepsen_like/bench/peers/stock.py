@@ -15,7 +15,7 @@ from raftstore.testing.files import free_ports
 
 
 @dataclass(frozen=True)
-class Stock:
+class StockPeer:
     """This is always installed, because raftstore needs the library."""
 
     name: str = "pysyncobj"

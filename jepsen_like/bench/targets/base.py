@@ -44,7 +44,7 @@ class Target(Protocol):
 
 
 @runtime_checkable
-class DataPath(Protocol):
+class OwningTarget(Protocol):
     """A target whose node can also say from memory whether it owns a session."""
 
     def owns(self, session_id: str, version: Any) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from jepsen_like.bench.targets.base import Refused, state_of
-from jepsen_like.bench.targets.grpc_wire import Connection, request_headers
+from jepsen_like.bench.targets.grpc_wire import GrpcConnection, request_headers
 
 # Numbers of fields in etcd's rpc.proto and kv.proto
 COMPARE, SUCCESS = 1, 2  # TxnRequest
@@ -87,7 +87,7 @@ class Wire:
 
     async def open(self) -> None:
         loop = asyncio.get_running_loop()
-        _, self._connection = await loop.create_connection(Connection, "127.0.0.1", self._port)
+        _, self._connection = await loop.create_connection(GrpcConnection, "127.0.0.1", self._port)
 
     async def close(self) -> None:
         self._connection.close()
@@ -116,10 +116,10 @@ class Wire:
 
     async def leader(self) -> str | None:
         """Return this node's name if it leads, or None. It knows the other nodes by number only."""
-        told = dict(fields(await self._connection.call(self._status, b"")))
-        header = told.get(HEADER)
+        reply = dict(fields(await self._connection.call(self._status, b"")))
+        header = reply.get(HEADER)
         member = dict(fields(header)).get(MEMBER) if isinstance(header, bytes) else None
-        return str(self._node) if member is not None and member == told.get(LEADER) else None
+        return str(self._node) if member is not None and member == reply.get(LEADER) else None
 
     def counters(self) -> Mapping[str, int]:
         return {}

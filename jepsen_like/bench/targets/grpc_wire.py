@@ -54,7 +54,7 @@ def _text(value: str) -> bytes:
     return bytes([len(encoded)]) + encoded
 
 
-class Connection(asyncio.Protocol):
+class GrpcConnection(asyncio.Protocol):
     """One connection to a server, for many calls at once. When it ends, all calls fail."""
 
     def __init__(self) -> None:

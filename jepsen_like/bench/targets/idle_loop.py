@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from jepsen_like.bench.targets.raftstore_scale import Pulse
+from jepsen_like.bench.targets.raftstore_scale import LoopMonitor
 
 
 class IdleLoop:
     """Answers nothing but `watch` and `watched`."""
 
     def __init__(self) -> None:
-        self._pulse = Pulse()
+        self._monitor = LoopMonitor()
 
     async def open(self) -> None:
         pass
@@ -25,12 +25,12 @@ class IdleLoop:
 
     async def watch(self) -> dict[str, Any]:
         """Begin to watch how late the loop turns."""
-        self._pulse.begin()
+        self._monitor.begin()
         return {}
 
     async def watched(self) -> dict[str, Any]:
         """Return what was seen since then."""
-        return self._pulse.take()
+        return self._monitor.take()
 
 
 def target(_given: Mapping[str, Any]) -> IdleLoop:

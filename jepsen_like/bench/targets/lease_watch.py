@@ -18,7 +18,7 @@ from typing import Any
 from raftstore.store.node.node import Node
 from raftstore.system.clock import SystemClock
 
-LOOK_EVERY_S = 0.005
+POLL_S = 0.005
 HOLD_UP_MIN_NS = 30_000_000
 HOLD_UPS_KEPT = 2_000  # of each cause, the longest
 CLOSE_CALLS_KEPT = 20  # the closest
@@ -80,7 +80,7 @@ class LeaseWatch:
             looked_ns = now_ns
             self._probe_loop(now_ns)
             self._probe_disk()
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_S)
 
     def _collected(self, phase: str, info: Mapping[str, int]) -> None:
         if phase == "start":

@@ -35,7 +35,7 @@ START_WAIT_MS = 120_000
 T = TypeVar("T")
 
 
-class Pulse:
+class LoopMonitor:
     """Measures how late the node's event loop turns, with and without a snapshot being written.
 
     Only that loop may use it, but other threads may read its fields.
@@ -99,9 +99,9 @@ class Pulse:
 
 
 class WatchedWorker(StorageWorker):
-    """The storage worker of the product, which also tells a `Pulse` when snapshots begin and end."""
+    """The storage worker of the product, which also tells a `LoopMonitor` when snapshots begin and end."""
 
-    pulse: Pulse
+    monitor: LoopMonitor
 
     async def on_its_loop(self, task: Callable[[], T]) -> T:
         """Run `task` on the node's event loop, and return its result."""
@@ -112,30 +112,30 @@ class WatchedWorker(StorageWorker):
     def write_snapshot(
         self, index: int, term: int, chunks: Iterable[bytes], done: Callable[[SnapshotInfo | Exception], None]
     ) -> None:
-        ended = self.pulse.snapshot_begins()
+        ended = self.monitor.snapshot_begins()
 
-        def told(info: SnapshotInfo | Exception) -> None:
+        def finished(info: SnapshotInfo | Exception) -> None:
             ended(isinstance(info, SnapshotInfo))
             done(info)
 
-        super().write_snapshot(index, term, chunks, told)
+        super().write_snapshot(index, term, chunks, finished)
 
 
-class Scale(Embedded):
+class ScaleTarget(Embedded):
     """The requests of the trial. Each method with plain arguments and a JSON answer is one."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
-        self._pulse = Pulse()
+        self._monitor = LoopMonitor()
         self._name = str(given["node"])
         self._worker: WatchedWorker | None = None
         environment = Environment(storage_worker=self._watched_worker)
         self._node = LocalNode(ClusterConfig.load(given["config"]), self._name, environment=environment)
         self._versions = array("I")
-        self._told: Counter[str] = Counter()
+        self._refusals: Counter[str] = Counter()
 
     def _watched_worker(self, *args: Any, **kwargs: Any) -> WatchedWorker:
         made = self._worker = WatchedWorker(*args, **kwargs)
-        made.pulse = self._pulse
+        made.monitor = self._monitor
         return made
 
     async def open(self) -> None:
@@ -153,7 +153,7 @@ class Scale(Embedded):
         found = {name: status[name] for name in ("ready", "leader", "role", "sessions_total")}
         found["connected"] = sum(row["connected"] for row in status["peers"])
         found["audit_backlog"] = status["counters"]["audit_backlog"]
-        found["snapshots_watched"] = len(self._pulse.snapshot_ns)
+        found["snapshots_watched"] = len(self._monitor.snapshot_ns)
         return {**found, "owned": {row["node"]: row["sessions"] for row in status["nodes"]}}
 
     async def room(self, sessions: int) -> dict[str, Any]:
@@ -164,13 +164,13 @@ class Scale(Embedded):
     async def watch(self) -> dict[str, Any]:
         """Begin to watch how late the node's loop turns."""
         assert self._worker is not None
-        await self._worker.on_its_loop(self._pulse.begin)
+        await self._worker.on_its_loop(self._monitor.begin)
         return {}
 
     async def watched(self) -> dict[str, Any]:
         """Return what was seen since then."""
         assert self._worker is not None
-        return await self._worker.on_its_loop(self._pulse.take)
+        return await self._worker.on_its_loop(self._monitor.take)
 
     async def drain(self) -> dict[str, Any]:
         """Drain the node, and return how long that took."""
@@ -185,7 +185,7 @@ class Scale(Embedded):
         """
         begun_ns = time.perf_counter_ns()
         numbers = iter(range(first, last))
-        self._told = Counter()
+        self._refusals = Counter()
 
         async def caller() -> None:
             for number in numbers:
@@ -195,17 +195,17 @@ class Scale(Embedded):
                     pass
 
         await asyncio.gather(*(caller() for _ in range(callers)))
-        return {"seconds": (time.perf_counter_ns() - begun_ns) / 1e9, "told": dict(self._told)}
+        return {"seconds": (time.perf_counter_ns() - begun_ns) / 1e9, "told": dict(self._refusals)}
 
     async def _make(self, number: int, ttl_ms: int) -> bool:
         try:
             await self._node.create(self.id_of(number), binding=BINDING, ttl_ms=ttl_ms)
         except (Unavailable, OutcomeUnknown) as problem:
-            self._told[str(problem.reason)] += 1
+            self._refusals[str(problem.reason)] += 1
             await asyncio.sleep(RETRY_S)
             return False
         except Rejected as refusal:  # An earlier try, whose outcome was unknown, has created the session.
-            self._told[str(refusal.reason)] += 1
+            self._refusals[str(refusal.reason)] += 1
             return refusal.session is not None
         return True
 
@@ -215,10 +215,10 @@ class Scale(Embedded):
         Each caller has its own part of them. With `one_each` it has only one session, and these lie evenly among the
         others.
         """
-        self._told = Counter()
+        self._refusals = Counter()
         latencies: dict[str, list[int]] = {"quiet": [], "snapshot": []}
         clock = time.perf_counter_ns
-        pulse = self._pulse
+        monitor = self._monitor
         begun_ns = clock()
         end_ns = begun_ns + int(seconds * 1e9)
 
@@ -228,9 +228,9 @@ class Scale(Embedded):
         async def caller(start: int) -> None:
             number = start
             while (began_ns := clock()) < end_ns:
-                was = pulse.is_writing
+                was = monitor.is_writing
                 if await self._again(number):
-                    latencies["snapshot" if was or pulse.is_writing else "quiet"].append(clock() - began_ns)
+                    latencies["snapshot" if was or monitor.is_writing else "quiet"].append(clock() - began_ns)
                 if not one_each:
                     number += callers
                     if number >= last:
@@ -240,7 +240,7 @@ class Scale(Embedded):
         return {
             "ops": sum(map(len, latencies.values())),
             "seconds": (clock() - begun_ns) / 1e9,
-            "told": dict(self._told),
+            "told": dict(self._refusals),
             "latency": {name: HdrHistogram(found).as_json() for name, found in latencies.items()},
         }
 
@@ -250,17 +250,17 @@ class Scale(Embedded):
         try:
             found = await self._node.reattach(session_id, expected_version=version, binding=BINDING)
         except Rejected as refusal:
-            self._told[str(refusal.reason)] += 1
+            self._refusals[str(refusal.reason)] += 1
             if refusal.session is not None:
                 self._versions[number] = refusal.session.state_version
             return False
         except (Unavailable, OutcomeUnknown) as problem:
-            self._told[str(problem.reason)] += 1
+            self._refusals[str(problem.reason)] += 1
             await asyncio.sleep(RETRY_S)
             return False
         self._versions[number] = found.state_version
         return True
 
 
-def target(given: Mapping[str, Any]) -> Scale:
-    return Scale(given)
+def target(given: Mapping[str, Any]) -> ScaleTarget:
+    return ScaleTarget(given)

@@ -22,7 +22,7 @@ from raftstore.system.clock import SystemClock
 from raftstore.types import Session
 
 COMMITS_KEPT = 8_192  # For so many of the newest commits it is known when each began and ended.
-ANEW_S = 0.002  # the pause after a session could not be created
+CREATE_RETRY_S = 0.002  # the pause after a session could not be created
 AGAIN_S = 0.002  # the pause after a failover was refused
 QUEUES = ("pending_ops", "audit_backlog", "storage_backlog_bytes")
 
@@ -95,7 +95,7 @@ class TirelessCallers:
         while True:
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 return await self._node.create(uuid.uuid4().hex, binding=BINDING)
-            await asyncio.sleep(ANEW_S)
+            await asyncio.sleep(CREATE_RETRY_S)
 
     async def _caller(self, session: Session, delay_s: float) -> None:
         clock = self._now_ns
@@ -209,19 +209,19 @@ class Trials(Embedded):
 
     async def take_over(self, session_id: str, version: int, owner: str) -> dict[str, Any]:
         """Try until the failover is accepted. Returns when that was, and from when on the rules allowed it."""
-        told: Counter[str] = Counter()
+        refusals: Counter[str] = Counter()
         while True:
             try:
                 await self._node.failover(session_id, expected_version=version, binding=BINDING)
                 break
             except (Rejected, Unavailable) as refusal:
-                told[str(refusal.reason)] += 1
+                refusals[str(refusal.reason)] += 1
             except OutcomeUnknown as problem:
-                told[str(problem.reason)] += 1
+                refusals[str(problem.reason)] += 1
                 if self._node.owned_epoch(session_id) is not None:
                     break
             await asyncio.sleep(AGAIN_S)
-        return {"accepted_ns": self._now_ns(), "allowed_ns": self._lapse_ns(owner), "refused": dict(told)}
+        return {"accepted_ns": self._now_ns(), "allowed_ns": self._lapse_ns(owner), "refused": dict(refusals)}
 
     def _lapse_ns(self, owner: str) -> int:
         """Return when the committed lease of `owner` ends, by this node's estimate of cluster time.

@@ -53,7 +53,7 @@ def take_reply(data: bytes | bytearray, at: int) -> tuple[Reply | RedisFailed, i
     return bytes(data[end + 2 : end + 2 + size]), end + 2 + size + 2
 
 
-class Connection(asyncio.Protocol):
+class RedisConnection(asyncio.Protocol):
     """Replies come in the order of requests. Those of `guarded` requests are held until the WAIT after them."""
 
     def __init__(self) -> None:
@@ -140,8 +140,8 @@ class Redis:
 
     async def open(self) -> None:
         loop = asyncio.get_running_loop()
-        _, self._master = await loop.create_connection(Connection, "127.0.0.1", self._master_port)
-        _, self._own = await loop.create_connection(Connection, "127.0.0.1", self._own_port)
+        _, self._master = await loop.create_connection(RedisConnection, "127.0.0.1", self._master_port)
+        _, self._own = await loop.create_connection(RedisConnection, "127.0.0.1", self._own_port)
         digest = await self._master.ask(command(b"SCRIPT", b"LOAD", SCRIPT))
         assert isinstance(digest, bytes)
         self._digest = digest

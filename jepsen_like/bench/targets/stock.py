@@ -23,7 +23,7 @@ class StockFailed(Exception):  # noqa: N818 - says what happened
     """The library gave up on a command."""
 
 
-class Sessions(SyncObj):  # type: ignore[misc]  # the library ships no types
+class ReplicatedSessions(SyncObj):  # type: ignore[misc]  # the library ships no types
     """Versions and states by session id."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
@@ -65,7 +65,7 @@ class Stock:
         self._is_woken = False
 
     async def open(self) -> None:
-        self._objects = Sessions(self._given)
+        self._objects = ReplicatedSessions(self._given)
         while not self._objects.isReady() or await self.leader() is None:  # noqa: ASYNC110 - it has no such event
             await asyncio.sleep(POLL_S)
 

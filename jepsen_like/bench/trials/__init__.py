@@ -9,7 +9,7 @@ from typing import Any
 from jepsen_like.bench.trials.base import Trial
 from jepsen_like.bench.trials.bulk import Drain, Restart
 from jepsen_like.bench.trials.fleet import Fleet
-from jepsen_like.bench.trials.gateways import Gateways
+from jepsen_like.bench.trials.gateways import GatewaysTrial
 from jepsen_like.bench.trials.idle import Idle
 from jepsen_like.bench.trials.minority import Minority
 from jepsen_like.bench.trials.outage import Outage
@@ -29,7 +29,7 @@ TRIALS: dict[str, Trial] = {
         Scale(),
         Drain(),
         Restart(),
-        Gateways(),
+        GatewaysTrial(),
     )
 }
 QUICK: dict[str, Mapping[str, Any]] = {

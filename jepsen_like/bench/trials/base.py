@@ -14,7 +14,7 @@ from jepsen_like.bench.run import Say
 
 
 @dataclass(frozen=True)
-class Finding:
+class Figure:
     """One figure of a trial. If `measured` is None, `note` says why nothing was measured."""
 
     target: str  # its key in `SUBJECTS` of bench/findings.py
@@ -38,7 +38,7 @@ class TrialResult:
     """What a trial found, in plain JSON types."""
 
     figures: dict[str, Any]
-    findings: list[Finding]
+    findings: list[Figure]
 
 
 class Trial(Protocol):

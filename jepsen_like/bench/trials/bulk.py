@@ -15,7 +15,7 @@ from jepsen_like.bench import processes
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import NODES
 from jepsen_like.bench.run import Say
-from jepsen_like.bench.trials.base import Finding, TrialResult
+from jepsen_like.bench.trials.base import Figure, TrialResult
 from jepsen_like.bench.trials.cluster import TrialCluster, three_nodes
 from jepsen_like.bench.trials.scale import AUDIT_BACKLOG_MAX, FILL_PART, NO_SWEEPS, PHASE_S
 from jepsen_like.bench.trials.turns import in_turns, labelled
@@ -55,9 +55,9 @@ class Drain:
             raise BenchFailed(f"the drain moved only {drained['moved']:,} of {self.sessions:,} sessions")
         return {"seconds": drained["seconds"], "cpu_us_per_session": cpu_seconds * 1e6 / self.sessions}
 
-    def _finding(self, row: Mapping[str, Any]) -> Finding:
+    def _finding(self, row: Mapping[str, Any]) -> Figure:
         what = labelled(f"drain of {self.sessions:,} sessions, CPU time of all nodes for each", row)
-        return Finding(self.target, what, row["cpu_us_per_session"], "us", note=f"took {row['seconds']:.1f} s")
+        return Figure(self.target, what, row["cpu_us_per_session"], "us", note=f"took {row['seconds']:.1f} s")
 
 
 @dataclass(frozen=True)
@@ -94,9 +94,9 @@ class Restart:
             raise BenchFailed(f"after its restart {follower} knows only {known:,} of {self.sessions:,} sessions")
         return {"seconds": seconds, "cpu_seconds": cpu_seconds}
 
-    def _finding(self, row: Mapping[str, Any]) -> Finding:
+    def _finding(self, row: Mapping[str, Any]) -> Figure:
         what = labelled(f"restart with {self.sessions:,} sessions, from the kill until the node serves", row)
-        return Finding(self.target, what, row["seconds"], "s", note=f"its CPU time was {row['cpu_seconds']:.1f} s")
+        return Figure(self.target, what, row["seconds"], "s", note=f"its CPU time was {row['cpu_seconds']:.1f} s")
 
 
 async def _fill(cluster: TrialCluster, node: str, sessions: int) -> None:

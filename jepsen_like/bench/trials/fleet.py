@@ -11,7 +11,7 @@ from typing import Any
 from jepsen_like.bench import processes
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.run import Say
-from jepsen_like.bench.trials.base import Finding, TrialResult
+from jepsen_like.bench.trials.base import Figure, TrialResult
 from jepsen_like.bench.trials.cluster import nap
 from jepsen_like.bench.trials.turns import in_turns, labelled
 from jepsen_like.cluster.installation import Installation
@@ -62,9 +62,9 @@ class Fleet:
         learners = [percent[node] for node, role in roles.items() if role == LEARNER]
         return {"leader_percent": percent[leader], "learner_percent": statistics.median(learners), "percent": percent}
 
-    def _findings(self, row: Mapping[str, Any]) -> list[Finding]:
+    def _findings(self, row: Mapping[str, Any]) -> list[Figure]:
         names = {"leader_percent": "the leader", "learner_percent": "the median learner"}
         return [
-            Finding(self.target, labelled(f"{self.nodes} idle nodes, share of a core: {who}", row), row[key], "%")
+            Figure(self.target, labelled(f"{self.nodes} idle nodes, share of a core: {who}", row), row[key], "%")
             for key, who in names.items()
         ]

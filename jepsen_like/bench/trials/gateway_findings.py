@@ -10,7 +10,7 @@ from typing import Any
 
 from rich.table import Table
 
-from jepsen_like.bench.trials.base import Finding
+from jepsen_like.bench.trials.base import Figure
 
 TARGET = "8"
 FEW = 250
@@ -56,20 +56,20 @@ _LINES = {
 }
 
 
-def findings(rows: Sequence[Row], probes: Row | None = None) -> list[Finding]:
+def findings(rows: Sequence[Row], probes: Row | None = None) -> list[Figure]:
     """Return a finding for each target whose figures were measured."""
-    found: list[Finding] = []
+    found: list[Figure] = []
     ours = [row for row in rows if "installation" not in row]
     for mode in dict.fromkeys(row["mode"] for row in ours):
         found += _of_mode(mode, {row["clients"]: row for row in ours if row["mode"] == mode})
     if probes is not None:
         what = f"{probes['mode']}: share of a core for probes"
-        found.append(Finding(TARGET, what, probes["cost_percent"], "%", PROBES_PERCENT_MAX))
-    none = Finding(TARGET, "gateways with many clients", None, "", 0.0, note=f"needs --clients {FEW},{SOME},{MANY}")
+        found.append(Figure(TARGET, what, probes["cost_percent"], "%", PROBES_PERCENT_MAX))
+    none = Figure(TARGET, "gateways with many clients", None, "", 0.0, note=f"needs --clients {FEW},{SOME},{MANY}")
     return found or [none]
 
 
-def _of_mode(mode: str, rows: Mapping[int, Row]) -> Iterator[Finding]:
+def _of_mode(mode: str, rows: Mapping[int, Row]) -> Iterator[Figure]:
     def figure(count: int, name: str) -> float | None:
         return rows.get(count, {}).get(name)
 
@@ -98,7 +98,7 @@ def _of_mode(mode: str, rows: Mapping[int, Row]) -> Iterator[Finding]:
     ]
     for count, what, measured, unit, bound in targets:
         if measured is not None:
-            yield Finding(TARGET, f"{mode}, {count:,} clients: {what}", measured, unit, bound)
+            yield Figure(TARGET, f"{mode}, {count:,} clients: {what}", measured, unit, bound)
 
 
 def tables(figures: Mapping[str, Any]) -> list[Table]:

@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 CLIENTS_MAX = 30_000  # Their range has room for a few more.
 ENDPOINTS_AT_ONCE = 16
-PATIENCE_S = 600.0  # for a command, and for all clients to arrive in devices
+TIMEOUT_S = 600.0  # for a command, and for all clients to arrive in devices
 COUNT_EVERY_S = 0.02
 DUMP_PAUSE_S = 1.0
 
@@ -128,7 +128,7 @@ class GatewaySite(LabSite):
         unseen = set(self._keys)
         most_routes = 0
         grown_s = dump_at_s = time.monotonic()
-        end_s = grown_s + PATIENCE_S
+        end_s = grown_s + TIMEOUT_S
         while (now_s := time.monotonic()) < end_s:
             if ended := [node_id for node_id in node_ids if not self.processes[node_id].is_running]:
                 raise self._ended(ended[0])
@@ -142,7 +142,7 @@ class GatewaySite(LabSite):
                     return grown_s
                 dump_at_s = time.monotonic() + DUMP_PAUSE_S
             await asyncio.sleep(COUNT_EVERY_S)
-        raise BenchFailed(f"not all {len(self._keys):,} clients were in devices after {PATIENCE_S:g} s")
+        raise BenchFailed(f"not all {len(self._keys):,} clients were in devices after {TIMEOUT_S:g} s")
 
     def peers(self, node_id: str) -> list[str]:
         """Return the keys of all clients in the device of a gateway."""
@@ -156,8 +156,8 @@ class GatewaySite(LabSite):
 
     def _routes(self, node_id: str) -> int:
         """Return how many IPv4 routes the gateway's host has, without those to its own addresses."""
-        told = Path(f"/proc/{self.hosts[node_id].pid}/net/fib_triestat").read_text()
-        return sum(int(count) for count in re.findall(r"^(?:Main|Id \d+):.*?Prefixes: +(\d+)", told, re.S | re.M))
+        statistics = Path(f"/proc/{self.hosts[node_id].pid}/net/fib_triestat").read_text()
+        return sum(int(count) for count in re.findall(r"^(?:Main|Id \d+):.*?Prefixes: +(\d+)", statistics, re.S | re.M))
 
 
 async def _output_of(command: list[str], name: str) -> bytes:
@@ -172,9 +172,9 @@ async def _output_of(command: list[str], name: str) -> bytes:
         start_new_session=True,
     )
     try:
-        output, errors = await asyncio.wait_for(process.communicate(), PATIENCE_S)
+        output, errors = await asyncio.wait_for(process.communicate(), TIMEOUT_S)
     except TimeoutError:
-        raise BenchFailed(f"`{name}` did not end within {PATIENCE_S:g} s") from None
+        raise BenchFailed(f"`{name}` did not end within {TIMEOUT_S:g} s") from None
     finally:
         if process.returncode is None:
             process.kill()

@@ -20,7 +20,7 @@ from jepsen_like.tunnel.user import plug
 
 ACTIVE_EVERY = 20
 ACTIVE_MAX = 500  # Each is a neighbour of the inside host, and all namespaces share one table of 1,024.
-PATIENCE_S = 180.0
+TIMEOUT_S = 180.0
 ASK_EVERY_S = 0.1
 
 
@@ -70,16 +70,16 @@ async def _are_warm(site: GatewaySite, node_ids: Collection[str], count: int) ->
 
 def _switch_off(site: GatewaySite, node_id: str) -> None:
     site.kill(node_id)
-    for card in site.net.cards:
-        plug(site.net, site.hosts[node_id], card, "down")
+    for interface in site.net.cards:
+        plug(site.net, site.hosts[node_id], interface, "down")
     site.tunnels[node_id].remove()
 
 
 async def _tally_when(crowd: AnsweringCrowd, holds: Callable[[Tally], bool], what: str) -> Tally:
-    end_s = time.monotonic() + PATIENCE_S
+    end_s = time.monotonic() + TIMEOUT_S
     while not holds(tally := await asyncio.to_thread(crowd.tally)):
         if time.monotonic() > end_s:
-            raise BenchFailed(f"this did not happen within {PATIENCE_S:g} seconds: {what}; the clients have {tally}")
+            raise BenchFailed(f"this did not happen within {TIMEOUT_S:g} seconds: {what}; the clients have {tally}")
         await asyncio.sleep(ASK_EVERY_S)
     return tally
 

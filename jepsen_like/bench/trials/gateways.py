@@ -20,7 +20,7 @@ from typing import Any
 from jepsen_like.bench import processes
 from jepsen_like.bench.run import Say
 from jepsen_like.bench.trials import gateway_findings
-from jepsen_like.bench.trials.base import Finding, TrialResult
+from jepsen_like.bench.trials.base import Figure, TrialResult
 from jepsen_like.bench.trials.gate_cost import gate_cost
 from jepsen_like.bench.trials.gateway_probes import probe_cost
 from jepsen_like.bench.trials.gateway_site import CLIENTS_MAX, GatewaySite, until
@@ -42,7 +42,7 @@ CHANGE_PAIRS = 10  # So many times a client is put into the table and taken out 
 
 
 @dataclass(frozen=True)
-class Gateways:
+class GatewaysTrial:
     """The sizes of the trial.
 
     After the import the gateways get `settle_seconds` to become quiet, and are then watched for `seconds`. The
@@ -77,7 +77,7 @@ class Gateways:
 
     async def run(self, directory: Path, say: Say) -> TrialResult:
         if why := why_no_tunnel() or why_no_namespaces():
-            return TrialResult({}, [Finding(self.target, f"{self.name}: {self.about}", None, "", 0.0, note=why)])
+            return TrialResult({}, [Figure(self.target, f"{self.name}: {self.about}", None, "", 0.0, note=why)])
         turns = itertools.product(self.modes, self._counts, (None, *self.beside))
         rows = [await self._measure(mode, count, installation, say) for mode, count, installation in turns]
         figures: dict[str, Any] = {"wireguard": implementation(), "timing": dict(self.timing or {}), "rows": rows}

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from jepsen_like.bench import processes
 from jepsen_like.bench.run import Say
-from jepsen_like.bench.trials.base import Finding, TrialResult
+from jepsen_like.bench.trials.base import Figure, TrialResult
 from jepsen_like.bench.trials.cluster import TrialCluster, nap, three_nodes
 
 CORE_PERCENT_MAX = 1.0
@@ -83,12 +83,12 @@ def finding(
     wakes: Mapping[str, float | None],
     written: Mapping[str, float | None],
     leader: str,
-) -> Finding:
+) -> Figure:
     """Return the finding for the busiest node."""
     known = {node: value for node, value in percent.items() if value is not None}
     what = "idle node, share of a core, the busiest of three"
     if len(known) < len(percent):
-        return Finding("7", what, None, "%", CORE_PERCENT_MAX, note="this machine does not tell CPU times")
-    told = ", ".join(f"{node}{' (leader)' if node == leader else ''} {value:.2f}" for node, value in known.items())
-    note = f"{told}; {_listed(wakes)} wakes of threads/s; {_listed(written)} bytes written/s"
-    return Finding("7", what, max(known.values()), "%", CORE_PERCENT_MAX, note=note)
+        return Figure("7", what, None, "%", CORE_PERCENT_MAX, note="this machine does not tell CPU times")
+    per_node = ", ".join(f"{node}{' (leader)' if node == leader else ''} {value:.2f}" for node, value in known.items())
+    note = f"{per_node}; {_listed(wakes)} wakes of threads/s; {_listed(written)} bytes written/s"
+    return Figure("7", what, max(known.values()), "%", CORE_PERCENT_MAX, note=note)

@@ -18,7 +18,7 @@ from typing import Any
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.histogram import HdrHistogram
 from jepsen_like.bench.run import Say
-from jepsen_like.bench.trials.base import Finding, TrialResult
+from jepsen_like.bench.trials.base import Figure, TrialResult
 from jepsen_like.bench.trials.cluster import TrialCluster, nap, three_nodes
 
 REFUSED_MS_MAX = 5.0
@@ -81,7 +81,7 @@ class Minority:
         await cluster.ask_all("end", calling)
         return refusals(found)
 
-    def _findings(self, figures: Mapping[str, Mapping[str, Any]]) -> list[Finding]:
+    def _findings(self, figures: Mapping[str, Mapping[str, Any]]) -> list[Figure]:
         found = []
         for load, what in WHAT.items():
             rows = [figures[f"{load}/{role}"] for role in self.roles]
@@ -89,7 +89,7 @@ class Minority:
             rate = ", ".join(f"{row['per_second']:,.0f}" for row in rows)
             note = f"p50 {worst['p50_ms']:.2f}, worst {worst['max_ms']:.1f} ms; {rate} refusals/s"
             text = f"reattach refused in a known minority, p99, {self.callers} {what}"
-            found.append(Finding("5", text, worst["p99_ms"], "ms", REFUSED_MS_MAX, note=note))
+            found.append(Figure("5", text, worst["p99_ms"], "ms", REFUSED_MS_MAX, note=note))
         return found
 
 
@@ -99,7 +99,7 @@ async def _knows(cluster: TrialCluster, node: str) -> bool:
 
 def refusals(taken: Mapping[str, Any]) -> dict[str, Any]:
     """Return figures about what callers were told. Raises BenchFailed if that was anything but a refusal."""
-    others = {told: count for told, count in taken["outcomes"].items() if told not in REFUSALS}
+    others = {outcome: count for outcome, count in taken["outcomes"].items() if outcome not in REFUSALS}
     latency = HdrHistogram.from_json(taken["refused"])
     p50 = latency.quantile_ns(0.5)
     p99 = latency.quantile_ns(0.99)

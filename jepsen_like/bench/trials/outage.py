@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from jepsen_like.bench.run import Say
-from jepsen_like.bench.trials.base import Finding, TrialResult
+from jepsen_like.bench.trials.base import Figure, TrialResult
 from jepsen_like.bench.trials.cluster import TrialCluster, three_nodes
 from jepsen_like.bench.trials.numbers import spread
 
@@ -70,8 +70,8 @@ async def _repeat(
     outages = []
     for number in range(kills):
         outages.append(await work(cluster, number))
-        told = ", ".join(f"{name} {value:.0f}" for name, value in outages[-1].items() if isinstance(value, float))
-        say(f"outage: {kind} {number + 1} of {kills}: {told}")
+        summary = ", ".join(f"{name} {value:.0f}" for name, value in outages[-1].items() if isinstance(value, float))
+        say(f"outage: {kind} {number + 1} of {kills}: {summary}")
     return outages
 
 
@@ -141,7 +141,7 @@ def takeover(moment_ns: int, answers: Sequence[dict[str, Any]]) -> dict[str, Any
     }
 
 
-def findings(figures: dict[str, Outages]) -> list[Finding]:
+def findings(figures: dict[str, Outages]) -> list[Figure]:
     """Return the p99 of each kind that was tried. With fewer than a hundred outages that is the worst one."""
     kinds = {
         "killed": ("leader killed, first commit after", "first_ms", FIRST_COMMIT_MS_MAX),
@@ -151,9 +151,9 @@ def findings(figures: dict[str, Outages]) -> list[Finding]:
     found = []
     for kind, (what, name, bound) in kinds.items():
         if kind not in figures:
-            found.append(Finding("4", what, None, "ms", bound, note="not asked for"))
+            found.append(Figure("4", what, None, "ms", bound, note="not asked for"))
             continue
         values = spread([outage[name] for outage in figures[kind]])
         note = f"p50 {values['p50']:,.0f}, worst {values['worst']:,.0f} ms"
-        found.append(Finding("4", f"{what}, p99 of {len(figures[kind])}", values["p99"], "ms", bound, note=note))
+        found.append(Figure("4", f"{what}, p99 of {len(figures[kind])}", values["p99"], "ms", bound, note=note))
     return found

@@ -11,7 +11,7 @@ from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import CALLERS, NODES
 from jepsen_like.bench.peers.raftstore import RaftstoreWorker
 from jepsen_like.bench.run import CREATES_PER_SECOND_MIN, Say
-from jepsen_like.bench.trials.base import Finding, TrialResult
+from jepsen_like.bench.trials.base import Figure, TrialResult
 from jepsen_like.bench.trials.cluster import nap
 
 
@@ -41,5 +41,5 @@ class RestingWorker:
             raise BenchFailed(f"only {live:,} of {self.handles:,} handles stayed live")
         what = f"worker at rest with {self.handles:,} sessions, share of a core"
         note = f"a worker without sessions {percent[NODES[1] + CALLERS]:.2f} %; the node {percent[node]:.2f} %"
-        finding = Finding(self.target, what, percent[node + CALLERS], "%", note=note)
+        finding = Figure(self.target, what, percent[node + CALLERS], "%", note=note)
         return TrialResult({"handles": self.handles, "core_percent": percent}, [finding])

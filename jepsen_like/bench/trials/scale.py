@@ -73,10 +73,10 @@ class Scale:
         figures: dict[str, Any] = {"sessions": self.sessions, "moved": self.moved}
         every = self.snapshot_every_entries
         async with idle_loop(directory) as idle, nodes(directory / "many", every) as cluster:
-            run = Run(self, cluster, directory / "many", idle, say)
+            run = ScaleRun(self, cluster, directory / "many", idle, say)
             async with nodes(directory / "few", every) as few:
                 figures |= await run.filled()
-                figures["throughput"] = await run.compared(Run(self, few, directory / "few", idle, say))
+                figures["throughput"] = await run.compared(ScaleRun(self, few, directory / "few", idle, say))
             figures["memory"] = await run.memory()
             figures["snapshot_full"] = await run.snapshots(self.callers)
             figures["snapshot_light"] = await run.snapshots(LIGHT_CALLERS)
@@ -106,7 +106,7 @@ async def idle_loop(directory: Path) -> AsyncIterator[CallerProcesses]:
         yield idle
 
 
-class Run:
+class ScaleRun:
     """The measurements on one cluster. `shares` says how many living sessions each node has created."""
 
     def __init__(self, scale: Scale, cluster: TrialCluster, directory: Path, idle: CallerProcesses, say: Say) -> None:
@@ -177,7 +177,7 @@ class Run:
         per_session = {node: (now[node] - self._resident_before[node]) / max(1, grown) for node in now}
         return {"resident_bytes": now, "before": self._resident_before, "per_session": per_session}
 
-    async def compared(self, few: Run) -> dict[str, Any]:
+    async def compared(self, few: ScaleRun) -> dict[str, Any]:
         """Put the same load on a cluster with few sessions and on this one, in turn. Each caller has one session.
 
         Then callers go through all sessions of this cluster. That is another load, because each session is used only
@@ -313,17 +313,17 @@ class Run:
 
 def summed(answers: list[dict[str, Any]]) -> dict[str, Any]:
     """Return the measurements of several nodes as one."""
-    told: dict[str, int] = {}
+    refusals: dict[str, int] = {}
     for answer in answers:
         for name, count in answer["told"].items():
-            told[name] = told.get(name, 0) + count
+            refusals[name] = refusals.get(name, 0) + count
     latency = {
         name: merged(HdrHistogram.from_json(answer["latency"][name]) for answer in answers).as_json()
         for name in ("quiet", "snapshot")
     }
     return {
         "per_second": sum(answer["ops"] / answer["seconds"] for answer in answers),
-        "told": told,
+        "told": refusals,
         "latency": latency,
     }
 

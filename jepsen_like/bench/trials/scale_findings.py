@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from jepsen_like.bench.histogram import HdrHistogram, merged
-from jepsen_like.bench.trials.base import Finding
+from jepsen_like.bench.trials.base import Figure
 
 TARGET = "6"
 SESSION_BYTES_MAX = 600.0
@@ -19,7 +19,7 @@ DRAIN_S_MAX = 30.0
 Figures = Mapping[str, Any]
 
 
-def findings(figures: Figures) -> list[Finding]:
+def findings(figures: Figures) -> list[Figure]:
     """Return one finding for each bound, with what a reader must know beside it."""
     return [
         _memory(figures),
@@ -32,18 +32,18 @@ def findings(figures: Figures) -> list[Finding]:
     ]
 
 
-def _at_most(what: str, measured: float | None, unit: str, bound: float, note: str) -> Finding:
-    return Finding(TARGET, what, measured, unit, bound, note=note)
+def _at_most(what: str, measured: float | None, unit: str, bound: float, note: str) -> Figure:
+    return Figure(TARGET, what, measured, unit, bound, note=note)
 
 
-def _memory(figures: Figures) -> Finding:
+def _memory(figures: Figures) -> Figure:
     each = figures["memory"]["per_session"]
-    told = ", ".join(f"{node} {value:,.0f}" for node, value in each.items())
+    per_node = ", ".join(f"{node} {value:,.0f}" for node, value in each.items())
     what = f"resident memory per session and node at {figures['sessions']:,}"
-    return _at_most(what, max(each.values(), default=None), "bytes", SESSION_BYTES_MAX, told or "not told here")
+    return _at_most(what, max(each.values(), default=None), "bytes", SESSION_BYTES_MAX, per_node or "not told here")
 
 
-def _throughput(figures: Figures) -> Finding:
+def _throughput(figures: Figures) -> Figure:
     found = figures["throughput"]
     rates = " ".join(f"{few:,.0f} {many:,.0f}" for few, many in zip(found["few"], found["many"], strict=True))
     writing = " ".join(f"{share:.0%}" for share in found["beside_snapshots"])
@@ -53,10 +53,10 @@ def _throughput(figures: Figures) -> Finding:
         f"filled at {figures['fill']['per_second']:,.0f}/s"
     )
     what = f"throughput at {figures['sessions']:,} sessions over that at a thousand"
-    return Finding(TARGET, what, found["ratio"], "", RATIO_MIN, at_least=True, note=note)
+    return Figure(TARGET, what, found["ratio"], "", RATIO_MIN, at_least=True, note=note)
 
 
-def _snapshot(found: Figures, load: str) -> Finding:
+def _snapshot(found: Figures, load: str) -> Figure:
     took_s = max(found["snapshot_ms"]) / 1_000
     during, else_ = (quantile_ms(found, name, 0.999) for name in ("snapshot", "quiet"))
     note = (
@@ -67,7 +67,7 @@ def _snapshot(found: Figures, load: str) -> Finding:
     return _at_most(f"loop stall while a snapshot is written, {load}", stall_ms(found), "ms", STALL_MS_MAX, note)
 
 
-def _expiry(figures: Figures) -> Finding:
+def _expiry(figures: Figures) -> Figure:
     found = figures["expiry"]
     worst = max(found["worst_ms"].values())
     note = (
@@ -77,7 +77,7 @@ def _expiry(figures: Figures) -> Finding:
     return _at_most(f"loop stall while {figures['moved']:,} sessions are due at once", worst, "ms", STALL_MS_MAX, note)
 
 
-def _drain(figures: Figures) -> Finding:
+def _drain(figures: Figures) -> Figure:
     found = figures["drain"]
     before = found["before"]
     load = found["meanwhile"]
@@ -88,7 +88,7 @@ def _drain(figures: Figures) -> Finding:
     return _at_most("drain of one node beside full load of the others", found["seconds"], "s", DRAIN_S_MAX, note)
 
 
-def _restarts(figures: Figures) -> list[Finding]:
+def _restarts(figures: Figures) -> list[Figure]:
     one, wiped, everyone = (figures[name] for name in ("restart_one", "wiped", "restart_all"))
     return [
         _at_most("restart of one node to serving", one["seconds"], "s", RESTART_S_MAX, _meanwhile(one)),

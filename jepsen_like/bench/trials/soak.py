@@ -29,15 +29,15 @@ from jepsen_like.bench import processes
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.histogram import HdrHistogram, merged
 from jepsen_like.bench.run import Say
-from jepsen_like.bench.trials.base import Finding, TrialResult
+from jepsen_like.bench.trials.base import Figure, TrialResult
 from jepsen_like.bench.trials.close_calls import explained
 from jepsen_like.bench.trials.cluster import TrialCluster, nap, three_nodes
 from jepsen_like.bench.trials.numbers import growth, outgrows, thirds
 
 STORAGE = {"snapshot_every_bytes": 32 << 20}
 SAMPLES = 240  # in the whole run
-SAID_EVERY_S = 30.0
-CLOSE_CALLS_TOLD = 10
+PROGRESS_EVERY_S = 30.0
+CLOSE_CALLS_SHOWN = 10
 MEMORY_PERCENT_MAX = 2.0
 JUDGED_FROM_S = 120.0  # In a shorter run everything still warms up.
 COUNTED = {"descriptors": "open descriptors", "threads": "threads"}
@@ -71,7 +71,7 @@ class Soak:
             delays = await cluster.ask_all("delays")
             await cluster.ask_all("end")
         close_calls = explained(dict(zip(series, delays, strict=True)))
-        for close_call in close_calls[:CLOSE_CALLS_TOLD]:
+        for close_call in close_calls[:CLOSE_CALLS_SHOWN]:
             say(f"soak: {close_call}")
         rate = sum(one["outcomes"].get("committed", 0) / one["seconds"] for one in counted)
         latency = merged(HdrHistogram.from_json(one["committed"]) for one in counted)
@@ -97,7 +97,7 @@ class Soak:
             for node, sample in zip(series, samples, strict=True):
                 for name, value in sample.items():
                     series[node].setdefault(name, []).append(value)
-            if cluster.now_ns() - said_ns >= SAID_EVERY_S * 1e9:
+            if cluster.now_ns() - said_ns >= PROGRESS_EVERY_S * 1e9:
                 said_ns = cluster.now_ns()
                 memory = ", ".join(f"{sample['resident_bytes'] / (1 << 20):,.0f}" for sample in samples)
                 leases = lease_finding(await cluster.ask_all("leases"))
@@ -122,31 +122,31 @@ async def _sample(cluster: TrialCluster, node: str) -> dict[str, float]:
     return found
 
 
-def findings(series: Mapping[str, Mapping[str, Sequence[float]]], soak_seconds: float, note: str) -> list[Finding]:
+def findings(series: Mapping[str, Mapping[str, Sequence[float]]], soak_seconds: float, note: str) -> list[Figure]:
     """Return one finding each for memory, descriptors, threads and all queues. The node that grew most counts."""
     memory: float | None = max(percent_grown(found["resident_bytes"]) for found in series.values())
     if soak_seconds < JUDGED_FROM_S:
         memory = None
         note = f"needs {JUDGED_FROM_S:g} s; {note}"
-    rows = [Finding("7", "full load, growth of resident memory", memory, "%", MEMORY_PERCENT_MAX, note=note)]
+    rows = [Figure("7", "full load, growth of resident memory", memory, "%", MEMORY_PERCENT_MAX, note=note)]
     for name, what in COUNTED.items():
         most = max(growth(found[name]) for found in series.values())
-        rows.append(Finding("7", f"full load, growth of {what}", most, "more", 0.0))
+        rows.append(Figure("7", f"full load, growth of {what}", most, "more", 0.0))
     grown = grown_queues(series)
-    told = ", ".join(grown) or f"watched: {', '.join(queues_of(series))}"
+    summary = ", ".join(grown) or f"watched: {', '.join(queues_of(series))}"
     count = float(len(grown)) if soak_seconds >= JUDGED_FROM_S else None
     rows.append(
-        Finding("7", "full load, queues that grew", count, "queues", 0.0, note=told if count is not None else note)
+        Figure("7", "full load, queues that grew", count, "queues", 0.0, note=summary if count is not None else note)
     )
     return rows
 
 
-def lease_finding(leases: Sequence[Mapping[str, float]]) -> Finding:
+def lease_finding(leases: Sequence[Mapping[str, float]]) -> Figure:
     """Return how many sessions were lost because a node could not renew its lease in time. There was no fault."""
     least_ms = min(found["least_ms"] for found in leases)
     lost = sum(found["lost"] for found in leases)
     note = f"at worst, a lease had {least_ms:.0f} ms left"
-    return Finding("7", "full load, sessions lost by the end of a lease", lost, "sessions", 0.0, note=note)
+    return Figure("7", "full load, sessions lost by the end of a lease", lost, "sessions", 0.0, note=note)
 
 
 def percent_grown(samples: Sequence[float]) -> float:

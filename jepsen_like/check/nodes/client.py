@@ -9,7 +9,7 @@ from jepsen_like.check.clients import HookClients
 from jepsen_like.check.journal import now_ns
 from jepsen_like.check.nodes.cluster import Nodes
 from jepsen_like.check.nodes.probe import Probe
-from jepsen_like.check.nodes.story import Broken, Look, Sight, Story
+from jepsen_like.check.nodes.story import Broken, Pong, Read, Story
 from jepsen_like.check.user_code import CouldNotCheck
 from raftstore import InvalidArgument, RaftstoreError
 
@@ -18,7 +18,7 @@ READ_WAIT_S = 1.0  # A read that takes longer is given up, so that the pings go 
 SEND_S = 0.03  # how long a probe gets to send its ping to a paused node
 
 
-class Client:
+class ProbedClient:
     """`awake` returns the nodes that may be asked now."""
 
     def __init__(
@@ -51,7 +51,7 @@ class Client:
                 for node in self._nodes.node_ids:
                     if node in self._awake():
                         await self._ping(node)
-                await self._look()
+                await self._read()
 
     async def ask_while(self, node: str, wake: Callable[[], Awaitable[None]]) -> None:
         """Let a ping wait at a paused node when `wake` lets it go on."""
@@ -61,7 +61,7 @@ class Client:
             await wake()
 
         async with self._turn:
-            await self._look()
+            await self._read()
             await asyncio.gather(self._ping(node), wake_soon())
 
     async def attach(self, node: str) -> bool:
@@ -80,7 +80,7 @@ class Client:
             if self.session_id and self._pings_previous and await self.probe.ping_previous():
                 raise Broken(self.story.two_bindings(now_ns(), node))
             self.session_id = session_id
-            await self._look()
+            await self._read()
             return True
 
     async def end(self) -> None:
@@ -91,14 +91,14 @@ class Client:
                     await self._sessions.end(self.session_id)
                 except RaftstoreError:  # It has just changed, or there is no majority.
                     await asyncio.sleep(ROUND_PAUSE_S)
-                await self._look()
+                await self._read()
 
     async def _ping(self, node: str) -> None:
         asked_ns = now_ns()
         if await self.probe.ping(self._nodes.address(node)):
-            self.story.add_sight(Sight(asked_ns, now_ns(), node))
+            self.story.add_pong(Pong(asked_ns, now_ns(), node))
 
-    async def _look(self) -> None:
+    async def _read(self) -> None:
         asked_ns = now_ns()
         try:
             async with asyncio.timeout(READ_WAIT_S):
@@ -112,4 +112,4 @@ class Client:
                 f"the probe of {self.name} has answered `attach` with {self.session_id!r}, but the cluster has no "
                 "such session. It must answer with the session's id or `no`, and print nothing else."
             )
-        self.story.add_look(Look(asked_ns, now_ns(), session))
+        self.story.add_read(Read(asked_ns, now_ns(), session))

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from jepsen_like.check.account import Account
-from jepsen_like.check.faults import Fault, Faults
+from jepsen_like.check.faults import Faults, InjectedFault
 from jepsen_like.check.gateways import SESSIONS, STORAGE, Gateways, UsersProgram, home_of
 from jepsen_like.check.journal import now_ns
 from jepsen_like.check.nodes.commands import Command, NodeSubject
@@ -65,7 +65,7 @@ class NodeFaults(Faults):
 
     async def outage(self) -> None:
         """Cut all links between the nodes. Clients still reach them."""
-        self.done.append(Fault(OUTAGE, ALL_NODES, now_ns()))
+        self.done.append(InjectedFault(OUTAGE, ALL_NODES, now_ns()))
         nodes = self._gateways.node_ids
         await self._gateways.cut({(a, b) for a in nodes for b in nodes if a != b})
 

@@ -14,8 +14,8 @@ from jepsen_like import history, store
 from jepsen_like.check.findings import Finding
 from jepsen_like.check.nodes.cluster import OUTAGE
 from jepsen_like.check.nodes.run import NodeCheck
-from jepsen_like.check.nodes.story import STRANGER, TWO, Story
-from jepsen_like.check.outcome import FAULTS_TOLD, WIDTH
+from jepsen_like.check.nodes.story import NON_OWNER, TWO, Story
+from jepsen_like.check.outcome import FAULTS_SHOWN, WIDTH
 from jepsen_like.checkers import dual_owner
 from jepsen_like.checkers.verdict import Errors, Valid, Verdict
 from jepsen_like.history import Event
@@ -51,7 +51,7 @@ class NodeOutcome:
         check = self.check
         faults = Counter(fault.kind for fault in check.faults.done)
         ended = sum(client.story.ended_ns is not None for client in check.clients)
-        pings = sum(len(client.story.sights) for client in check.clients)
+        pings = sum(len(client.story.pongs) for client in check.clients)
         return [
             f"Faults: {', '.join(f'{count} x {kind}' for kind, count in faults.items()) or 'none'}.",
             f"Clients: {len(check.clients)} added, {ended} ended. {check.attaches} x attached, {pings:,} x served.",
@@ -63,7 +63,7 @@ class NodeOutcome:
         before = [
             f"    {seconds(fault.begin_ns):.2f} s: {fault.kind} of {fault.node}"
             + ("" if fault.end_ns is None else f", until {seconds(fault.end_ns):.2f} s")
-            for fault in self.check.faults.done[-FAULTS_TOLD:]
+            for fault in self.check.faults.done[-FAULTS_SHOWN:]
         ]
         return [
             f"CONVICTED: {finding.kind}.",
@@ -100,7 +100,7 @@ class NodeOutcome:
             return Errors().verdict("clients", {}, unknown=self.obstacle)
         errors = Errors(finding.kind)
         errors.add(finding.kind, f"{finding.sentence} ({self.check.seconds(finding.at_ns):.3f} s). {finding.hint}")
-        return errors.verdict(dual_owner.NAME if finding.kind in (TWO, STRANGER) else "clients", {})
+        return errors.verdict(dual_owner.NAME if finding.kind in (TWO, NON_OWNER) else "clients", {})
 
     def _event(self, at_ns: int, kind: str, process: int | str, f: str, value: Any, **where: str) -> Event:
         event = {"time": at_ns - self.check.began_ns, "type": kind, "process": process, "f": f, "value": value}
@@ -116,11 +116,11 @@ class NodeOutcome:
             yield from self._events_of(client.story, process)
 
     def _events_of(self, story: Story, process: int) -> Iterator[Event]:
-        for _, alike in itertools.groupby(story.looks, key=lambda look: look.session.state_version):
+        for _, alike in itertools.groupby(story.reads, key=lambda read: read.session.state_version):
             first, *later = alike
-            for look in (first, *later[-1:]):  # The looks between these two would show nothing more.
-                yield self._event(look.asked_ns, "invoke", process, "get", None, key=story.client)
-                yield self._event(look.answered_ns, "ok", process, "get", look.session.as_dict(), key=story.client)
-        for sight in story.sights:
-            value = {"asked": sight.asked_ns - self.check.began_ns}
-            yield self._event(sight.answered_ns, "ok", "dataplane", "packet", value, key=story.client, node=sight.node)
+            for read in (first, *later[-1:]):  # The looks between these two would show nothing more.
+                yield self._event(read.asked_ns, "invoke", process, "get", None, key=story.client)
+                yield self._event(read.answered_ns, "ok", process, "get", read.session.as_dict(), key=story.client)
+        for pong in story.pongs:
+            value = {"asked": pong.asked_ns - self.check.began_ns}
+            yield self._event(pong.answered_ns, "ok", "dataplane", "packet", value, key=story.client, node=pong.node)

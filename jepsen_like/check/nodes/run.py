@@ -10,18 +10,18 @@ from pathlib import Path
 from typing import Any
 
 from jepsen_like.check.journal import now_ns
-from jepsen_like.check.nodes.client import ROUND_PAUSE_S, Client
+from jepsen_like.check.nodes.client import ROUND_PAUSE_S, ProbedClient
 from jepsen_like.check.nodes.cluster import NodeFaults, Nodes
 from jepsen_like.check.nodes.commands import NodeSubject
 from jepsen_like.check.nodes.probe import Probe
 from jepsen_like.check.nodes.story import Broken
-from jepsen_like.check.patience import CHECK_WAIT_MAX_S, PATIENCE_S
+from jepsen_like.check.overdue import CHECK_WAIT_MAX_S, GRACE_S
 from jepsen_like.check.user_code import CouldNotCheck
 from jepsen_like.cluster.cluster import ClusterError
 from raftstore import RaftstoreError
 from raftstore.testing.files import CONFIG_NAME
 
-LOOK_S = 0.1
+POLL_S = 0.1
 WHAT_A_NODE_MUST_DO = (
     "The command must run the node {node} of {config} with `Node(..., api=True)`, and wait for the check's bootstrap. "
     "A script must start the node with `exec`, because the check knows the links of a node by its process."
@@ -36,12 +36,12 @@ class NodeCheck:
         self.began_ns = now_ns()
         self.nodes = Nodes(subject, directory)
         self.faults = NodeFaults(self.nodes)
-        self.clients: list[Client] = []  # all that there ever were
-        self.living: list[Client] = []
+        self.clients: list[ProbedClient] = []  # all that there ever were
+        self.living: list[ProbedClient] = []
         self.asleep: set[str] = set()  # nodes that get no packets, because they are paused or about to be
         self.attaches = 0
         self._rng = random.Random(f"{seed}:moves")
-        self._watches: dict[Client, asyncio.Task[None]] = {}
+        self._watches: dict[ProbedClient, asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -98,7 +98,7 @@ class NodeCheck:
 
     async def _watch_processes(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             self._check_processes()
 
     def _check_processes(self) -> None:
@@ -119,13 +119,13 @@ class NodeCheck:
         directory = self.nodes.directory
         command = self.subject.probe.filled(config=directory / CONFIG_NAME, client=name, number=number)
         probe = await Probe.start(name, command, directory / f"{name}.log")
-        client = Client(name, probe, self.nodes, self.awake, pings_previous=self.subject.pings_previous)
+        client = ProbedClient(name, probe, self.nodes, self.awake, pings_previous=self.subject.pings_previous)
         self.clients.append(client)
         self.living.append(client)
         self._watches[client] = self.spawn(client.watch())
         self.roam(client)
 
-    def roam(self, client: Client, to: str | None = None) -> None:
+    def roam(self, client: ProbedClient, to: str | None = None) -> None:
         """Let a client attach at this node, or at any. As a real one does, it goes on trying until that has worked."""
 
         async def keep_trying() -> None:
@@ -139,7 +139,7 @@ class NodeCheck:
             client.is_attaching = True
             self.spawn(keep_trying())
 
-    def _check_session_is_unique(self, client: Client) -> None:
+    def _check_session_is_unique(self, client: ProbedClient) -> None:
         """Clients that share a session would take it from each other, and a correct node would be convicted."""
         for other in self.living:
             if other is not client and other.session_id == client.session_id:
@@ -148,10 +148,10 @@ class NodeCheck:
                     "Let each log in as another user, with {client} or {number} in the command of --probe."
                 )
 
-    async def see_off(self, client: Client) -> None:
+    async def see_off(self, client: ProbedClient) -> None:
         """Let a client whose session has ended try each node, when none may serve it any more. Then end its probe."""
         while not client.story.is_over(now_ns()):  # noqa: ASYNC110 - The clock sends no event.
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         for node in self.nodes.node_ids:
             await client.attach(node)
             await client.ask_all()
@@ -170,14 +170,14 @@ class NodeCheck:
         since_ns = now_ns()
         lease_s = self.nodes.lease_ms / 1_000
         deadline = time.monotonic() + CHECK_WAIT_MAX_S + 4 * lease_s
-        calm_looks = 0
+        healthy_polls = 0
         while time.monotonic() < deadline:
-            await asyncio.sleep(LOOK_S)
-            calm_looks = 0 if await self._unready() else calm_looks + 1
+            await asyncio.sleep(POLL_S)
+            healthy_polls = 0 if await self._unready() else healthy_polls + 1
             waiting = [client for client in self.living if client.is_attaching or not client.is_served(since_ns)]
-            if calm_looks and not waiting:
+            if healthy_polls and not waiting:
                 return
-            if calm_looks * LOOK_S > PATIENCE_S + 2 * lease_s:
+            if healthy_polls * POLL_S > GRACE_S + 2 * lease_s:
                 await self._convict_unless_served(waiting[0], since_ns)
         unready = ", ".join(await self._unready()) or "some nodes"
         raise CouldNotCheck(f"{unready} did not stay ready. Either the machine is too busy, or the logs say why.")
@@ -186,7 +186,7 @@ class NodeCheck:
         statuses = {node: await self.nodes.status(node) for node in self.nodes.node_ids}
         return [node for node, status in statuses.items() if status is None or not status["ready"]]
 
-    async def _convict_unless_served(self, client: Client, since_ns: int) -> None:
+    async def _convict_unless_served(self, client: ProbedClient, since_ns: int) -> None:
         await client.ask_all()  # A slow probe gets its turn, and one that hangs is reported as such.
         if client.is_served(since_ns) and not client.is_attaching:
             return

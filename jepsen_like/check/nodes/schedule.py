@@ -14,10 +14,10 @@ from collections.abc import Callable
 from functools import partial
 
 from jepsen_like.check.faults import CRASH, CUT_OFF, DRAIN, PAUSE
-from jepsen_like.check.nodes.client import Client
+from jepsen_like.check.nodes.client import ProbedClient
 from jepsen_like.check.nodes.cluster import ALL_NODES, OUTAGE
-from jepsen_like.check.nodes.run import LOOK_S, NodeCheck
-from jepsen_like.check.patience import CHECK_WAIT_MAX_S, PATIENCE_S
+from jepsen_like.check.nodes.run import POLL_S, NodeCheck
+from jepsen_like.check.overdue import CHECK_WAIT_MAX_S, GRACE_S
 from jepsen_like.check.schedule import FIRST_CLIENTS, LONG_LEASES, SHORT_LEASES
 from jepsen_like.check.user_code import CouldNotCheck
 from raftstore.testing.waiting import WaitFailed, until
@@ -106,7 +106,7 @@ async def _inflict(check: NodeCheck, kind: str, node: str) -> None:
     await {CRASH: faults.crash, PAUSE: faults.pause, CUT_OFF: faults.cut_off, DRAIN: faults.drain}[kind](node)
 
 
-async def _wait_for_takeover(client: Client, node: str) -> None:
+async def _wait_for_takeover(client: ProbedClient, node: str) -> None:
     """On a busy machine a takeover takes longer, and the fault would end before it has shown anything."""
 
     def has_left() -> bool:
@@ -114,4 +114,4 @@ async def _wait_for_takeover(client: Client, node: str) -> None:
         return session is None or session.owner != node
 
     with contextlib.suppress(WaitFailed):
-        await until(has_left, within_s=PATIENCE_S, poll_s=LOOK_S)
+        await until(has_left, within_s=GRACE_S, poll_s=POLL_S)

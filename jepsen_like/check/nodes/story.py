@@ -20,7 +20,7 @@ from jepsen_like.check.findings import REMOVAL_LEASES, Finding
 from raftstore import Session, SessionState
 
 TWO = "two nodes served one client"
-STRANGER = "a node served a client that another one owned"
+NON_OWNER = "a node served a client that another one owned"
 TWO_BINDINGS = "one session had two live bindings"
 ENDED = "an ended session was served"
 UNSERVED = "a client was not served in the end"
@@ -52,13 +52,13 @@ class Broken(Exception):  # noqa: N818 - an outcome
         self.finding = finding
 
 
-class Look(NamedTuple):
+class Read(NamedTuple):
     asked_ns: int
     answered_ns: int
     session: Session
 
 
-class Sight(NamedTuple):
+class Pong(NamedTuple):
     asked_ns: int
     answered_ns: int
     node: str
@@ -69,54 +69,54 @@ class Story:
 
     def __init__(self, client: str, lease_ms: int) -> None:
         self.client = client
-        self.looks: list[Look] = []
-        self.sights: list[Sight] = []
-        self.served: Sight | None = None  # the last sight that is known to be of the owner
+        self.reads: list[Read] = []
+        self.pongs: list[Pong] = []
+        self.served: Pong | None = None  # the last sight that is known to be of the owner
         self.ended_ns: int | None = None
         self._grace_ns = REMOVAL_LEASES * lease_ms * 1_000_000
-        self._unjudged: list[Sight] = []  # the sights since the last look
+        self._unjudged: list[Pong] = []  # the sights since the last look
 
     @property
     def session(self) -> Session | None:
         """The session as it was seen last."""
-        return self.looks[-1].session if self.looks else None
+        return self.reads[-1].session if self.reads else None
 
     def is_over(self, at_ns: int) -> bool:
         """Return whether the session has ended so long before this time that no node may serve it."""
         return self.ended_ns is not None and at_ns > self.ended_ns + self._grace_ns
 
-    def add_sight(self, sight: Sight) -> None:
-        self.sights.append(sight)
-        self._unjudged.append(sight)
+    def add_pong(self, pong: Pong) -> None:
+        self.pongs.append(pong)
+        self._unjudged.append(pong)
 
-    def add_look(self, look: Look) -> None:
+    def add_read(self, read: Read) -> None:
         before = self.session
-        sights, self._unjudged = self._unjudged, []
-        self.looks.append(look)
-        if self.ended_ns is None and look.session.state is SessionState.TERMINATED:
-            self.ended_ns = look.answered_ns
-        for sight in sights:
-            if self.is_over(sight.asked_ns):
-                raise Broken(self._served_after_end(sight, look.session))
-        if before is not None and before.epoch == look.session.epoch:
-            self._judge(sights, before)
+        pongs, self._unjudged = self._unjudged, []
+        self.reads.append(read)
+        if self.ended_ns is None and read.session.state is SessionState.TERMINATED:
+            self.ended_ns = read.answered_ns
+        for pong in pongs:
+            if self.is_over(pong.asked_ns):
+                raise Broken(self._served_after_end(pong, read.session))
+        if before is not None and before.epoch == read.session.epoch:
+            self._judge(pongs, before)
 
-    def _judge(self, sights: list[Sight], session: Session) -> None:
-        of_owner = [sight for sight in sights if sight.node == session.owner]
-        for sight in sights:
-            if sight.node != session.owner:
+    def _judge(self, pongs: list[Pong], session: Session) -> None:
+        of_owner = [pong for pong in pongs if pong.node == session.owner]
+        for pong in pongs:
+            if pong.node != session.owner:
                 also = ", and served it too" if of_owner else ""
                 owner = f"{session.owner} owned it in epoch {session.epoch}{also}"
-                sentence = f"{self.client} was served by {sight.node}, while {owner}"
-                raise Broken(Finding(TWO if of_owner else STRANGER, self.client, sight.answered_ns, sentence, ASK_OWNS))
-            self.served = sight
+                sentence = f"{self.client} was served by {pong.node}, while {owner}"
+                raise Broken(Finding(TWO if of_owner else NON_OWNER, self.client, pong.answered_ns, sentence, ASK_OWNS))
+            self.served = pong
 
-    def _served_after_end(self, sight: Sight, session: Session) -> Finding:
+    def _served_after_end(self, pong: Pong, session: Session) -> Finding:
         assert self.ended_ns is not None
-        late_ms = (sight.asked_ns - self.ended_ns) // 1_000_000
-        sentence = f"{self.client} was served by {sight.node} {late_ms:,} ms after its session had ended"
+        late_ms = (pong.asked_ns - self.ended_ns) // 1_000_000
+        sentence = f"{self.client} was served by {pong.node} {late_ms:,} ms after its session had ended"
         hint = ASK_OWNS if session.state is SessionState.TERMINATED else DO_NOT_REVIVE
-        return Finding(ENDED, self.client, sight.answered_ns, sentence, hint)
+        return Finding(ENDED, self.client, pong.answered_ns, sentence, hint)
 
     def two_bindings(self, at_ns: int, node: str) -> Finding:
         """Return the finding that the previous connection was served after a reattach at this node."""

@@ -17,7 +17,14 @@ from functools import partial
 from ipaddress import ip_address
 
 from jepsen_like.tunnel.losses.counting import Loss, Request, outages
-from jepsen_like.tunnel.losses.network import CLIENT_RANGE, DEAD_HOST, INNER_RANGE, SERVER, TUNNEL_ADDRESS, Network
+from jepsen_like.tunnel.losses.network import (
+    CLIENT_RANGE,
+    DEAD_HOST,
+    INNER_RANGE,
+    SERVER,
+    TUNNEL_ADDRESS,
+    LossesNetwork,
+)
 from jepsen_like.tunnel.user import SERVER as SERVER_PUBLIC_KEY
 from jepsen_like.tunnel.user import udp
 from raftstore.testing.devices import make_device
@@ -50,7 +57,7 @@ class Habit:
     also_sends_to: Target | None = None  # from the start of the row, awake or not
 
 
-class Client:
+class TunnelClient:
     """One WireGuard device on the clients' host, and what it has seen."""
 
     def __init__(self, host: Namespace, number: int, habit: Habit) -> None:
@@ -88,7 +95,7 @@ class Client:
 class Conversations:
     """Plays the clients, the server and the resolvers of one network, in one thread."""
 
-    def __init__(self, net: Network, clients: Sequence[Client]) -> None:
+    def __init__(self, net: LossesNetwork, clients: Sequence[TunnelClient]) -> None:
         self.start_s = math.inf  # of the row, by `time.monotonic`. Only the active clients are awake before it.
         self.resolver_answers = 0
         self._clients = clients
@@ -139,7 +146,7 @@ class Conversations:
                     key.data(key.fileobj)
 
     # --- the clients --------------------------------------------------------------------------------------------------
-    def _send(self, client: Client, turn: int) -> None:
+    def _send(self, client: TunnelClient, turn: int) -> None:
         habit = client.habit
         elapsed_s = time.monotonic() - self.start_s
         is_awake = elapsed_s >= habit.wakes_s
@@ -153,7 +160,7 @@ class Conversations:
         if turn % TCP_EVERY_TURNS == 0 and client.is_dialing and (is_awake or not client.is_connected):
             self._use_stream(client, lambda stream: stream.send(bytes(PAYLOAD_BYTES)))
 
-    def _send_datagram(self, client: Client, target: Target) -> None:
+    def _send_datagram(self, client: TunnelClient, target: Target) -> None:
         """Send a datagram. Only those for the server are requests, which can be lost."""
         header = _HEADER.pack(client.number, len(client.requests))
         if target in (ECHO, SINK):
@@ -172,7 +179,7 @@ class Conversations:
         client.requests[request].answered_s = time.monotonic()
         client.has_tunnel = True
 
-    def _dial(self, client: Client) -> None:
+    def _dial(self, client: TunnelClient) -> None:
         client.is_dialing = True
         stream = self._streams[client.number]
         stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_TIMEOUT_MS)
@@ -180,11 +187,11 @@ class Conversations:
             stream.connect(ECHO)
         self._selector.register(stream, selectors.EVENT_READ, partial(self._read_stream, client))
 
-    def _read_stream(self, client: Client, _stream: socket.socket) -> None:
+    def _read_stream(self, client: TunnelClient, _stream: socket.socket) -> None:
         if self._use_stream(client, lambda stream: len(stream.recv(1 << 16))):
             client.is_connected = True
 
-    def _use_stream(self, client: Client, transfer: Callable[[socket.socket], int]) -> bool:
+    def _use_stream(self, client: TunnelClient, transfer: Callable[[socket.socket], int]) -> bool:
         """Return whether `transfer` has moved any bytes. If the connection has ended, close it for good."""
         stream = self._streams[client.number]
         if stream.fileno() < 0:

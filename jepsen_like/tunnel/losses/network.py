@@ -34,7 +34,7 @@ def set_sysctls(host: Namespace, settings: dict[str, int]) -> None:
     host.run("sh", "-ec", "\n".join(f"echo {value} > /proc/sys/net/ipv4/{name}" for name, value in settings.items()))
 
 
-class Network(GatewayNetwork):
+class LossesNetwork(GatewayNetwork):
     """All clients are on the host `near`, and the server is `inside`. A witness is one of `gateways`."""
 
     def _build(self, gateways: int) -> None:

@@ -14,10 +14,10 @@ import orjson
 
 from jepsen_like.cluster.installation import Installation
 from jepsen_like.tunnel.losses import network
-from jepsen_like.tunnel.losses.clients import Client
+from jepsen_like.tunnel.losses.clients import TunnelClient
 from jepsen_like.tunnel.losses.long_link import LongLink
 from jepsen_like.tunnel.losses.machines import OTHERS, SERVICE, SmallMachine
-from jepsen_like.tunnel.losses.network import INNER, OUTER, Network, address_of, port_of, set_sysctls
+from jepsen_like.tunnel.losses.network import INNER, OUTER, LossesNetwork, address_of, port_of, set_sysctls
 from raftstore.config.tables import FLOATING, TimingTable
 from raftstore.config.timings import DEDICATED
 from raftstore.errors import RaftstoreError
@@ -69,7 +69,7 @@ def timing_for(short_lease_ms: int) -> dict[str, int]:
 class Site(ABC):
     """What a disturbance can reach. A gateway is named by the number of its host."""
 
-    net: Network
+    net: LossesNetwork
     holder: int  # when the row starts
     standby: int | None
     witness: int | None
@@ -106,7 +106,7 @@ class PlainServer(Site):
     witness = None
 
     def __init__(
-        self, net: Network, layout: Layout, clients: Sequence[Client], machines: Sequence[SmallMachine]
+        self, net: LossesNetwork, layout: Layout, clients: Sequence[TunnelClient], machines: Sequence[SmallMachine]
     ) -> None:
         self.net = net
         self.machines = machines
@@ -137,14 +137,14 @@ class PlainServer(Site):
         """There is no announce program."""
 
 
-class Cluster(LocalProcesses, Site):
+class ClusterSite(LocalProcesses, Site):
     """Two gateways in the mode `floating`, and a witness."""
 
     witness = NUMBERS["witness"]
 
     def __init__(
         self,
-        net: Network,
+        net: LossesNetwork,
         layout: Layout,
         timing: Mapping[str, int],
         installation: Installation | None,
@@ -206,7 +206,7 @@ class Cluster(LocalProcesses, Site):
             super().close()
 
     # --- asking the cluster -------------------------------------------------------------------------------------------
-    async def add_clients(self, clients: Sequence[Client]) -> bool:
+    async def add_clients(self, clients: Sequence[TunnelClient]) -> bool:
         """Put the clients into the table of the gateways."""
         api = self.clients["vpn-1"]
         changes = {CLIENTS + client.name: client.entry.pack() for client in clients}

@@ -21,17 +21,17 @@ from pathlib import Path
 
 from jepsen_like.cluster.installation import Installation
 from jepsen_like.store import write_json
-from jepsen_like.tunnel.losses.clients import Client, Conversations
+from jepsen_like.tunnel.losses.clients import Conversations, TunnelClient
 from jepsen_like.tunnel.losses.counting import ANSWER_WITHIN_S, moves
 from jepsen_like.tunnel.losses.machines import SmallMachine
-from jepsen_like.tunnel.losses.network import Network
+from jepsen_like.tunnel.losses.network import LossesNetwork
 from jepsen_like.tunnel.losses.results import RESULT_NAME, Result
 from jepsen_like.tunnel.losses.rows import ROWS, Row
-from jepsen_like.tunnel.losses.sites import GATEWAY_IDS, NUMBERS, Cluster, PlainServer, Site
+from jepsen_like.tunnel.losses.sites import GATEWAY_IDS, NUMBERS, ClusterSite, PlainServer, Site
 from jepsen_like.tunnel.waiting import TrialError, until
 
 SETTLE_S = 15.0  # before the row starts, so that each step of the probes has passed
-LOOK_EVERY_S = 0.5  # at the holder of the virtual IP
+POLL_S = 0.5  # at the holder of the virtual IP
 STATUS_WAIT_S = 5.0
 
 
@@ -50,7 +50,7 @@ async def run(
         plain_net, plain_clients = _network(stack, row, 1)
         plain = PlainServer(plain_net, row.layout, plain_clients, plain_machines)
         cluster = await stack.enter_async_context(
-            Cluster(cluster_net, row.layout, timing, installation, cluster_machines)
+            ClusterSite(cluster_net, row.layout, timing, installation, cluster_machines)
         )
         stack.push_async_callback(_keep_logs, cluster, logs)
         await until(partial(cluster.add_clients, cluster_clients), "the clients can be added")
@@ -91,12 +91,14 @@ def _machines(stack: contextlib.AsyncExitStack, row: Row, count: int) -> list[Sm
     return [stack.enter_context(contextlib.closing(SmallMachine())) for _ in range(count)]
 
 
-def _network(stack: contextlib.AsyncExitStack, row: Row, machines: int) -> tuple[Network, list[Client]]:
-    net = stack.enter_context(contextlib.closing(Network(machines)))
-    return net, [Client(net.near, number, habit) for number, habit in enumerate(row.clients)]
+def _network(stack: contextlib.AsyncExitStack, row: Row, machines: int) -> tuple[LossesNetwork, list[TunnelClient]]:
+    net = stack.enter_context(contextlib.closing(LossesNetwork(machines)))
+    return net, [TunnelClient(net.near, number, habit) for number, habit in enumerate(row.clients)]
 
 
-async def _connect(stack: contextlib.AsyncExitStack, row: Row, net: Network, clients: list[Client]) -> Conversations:
+async def _connect(
+    stack: contextlib.AsyncExitStack, row: Row, net: LossesNetwork, clients: list[TunnelClient]
+) -> Conversations:
     for client in clients:
         client.configure(row.layout.virtual_ip)
     conversations = stack.enter_context(contextlib.closing(Conversations(net, clients)))
@@ -108,7 +110,7 @@ async def _connect(stack: contextlib.AsyncExitStack, row: Row, net: Network, cli
     return conversations
 
 
-async def _settle(cluster: Cluster, settle_s: float) -> str:
+async def _settle(cluster: ClusterSite, settle_s: float) -> str:
     """Wait until the row can start, and return the holder."""
     holder = await until(cluster.owner_of_address, "a gateway holds the virtual IP")
     await asyncio.sleep(settle_s)
@@ -128,16 +130,16 @@ async def _disturb(row: Row, sites: Sequence[Site], start_s: float) -> None:
     await asyncio.sleep(start_s + row.watch_s - time.monotonic())
 
 
-async def _follow_address(cluster: Cluster, start_s: float, holders: list[tuple[float, str | None]]) -> None:
+async def _follow_address(cluster: ClusterSite, start_s: float, holders: list[tuple[float, str | None]]) -> None:
     """Add each change of the holder to the list, until cancelled."""
     while True:
-        await asyncio.sleep(LOOK_EVERY_S)
+        await asyncio.sleep(POLL_S)
         holder = await cluster.owner_of_address()
         if holder != holders[-1][1]:
             holders.append((round(time.monotonic() - start_s, 1), holder))
 
 
-async def _keep_logs(cluster: Cluster, logs: Path) -> None:
+async def _keep_logs(cluster: ClusterSite, logs: Path) -> None:
     """Keep each node's log, and its last status if it still gives one."""
     for node_id in cluster.node_ids:
         shutil.copy(cluster.log_path(node_id), logs)

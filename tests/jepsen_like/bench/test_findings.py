@@ -13,26 +13,26 @@ from rich.console import Console
 
 from jepsen_like.bench import findings, parts, run, trials
 from jepsen_like.bench.caller_process import BenchFailed
-from jepsen_like.bench.plan import Plan
-from jepsen_like.bench.trials.base import Finding, TrialResult
+from jepsen_like.bench.plan import BenchPlan
+from jepsen_like.bench.trials.base import Figure, TrialResult
 from jepsen_like.cli import main
 
 KNOWN = {"tls_round_trip_ms": 0.05, "sync_floor_ms": 0.15}
-NO_COMPARISON = Plan((), (), rounds=1, seconds=0, warm_up_seconds=0)
+NO_COMPARISON = BenchPlan((), (), rounds=1, seconds=0, warm_up_seconds=0)
 
 
 def entry(case: str, peer: str, **figures: Any) -> dict[str, Any]:
     return {"case": case, "peer": peer, **figures}
 
 
-def told(found: list[Finding]) -> str:
+def told(found: list[Figure]) -> str:
     text = io.StringIO()
     Console(file=text, width=200).print(*findings.tables(findings.figures(found)))
     return text.getvalue()
 
 
 def row(**changes: Any) -> dict[str, Any]:
-    finding = dataclasses.replace(Finding("4", "leader killed, p99", 500.0, "ms", 1_000.0), **changes)
+    finding = dataclasses.replace(Figure("4", "leader killed, p99", 500.0, "ms", 1_000.0), **changes)
     return findings.rows([finding])[0]
 
 
@@ -46,7 +46,7 @@ def test_a_target_is_met_up_to_its_bound_and_at_it() -> None:
 
 def test_people_see_figures_without_bounds() -> None:
     """A figure without a bound is shown too, and stays out of `targets`."""
-    found = [Finding("4", "leader killed", 2_000.0, "ms", 1_234.0), Finding("7", "leader", 8.5, "%")]
+    found = [Figure("4", "leader killed", 2_000.0, "ms", 1_234.0), Figure("7", "leader", 8.5, "%")]
     text = told(found)
     assert "2,000 ms" in text and "8.50 %" in text
     assert "1,234" not in text and "MISSED" not in text
@@ -56,7 +56,7 @@ def test_people_see_figures_without_bounds() -> None:
 def test_what_could_not_be_measured_has_a_row_unless_nobody_asked_for_it() -> None:
     """Such a target counts as neither met nor missed."""
     assert row(measured=None)["met"] is None
-    text = told([Finding("4", "outage", None, "ms", 1.0, note="nobody led")])
+    text = told([Figure("4", "outage", None, "ms", 1.0, note="nobody led")])
     assert "not measured" in text and "nobody led" in text
     assert told([parts.missing(MadeUp(), f"{findings.NOT_ASKED}: --parts outage")]).strip() == ""
 
@@ -103,7 +103,7 @@ class MadeUp:
     async def run(self, directory: Path, say: run.Say) -> TrialResult:
         if self.is_broken:
             raise BenchFailed("n1 said nothing\nand more")
-        return TrialResult({"kills": self.kills}, [Finding("4", "made up", 1.0, "ms", 2.0)])
+        return TrialResult({"kills": self.kills}, [Figure("4", "made up", 1.0, "ms", 2.0)])
 
 
 async def no_limits(_directory: Path) -> dict[str, float]:

@@ -32,7 +32,7 @@ def test_a_handful_of_clients_is_imported_listed_and_taken_over(tmp_path):
     if why := why_no_laboratory():
         pytest.skip(why)
     chosen = tuple(name for name in gateways.MEASUREMENTS if name not in gateways.WITH_OWN_SITES)
-    trial = gateways.Gateways((6,), ("shared",), chosen, BUSY_TIMING, settle_seconds=0.0, seconds=0.2, repeats=1)
+    trial = gateways.GatewaysTrial((6,), ("shared",), chosen, BUSY_TIMING, settle_seconds=0.0, seconds=0.2, repeats=1)
     figures = run(trial, tmp_path).figures
     (row,) = figures["rows"]
     assert 1 == row["active"] <= row["moved"] <= row["initiations"] and row["cookie_replies"] == 0
@@ -47,7 +47,7 @@ def test_a_handful_of_clients_is_imported_listed_and_taken_over(tmp_path):
 def test_the_cost_of_probes_is_the_difference_of_two_sites(tmp_path):
     if why := why_no_laboratory():
         pytest.skip(why)
-    result = run(gateways.Gateways(measurements=("probes",), timing=BUSY_TIMING, seconds=1.0, repeats=1), tmp_path)
+    result = run(gateways.GatewaysTrial(measurements=("probes",), timing=BUSY_TIMING, seconds=1.0, repeats=1), tmp_path)
     probes = result.figures["probes"]
     with_probes, without = probes["with_probes_percent"], probes["without_probes_percent"]
     assert len(with_probes) == len(without) == 3 and min(with_probes + without) > 0
@@ -96,7 +96,7 @@ def test_targets_are_judged_for_their_own_mode_and_number_of_clients():
 
 
 def test_what_the_machine_lacks_is_named(tmp_path, monkeypatch):
-    trial = gateways.Gateways(measurements=("gate",))
+    trial = gateways.GatewaysTrial(measurements=("gate",))
     monkeypatch.setattr(gateways, "why_no_tunnel", lambda: "there is no /dev/net/tun")
     (found,) = run(trial, tmp_path).findings
     assert (found.is_met, found.note) == (None, "there is no /dev/net/tun")
@@ -105,7 +105,7 @@ def test_what_the_machine_lacks_is_named(tmp_path, monkeypatch):
 def test_the_gate_is_measured_only_with_packets_that_pass_it(tmp_path, monkeypatch):
     if why := gateways.why_no_tunnel() or gateways.why_no_namespaces():
         pytest.skip(why)
-    trial = gateways.Gateways(measurements=("gate",), gate_turns=3)
+    trial = gateways.GatewaysTrial(measurements=("gate",), gate_turns=3)
     figures = run(trial, tmp_path).figures
     assert figures["gate"]["ungated_ns"] > 0 and "what the filter of the port adds" in printed(figures)
     monkeypatch.setattr("jepsen_like.bench.trials.gate_cost.FOR_GOOD", 0)

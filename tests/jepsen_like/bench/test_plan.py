@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from jepsen_like.bench.plan import Case, Plan, cases_of
+from jepsen_like.bench.plan import BenchPlan, Case, cases_of
 from jepsen_like.bench.run import chosen
 
 
 def test_peers_take_turns() -> None:
     """The order is A B A B and never A A B B."""
-    plan = Plan(("a", "b"), (), rounds=2, seconds=1, warm_up_seconds=0)
+    plan = BenchPlan(("a", "b"), (), rounds=2, seconds=1, warm_up_seconds=0)
     assert list(plan.turns()) == [(0, "a"), (0, "b"), (1, "a"), (1, "b")]
 
 

@@ -11,12 +11,12 @@ import pytest
 from jepsen_like.bench import command, plot, results
 from jepsen_like.bench.histogram import HdrHistogram
 from jepsen_like.bench.peers import etcd
-from jepsen_like.bench.plan import Case, Plan
+from jepsen_like.bench.plan import BenchPlan, Case
 from jepsen_like.bench.run import Usage, figures
 
 CASE = "transition/1/leader"
 TURN = {"sync_op_ms": 0.1, "sync_op_idle_ms": 4.0, "sync_page_ms": 0.2, "tls_round_trip_ms": 0.1, "op_bytes": 75.0}
-PLAN = Plan(("raftstore", "other"), (Case("transition", 1, "leader"),), rounds=2, seconds=1, warm_up_seconds=0)
+PLAN = BenchPlan(("raftstore", "other"), (Case("transition", 1, "leader"),), rounds=2, seconds=1, warm_up_seconds=0)
 
 
 def row(peer: str, per_second: float, latency_us: int, **more: Any) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from jepsen_like.bench import limits, run
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers import PEERS
-from jepsen_like.bench.plan import Case, Plan
+from jepsen_like.bench.plan import BenchPlan, Case
 from jepsen_like.bench.trials.base import Trial
 from jepsen_like.bench.trials.bulk import Drain, Restart
 from jepsen_like.bench.trials.fleet import Fleet
@@ -98,7 +98,7 @@ def test_every_peer_that_is_here_does_transitions_races_and_reads(name: str) -> 
     cases = (Case("transition", 2, "all"), Case("race", 8, "leader"), Case("mixed", 2, "all"))
     if name.startswith("raftstore-worker"):  # It names no version, so its callers cannot race for one.
         cases = (Case("transition", 2, "all"), Case("transition-many", 2, "all", 30))
-    plan = Plan((name,), cases, rounds=1, seconds=SECONDS, warm_up_seconds=0.05)
+    plan = BenchPlan((name,), cases, rounds=1, seconds=SECONDS, warm_up_seconds=0.05)
     found = asyncio.run(run.rounds(plan, {name: peer}, lambda _text: None))
     assert found["problems"] == []
     assert [row["case"] for row in found["rows"]] == [case.name for case in cases]
@@ -142,7 +142,7 @@ def test_a_peer_that_fails_is_named_and_the_next_one_is_measured() -> None:
     class Silent(Broken):
         name = "silent"
 
-    plan = Plan(("broken", "silent"), (), rounds=1, seconds=SECONDS, warm_up_seconds=0)
+    plan = BenchPlan(("broken", "silent"), (), rounds=1, seconds=SECONDS, warm_up_seconds=0)
     peers = {"broken": Broken(), "silent": Silent()}
     found = asyncio.run(run.rounds(plan, peers, lambda _text: None))  # type: ignore[arg-type]
     assert found["rows"] == []

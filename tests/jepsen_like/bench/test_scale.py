@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from jepsen_like.bench.histogram import HdrHistogram
-from jepsen_like.bench.targets.raftstore_scale import Pulse
+from jepsen_like.bench.targets.raftstore_scale import LoopMonitor
 from jepsen_like.bench.trials import TRIALS, sized
 from jepsen_like.bench.trials.scale import Scale, joined, share_beside_snapshots, stalls, summed
 from jepsen_like.bench.trials.scale_findings import findings
@@ -110,7 +110,7 @@ def test_the_worst_stall_of_all_nodes_counts_for_each_of_both_times() -> None:
 
 async def test_a_pause_counts_for_the_snapshot_that_it_touches() -> None:
     """A pause counts if it began before, during or at the end of the snapshot, but not if it began afterwards."""
-    pulse = Pulse()
+    pulse = LoopMonitor()
     pulse.begin()
     pulse._due_ns -= 9 * MS
     pulse._turned()
@@ -130,7 +130,7 @@ async def test_a_pause_counts_for_the_snapshot_that_it_touches() -> None:
 
 async def test_a_snapshot_counts_only_under_the_watch_that_saw_all_of_it() -> None:
     """If a snapshot began or ended before the watch, the watch may have missed its stalls."""
-    pulse = Pulse()
+    pulse = LoopMonitor()
     pulse.snapshot_begins()(True)  # before any watch
     early = pulse.snapshot_begins()
     pulse.begin()

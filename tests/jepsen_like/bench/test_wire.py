@@ -44,8 +44,8 @@ async def turn() -> None:
     await asyncio.sleep(0)
 
 
-def grpc() -> tuple[grpc_wire.Connection, Pipe]:
-    connection, pipe = grpc_wire.Connection(), Pipe()
+def grpc() -> tuple[grpc_wire.GrpcConnection, Pipe]:
+    connection, pipe = grpc_wire.GrpcConnection(), Pipe()
     connection.connection_made(pipe)
     return connection, pipe
 
@@ -157,8 +157,8 @@ def test_syncs_are_read_from_etcds_metrics() -> None:
     assert syncs_in(told) == 1_007
 
 
-def redis() -> tuple[redis_wire.Connection, Pipe]:
-    connection, pipe = redis_wire.Connection(), Pipe()
+def redis() -> tuple[redis_wire.RedisConnection, Pipe]:
+    connection, pipe = redis_wire.RedisConnection(), Pipe()
     connection.connection_made(pipe)
     return connection, pipe
 

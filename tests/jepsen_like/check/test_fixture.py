@@ -48,7 +48,7 @@ def lose(check, fault, node):
 def test_endpoints_that_forget_their_peers(start, monkeypatch):
     """The library carries a missing client again at once, so a move rarely shows this mistake. The end does."""
     check, _, _ = start(users.ForgetsSilentPeers)
-    monkeypatch.setattr("jepsen_like.check.patience.PATIENCE_S", 0.0)
+    monkeypatch.setattr("jepsen_like.check.overdue.GRACE_S", 0.0)
     said = conviction(check, lambda: None)
     assert "does not list alice after `carry`" in said
     assert "`endpoints` leaves clients out" in said
@@ -89,7 +89,7 @@ def test_a_release_that_needs_the_entry(start):
 def test_a_client_that_nobody_serves_in_the_end(start, monkeypatch):
     check, first, other = start(users.CarriesOnlyOnce, probe=users.passes)
     check.move("alice", other)
-    monkeypatch.setattr("jepsen_like.check.patience.PATIENCE_S", 0.0)
+    monkeypatch.setattr("jepsen_like.check.overdue.GRACE_S", 0.0)
     said = conviction(check, lambda: check.move("alice", first))
     assert "CONVICTED: a client was not served in the end" in said
     assert "`carry` must let the client in each time" in said

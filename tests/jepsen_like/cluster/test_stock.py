@@ -21,7 +21,7 @@ from jepsen_like.cluster.hosts import LoopbackHosts
 from jepsen_like.cluster.programs import Raftstore
 from jepsen_like.cluster.stock_cluster import StockCaller, StockCluster, StockProgram
 from jepsen_like.load import Recorder
-from jepsen_like.workloads.base import Caller, Op
+from jepsen_like.workloads.base import Caller, Invocation
 from jepsen_like.workloads.raftstore_caller import RaftstoreCaller
 
 NODES = ["n1", "n2", "n3"]
@@ -48,7 +48,7 @@ async def opened(cluster: FaultyCluster, caller: Caller) -> AsyncIterator[None]:
 
 
 async def asked(
-    cluster: FaultyCluster, caller: Caller, nodes: Sequence[str], op: Op, *, leads: bool
+    cluster: FaultyCluster, caller: Caller, nodes: Sequence[str], op: Invocation, *, leads: bool
 ) -> Mapping[str, Any]:
     """Ask the nodes for an operation until one of them owns the session. Returns the session.
 
@@ -82,12 +82,12 @@ async def cut_off_owner(cluster: FaultyCluster, caller: Caller, recorder: Record
             value = {"owns": True, "epoch": epoch, "asked": asked_ns}
             recorder.event("dataplane", "owns", value, kind="ok", key="s", node=node)
 
-    create = Op("create", "s", {"binding": "t1"})
+    create = Invocation("create", "s", {"binding": "t1"})
     created = await asked(cluster, caller, [owner], create, leads=False)
     await ask(owner)
     await cluster.cut([pair for node in NODES if node != owner for pair in ((owner, node), (node, owner))])
     arguments = {"expected_version": created["state_version"], "binding": "t2"}
-    taken = await asked(cluster, caller, others, Op("failover", "s", arguments), leads=True)
+    taken = await asked(cluster, caller, others, Invocation("failover", "s", arguments), leads=True)
     await ask(taken["owner"])
     await ask(owner)
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from jepsen_like.checkers import dual_owner
-from jepsen_like.checkers.dual_owner import Sight
+from jepsen_like.checkers.dual_owner import Sighting
 from jepsen_like.report import material, ownership_page, timeline
 from tests.jepsen_like import reference
 from tests.jepsen_like.runs_on_disk import MS, Maker, failed, history, two_owners, write_run
@@ -95,7 +95,7 @@ def test_sights_are_joined_only_where_they_are_close() -> None:
     """A bar joins observations of one owner. A long time without any, or another epoch, begins a new bar."""
     second = 1_000_000_000
     moments = [
-        Sight(at, at + MS, "n1", epoch, False, place)
+        Sighting(at, at + MS, "n1", epoch, False, place)
         for place, (at, epoch) in enumerate([(0, 1), (second // 2, 1), (5 * second, 1), (5 * second + MS, 2)])
     ]
     bars = timeline.joined(moments)
@@ -108,7 +108,7 @@ def test_sights_are_joined_only_where_they_are_close() -> None:
 
 def test_exact_intervals_of_a_simulation_stay_as_they_are() -> None:
     """A simulation knows the exact times, so nothing is joined."""
-    intervals = [Sight(0, 10, "n1", 1, True, 0), Sight(11, 20, "n1", 1, True, 1)]
+    intervals = [Sighting(0, 10, "n1", 1, True, 0), Sighting(11, 20, "n1", 1, True, 1)]
     assert [bar[:2] for bar in timeline.joined(intervals)] == [(0, 10), (11, 20)]
 
 

@@ -17,7 +17,7 @@ from jepsen_like.commands import FAIL, UNKNOWN
 from jepsen_like.tunnel import command, plot
 from jepsen_like.tunnel.command import at_random, table_of
 from jepsen_like.tunnel.traffic import longest_gap_ms
-from jepsen_like.tunnel.trials import Trial
+from jepsen_like.tunnel.trials import FaultTrial
 from jepsen_like.tunnel.watch import Carriers, moves
 
 
@@ -66,7 +66,7 @@ def test_a_random_order_has_each_fault_in_each_round_and_can_be_repeated() -> No
 
 
 def test_the_table_shows_the_longest_of_all_tries() -> None:
-    first = Trial("off", "A", "B", 10, 20, 1, broken=0, last_ms=None, problems=())
+    first = FaultTrial("off", "A", "B", 10, 20, 1, broken=0, last_ms=None, problems=())
     second = replace(first, silent_ms=30, last_ms=40, broken=2)
     other = replace(first, fault="off (keepalived)", later_ms=None)
     shown = io.StringIO()
@@ -80,7 +80,7 @@ def test_the_table_shows_the_longest_of_all_tries() -> None:
 
 
 def test_the_picture_has_each_try_in_the_row_of_its_fault() -> None:
-    first = Trial("off", "A", "B", 10, 20, 1, broken=0, last_ms=None, problems=())
+    first = FaultTrial("off", "A", "B", 10, 20, 1, broken=0, last_ms=None, problems=())
     [axes] = plot.figure_of([first, replace(first, fault="move", silent_ms=3), replace(first, tcp_silent_ms=40)]).axes
     faults = [label.get_text() for label in axes.get_yticklabels()]
     dots = {line.get_label(): [(faults[round(row)], ms) for ms, row in line.get_xydata()] for line in axes.lines}
@@ -91,8 +91,8 @@ def test_the_picture_has_each_try_in_the_row_of_its_fault() -> None:
 
 
 def test_a_run_is_kept_even_if_it_fails(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    async def run(_opening: object, _plan: object, trials: list[Trial]) -> None:
-        trials.append(Trial("off", "A", "B", 10, 20, 1, broken=0, last_ms=None, problems=("A and B had alice",)))
+    async def run(_opening: object, _plan: object, trials: list[FaultTrial]) -> None:
+        trials.append(FaultTrial("off", "A", "B", 10, 20, 1, broken=0, last_ms=None, problems=("A and B had alice",)))
 
     monkeypatch.setattr(command, "why_no_laboratory", lambda: "")
     monkeypatch.setattr(command, "_run", run)

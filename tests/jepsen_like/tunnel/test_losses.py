@@ -20,7 +20,7 @@ from jepsen_like.tunnel.losses import command, trial
 from jepsen_like.tunnel.losses.clients import SINK, Habit
 from jepsen_like.tunnel.losses.counting import Loss, Request, moves, outages
 from jepsen_like.tunnel.losses.long_link import LongLink
-from jepsen_like.tunnel.losses.network import OUTER, Network, address_of, port_of
+from jepsen_like.tunnel.losses.network import OUTER, LossesNetwork, address_of, port_of
 from jepsen_like.tunnel.losses.results import RESULT_NAME, Result, markdown
 from jepsen_like.tunnel.losses.rows import ROWS
 from jepsen_like.tunnel.losses.sites import timing_for
@@ -155,7 +155,7 @@ def test_a_long_link_delays_frames_or_loses_them(loss: float) -> None:
     if why := why_no_laboratory() or ("" if Path("/dev/net/tun").exists() else "there is no /dev/net/tun"):
         pytest.skip(why)
     with contextlib.ExitStack() as stack:
-        net = stack.enter_context(contextlib.closing(Network(2)))
+        net = stack.enter_context(contextlib.closing(LossesNetwork(2)))
         stack.callback(LongLink(net.switch, port_of(2, OUTER), OUTER, 120, loss).close)
         near, far = (stack.enter_context(udp(net.gateways[n - 1], address_of(n, OUTER))) for n in (1, 2))
         for _ in range(2):  # The first datagram also waits for ARP.

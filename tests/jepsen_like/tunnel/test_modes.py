@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from jepsen_like.tunnel.faults import CLIENT
-from jepsen_like.tunnel.networks import CARD
+from jepsen_like.tunnel.networks import INTERFACE
 from jepsen_like.tunnel.site import ROUTED, Setup
 from jepsen_like.tunnel.trials import Laboratory
 from jepsen_like.tunnel.user import why_no_laboratory
@@ -68,7 +68,7 @@ def hold_packets_until_the_fault(laboratory):
     site, inject = laboratory.site, laboratory._faults.inject
 
     async def inject_behind_packets(fault, owner):
-        site.hosts[owner].run("sh", "-c", f"echo 1000 > /proc/sys/net/ipv4/neigh/{CARD}/mcast_solicit")
+        site.hosts[owner].run("sh", "-c", f"echo 1000 > /proc/sys/net/ipv4/neigh/{INTERFACE}/mcast_solicit")
         process = site.tunnels[owner].process
         process.pause()
         sent = laboratory.traffic.sent

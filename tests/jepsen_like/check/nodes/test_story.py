@@ -4,7 +4,7 @@ import pytest
 
 from jepsen_like.check.nodes import probe, story
 from jepsen_like.check.nodes.probe import Probe
-from jepsen_like.check.nodes.story import Broken, Look, Sight, Story
+from jepsen_like.check.nodes.story import Broken, Pong, Read, Story
 from jepsen_like.check.user_code import CouldNotCheck
 from raftstore import Session, SessionState
 from tests.jepsen_like.check.nodes.node_checks import check
@@ -19,10 +19,10 @@ def tell(*steps):
     for second, step in enumerate(steps):
         times = (second * 10**9, (second + 1) * 10**9 - 1)
         if isinstance(step, str):
-            told.add_sight(Sight(*times, step))
+            told.add_pong(Pong(*times, step))
         else:
             owner, epoch, state = (*step, SessionState.ATTACHED)[:3]
-            told.add_look(Look(*times, Session("id", state, owner, epoch, second, None, 0, 0)))
+            told.add_read(Read(*times, Session("id", state, owner, epoch, second, None, 0, 0)))
     return told
 
 
@@ -30,7 +30,7 @@ def tell(*steps):
     ("steps", "kind"),
     [
         ([("a", 1), "a", "b", ("a", 1)], story.TWO),
-        ([("a", 1), "b", ("a", 1)], story.STRANGER),
+        ([("a", 1), "b", ("a", 1)], story.NON_OWNER),
         ([("a", 1, ENDED), "a", "a", "a", ("a", 1, ENDED)], story.ENDED),
         ([("a", 1, ENDED), ("a", 1, ENDED), ("b", 2), "b", ("b", 2)], story.ENDED),
     ],

@@ -17,7 +17,7 @@ def with_seconds(violation: str) -> str:
     return _INSTANT.sub(lambda found: f"{found[1]} {int(found[2]) / 1e9:.6f} s", violation)
 
 
-def session_told(session: Session) -> dict[str, Any]:
+def session_value(session: Session) -> dict[str, Any]:
     """Return a session as histories show it."""
     return {
         "session_id": session.session_id,
@@ -30,23 +30,23 @@ def session_told(session: Session) -> dict[str, Any]:
     }
 
 
-def table_told(table: Table) -> dict[str, Any]:
+def table_value(table: Table) -> dict[str, Any]:
     """Return the shared table as histories show it."""
-    return {"version": table.version, "entries": entries_told(table.entries)}
+    return {"version": table.version, "entries": entries_value(table.entries)}
 
 
-def entries_told(entries: Mapping[str, bytes | None]) -> dict[str, str | None]:
+def entries_value(entries: Mapping[str, bytes | None]) -> dict[str, str | None]:
     """Return entries of the shared table, or changes of them, as histories show them."""
     return {name: None if value is None else value.decode() for name, value in sorted(entries.items())}
 
 
-def state_told(machine: StateMachine) -> dict[str, Any]:
+def state_value(machine: StateMachine) -> dict[str, Any]:
     """Return what a cluster knows of its sessions and its table."""
-    sessions = [session_told(to_session(record)) for record in sorted(machine.sessions.values())]
-    return {"sessions": sessions, "table": table_told(machine.table), "floor": machine.floor}
+    sessions = [session_value(to_session(record)) for record in sorted(machine.sessions.values())]
+    return {"sessions": sessions, "table": table_value(machine.table), "floor": machine.floor}
 
 
-def restore_told(
+def restore_value(
     saved: StateMachine, begun: StateMachine, saved_from: int | None, former: Iterable[str]
 ) -> dict[str, Any]:
     """Return the value of the event `restore`, which `checkers/eras.py` explains.
@@ -56,4 +56,4 @@ def restore_told(
     assert begun.cluster_map is not None
     has_begun = bool(begun.cluster_map.seats)  # Then it has applied the entry that makes the audit event `Restored`.
     more = {"last_event": begun.event_seq - has_begun, "saved_from": saved_from, "former": sorted(former)}
-    return {**state_told(begun), "saved": state_told(saved), **more}
+    return {**state_value(begun), "saved": state_value(saved), **more}

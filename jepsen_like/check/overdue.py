@@ -12,40 +12,40 @@ from collections.abc import Sequence
 from jepsen_like.check.account import Account
 from jepsen_like.check.journal import now_ns
 
-LOOK_S = 0.05
+POLL_S = 0.05
 FRESH_NS = 10**9  # An older sign of life says nothing about the present.
-PATIENCE_S = 10.0  # for how long all nodes must have been healthy and idle, beyond two leases
+GRACE_S = 10.0  # for how long all nodes must have been healthy and idle, beyond two leases
 CHECK_WAIT_MAX_S = 90.0  # for one wait, beyond four leases
 
 
-class Patience:
+class OverdueTimer:
     """The patience of one wait."""
 
     def __init__(self, accounts: Sequence[Account], clients: Sequence[str], lease_ms: int) -> None:
         self._accounts = accounts
         self._clients = clients
         self._deadline = time.monotonic() + CHECK_WAIT_MAX_S + 4 * lease_ms / 1_000
-        self._looks_needed = (PATIENCE_S + 2 * lease_ms / 1_000) / LOOK_S
-        self._calm_looks = 0
+        self._polls_needed = (GRACE_S + 2 * lease_ms / 1_000) / POLL_S
+        self._healthy_polls = 0
         self._enough_ns = 0  # since when the gateways have had enough time. A slow probe must have been asked since.
 
     @property
-    def is_spent(self) -> bool:
+    def has_timed_out(self) -> bool:
         """Whether the wait must end, even without a verdict."""
         return time.monotonic() > self._deadline
 
-    def look(self) -> bool:
-        """Count one look, and return whether the gateways are overdue. Call this at most every LOOK_S."""
+    def poll(self) -> bool:
+        """Count one look, and return whether the gateways are overdue. Call this at most every POLL_S."""
         if not all(one.tick["has_lease"] and one.tick["at"] > now_ns() - FRESH_NS for one in self._accounts):
-            self._calm_looks = 0
+            self._healthy_polls = 0
         elif not any(one.calls for one in self._accounts):
-            self._calm_looks += 1
-        if self._calm_looks <= self._looks_needed:
+            self._healthy_polls += 1
+        if self._healthy_polls <= self._polls_needed:
             self._enough_ns = now_ns()
             return False
         return all(one.was_probed(self._clients, self._enough_ns) for one in self._accounts)
 
-    def what_holds_up(self) -> str:
+    def why_stuck(self) -> str:
         """Return why the gateways never became overdue."""
         for account in self._accounts:
             for (method, client), called_ns in account.calls.items():
@@ -53,6 +53,6 @@ class Patience:
                     return f"`{method}` of {client} at {account.node} does not return."
             if not account.tick["at"]:
                 return f"{account.node} has not started. Does its import or `prepare` hang?"
-            if not account.was_probed(self._clients, now_ns() - int(PATIENCE_S * 1e9)):
+            if not account.was_probed(self._clients, now_ns() - int(GRACE_S * 1e9)):
                 return f"The probe of {account.node} hangs or is very slow."
         return "Not all nodes were healthy. Either a fault goes on, a method blocks, or the machine is too busy."
