@@ -1,4 +1,4 @@
-"""`raftstore doctor` prints what `raftstore.doctor` finds out about this machine."""
+"""`raftstore doctor` prints the results of `raftstore.doctor` for this machine."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ COLOURS = {Verdict.OK: "green", Verdict.WARNING: "yellow", Verdict.PROBLEM: "red
 @click.command()
 @click.option("--no-gate", is_flag=True, help="The gateway runs with --no-gate, so it needs no eBPF.")
 @gate_option("The node runs with --hook and this --gate. Repeat it for each device.")
-@click.option("--replacing", metavar="FILE", help="The file of a WireGuard server that still runs here.")
+@click.option("--replacing", metavar="FILE", help="The configuration of a WireGuard server that is still running here.")
 @common_options(
-    node_option("This machine is that node. [default: found by its addresses]"),
+    node_option("The node to check. [default: detected from this machine's addresses]"),
     output_option,
     timeout_option(TIMEOUT_S),
 )
 def doctor(target: Target, no_gate: bool, gates: list[GatedPlace], replacing: str | None) -> None:
-    """Examine whether this machine can run its node, before or after the start. Nothing is changed.
+    """Check whether this machine can run its node, before or after it starts. Nothing is changed.
 
-    It checks names and addresses, certificates, disk, clock, and the ports of all nodes. For a gateway it also checks
-    programs, kernel, eBPF, devices, firewall and routes. Each check prints one line, with its remedy. Without root
-    rights some checks stay unchecked.
+    This checks names and addresses, certificates, the disk, the clock, and the ports of all nodes. For a gateway it
+    also checks programs, the kernel, eBPF, interfaces, the firewall and routes. Each check prints one line, with a fix
+    if one is needed. Some checks are skipped unless you are root.
 
-    With --replacing it judges the machine as it will be when that server has stopped: without its device, its port
-    and its firewall rules, and without the virtual IP. No line of the file is run.
+    With --replacing, it checks the machine as it will be after that server has stopped: without its device, its port,
+    its firewall rules and the virtual IP. Nothing in the file is executed.
 
-    The exit status is 1 if there is a problem, and 2 if cluster.conf cannot be used. Otherwise it is 0, also with
+    The exit status is 1 if there is a problem, and 2 if cluster.conf is unusable. Otherwise it is 0, even with
     warnings.
 
     \b
@@ -45,7 +45,7 @@ def doctor(target: Target, no_gate: bool, gates: list[GatedPlace], replacing: st
       raftstore doctor --config /etc/raftstore/cluster.conf --node vpn-1 -o json
       raftstore doctor --replacing /etc/wireguard/wg0.conf
     """
-    logging.getLogger("raftstore").addHandler(logging.NullHandler())  # The report has all that they would log.
+    logging.getLogger("raftstore").addHandler(logging.NullHandler())  # The report has everything they would log.
     report = examine(
         target.config,
         target.node_id,

@@ -30,7 +30,7 @@ _PORT = click.IntRange(1, 65_535)
 
 
 def _host(text: str) -> str:
-    """Read a host that somebody has typed. Click calls this."""
+    """Parse a host from the command line, as a Click type."""
     try:
         return read_host(text)
     except ValueError as problem:
@@ -38,7 +38,7 @@ def _host(text: str) -> str:
 
 
 def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
-    """Read all hosts. Each value may be a list."""
+    """Parse all hosts. Each value may be a list."""
     return tuple(map(_host, read_list("--host", values)))
 
 
@@ -48,7 +48,7 @@ def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) 
     "--nodes",
     type=click.IntRange(1, 99),
     default=3,
-    help="How many nodes: 1, 3, 5 or 7. With --strategy sticky any number up to 64. Several --host set it too.",
+    help="Number of nodes: 1, 3, 5 or 7, or up to 64 with --strategy sticky. Repeating --host also sets it.",
 )
 @strategy_option
 @click.option("--cluster", default="vpn", metavar="NAME", help="The cluster's name.")
@@ -58,25 +58,25 @@ def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) 
     multiple=True,
     callback=_hosts,
     metavar="HOST",
-    help="The host of all nodes, or one --host for each node in their order. [default: 127.0.0.1]",
+    help="The host of all nodes. Or repeat it, once for each node in order. [default: 127.0.0.1]",
 )
 @click.option(
     "--base-port",
     type=click.IntRange(1, 65_000),
     default=7400,
-    help="The port of the first node. Each further node on the same host gets the next one.",
+    help="The port of the first node. Additional nodes on the same host get the following ports.",
 )
 @click.option(
-    "--witness", type=_host, metavar="HOST", help="Let the last node be a small machine that votes and serves nobody."
+    "--witness", type=_host, metavar="HOST", help="Add a witness on this host. It votes, but serves no clients."
 )
 @click.option(
     "--timing",
     type=click.Choice(tuple(TIMINGS), case_sensitive=False),
-    help="Leases and timeouts for dedicated machines, busy ones or distant sites. The first takes over soonest, and "
-    f"the last survives the longest pause. [default: {GATEWAY_DEFAULT.name} for gateways, otherwise no short lease]",
+    help="Leases and timeouts for dedicated machines, busy ones or distant sites. The first fails over fastest, and "
+    f"the last tolerates the longest pause. [default: {GATEWAY_DEFAULT.name} for gateways, otherwise no short lease]",
 )
 @click.option(
-    "--wireguard", is_flag=True, help="Make the nodes WireGuard gateways. All options below are for them only."
+    "--wireguard", is_flag=True, help="Make the nodes WireGuard gateways. All options below apply only to gateways."
 )
 @click.option(
     "--lan",
@@ -84,26 +84,32 @@ def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) 
     help="The LAN that the gateways are in and that clients reach. Implies --wireguard and --mode floating, and "
     "derives the interfaces and the tunnel address.",
 )
-@click.option("--from", "old_file", metavar="FILE", help="The file of the WireGuard server that they replace.")
-@click.option("--key", "key_file", metavar="FILE", help="A file with their private key. [default: a new key]")
+@click.option("--from", "old_file", metavar="FILE", help="The configuration of the WireGuard server to replace.")
+@click.option("--key", "key_file", metavar="FILE", help="A file with the gateways' private key. [default: a new key]")
 @click.option(
     "--mode",
     type=click.Choice(MODES),
-    help="How packets reach them. [default: shared, and floating with --lan or --from]",
+    help="How packets reach the gateways. [default: shared, and floating with --lan or --from]",
 )
-@click.option("--address", metavar="IP", help="The virtual IP, to which clients send.")
-@click.option("--port", type=_PORT, help="The UDP port, to which clients send. [default: 51820]")
-@click.option("--endpoint", metavar="HOST[:PORT]", help="What clients dial, if that is not the virtual IP.")
+@click.option("--address", metavar="IP", help="The virtual IP that clients connect to.")
+@click.option("--port", type=_PORT, help="The UDP port that clients connect to. [default: 51820]")
+@click.option("--endpoint", metavar="HOST[:PORT]", help="The public address for clients, if it is not the virtual IP.")
 @click.option("--clients", multiple=True, metavar="RANGE", help="A range from which clients get their addresses.")
-@click.option("--tunnel-address", "tunnel_addresses", multiple=True, metavar="IP", help="Their address in the tunnel.")
+@click.option("--tunnel-address", "tunnel_addresses", multiple=True, metavar="IP", help="The gateways' tunnel address.")
 @click.option("--network", "networks", multiple=True, metavar="RANGE", help="A network that clients reach.")
 @click.option("--dns", multiple=True, metavar="IP", help="A DNS server or search domain for clients.")
-@click.option("--masquerade/--no-masquerade", default=None, help="Whether they use NAT for the packets of clients.")
-@click.option("--health-port", type=_PORT, help="A TCP port on which they answer GET /readyz, for load balancers.")
+@click.option("--masquerade/--no-masquerade", default=None, help="Whether to use NAT for clients' traffic.")
+@click.option("--health-port", type=_PORT, help="A TCP port that serves GET /readyz, for load balancers.")
 @click.option("--health-address", metavar="IP", help="An inner host that a healthy gateway can ping.")
-@click.option("--outer", metavar="DEVICE", help="The network device that clients can reach. [default: eth0]")
-@click.option("--inner", metavar="DEVICE", help="The one to the inside. [default: eth1, and the outer one with --from]")
-@click.option("--device", metavar="DEVICE", help="The WireGuard device that each of them makes. [default: wg0]")
+@click.option(
+    "--outer", metavar="DEVICE", help='The interface that clients reach, or "auto". [default: eth0; auto with --lan]'
+)
+@click.option(
+    "--inner",
+    metavar="DEVICE",
+    help='The interface to the inside, or "auto". [default: eth1; auto with --lan; the outer one with --from]',
+)
+@click.option("--device", metavar="DEVICE", help="The WireGuard device that each gateway creates. [default: wg0]")
 def init(
     directory: Path,
     nodes: int,
@@ -121,20 +127,20 @@ def init(
 ) -> None:
     """Write the configuration and certificates of a new cluster into DIR.
 
-    These are cluster.conf, a private certificate authority (CA), a certificate for each node and one for operators.
-    Each node with a host of its own also gets a bundle, for `raftstore install`. The command never overwrites a file.
+    This writes cluster.conf, a private certificate authority (CA), a certificate for each node and one for operators.
+    Each node with its own host also gets a bundle for `raftstore install`. No file is ever overwritten.
 
-    If all nodes are on one machine, it also leaves a mark in each data directory. Then the cluster bootstraps itself
-    when all nodes run. On several machines you type `raftstore bootstrap`.
+    If all nodes are on one machine, the cluster bootstraps itself once they are all running. On several machines, run
+    `raftstore bootstrap`.
 
-    If you give a host for each node, each serves its API on a TCP port, so that commands work from every machine that
-    has the certificate for operators. Otherwise each has a Unix socket.
+    If you give a host for each node, each one serves its API on a TCP port, so commands work from any machine that has
+    the operator's certificate. Otherwise each one uses a Unix socket.
 
-    With --lan, the nodes are WireGuard gateways in one LAN. Choose a free address and a free range in it. Then the
-    router needs no route, and TCP connections survive a failover.
+    With --lan, the nodes are WireGuard gateways in one LAN. Choose a free address and a free range in it. The router
+    then needs no route, and TCP connections survive a failover.
 
-    With --from, the gateways take the place of a WireGuard server, and its clients need no change. They get its key,
-    port, addresses, MTU and NAT. Options win over the file.
+    With --from, the gateways replace a WireGuard server, and its clients need no change. They take over its key, port,
+    addresses, MTU and NAT. Options override the file.
 
     \b
       raftstore init mycluster
@@ -152,9 +158,9 @@ def init(
         nodes = len(hosts) + witnesses
     serving = nodes - witnesses
     if len(hosts) not in (0, 1, serving):
-        what = counted(serving, "node") + (" beside the witness" if witnesses else "")
+        what = counted(serving, "node") + (" besides the witness" if witnesses else "")
         raise click.UsageError(
-            f"You gave {len(hosts)} hosts for {what}. Give one for all, or one for each, or leave out --nodes."
+            f"You gave {len(hosts)} hosts for {what}. Give one for all nodes or one for each, or omit --nodes."
         )
     given = read_typed_keys({key: value for key, value in gateway_options.items() if value not in (None, ())})
     table = given
@@ -212,17 +218,17 @@ def _import_command(old_file: str) -> str:
 
 def _print_replacement_steps(gateways: WireguardTable, old_file: str, config_option: str) -> None:
     device = Path(old_file).stem if old_file.endswith(".conf") else "wg0"
-    click.echo(f"See which clients will move in, and what is not taken over:\n  {_import_command(old_file)} --dry-run")
+    click.echo(f"Preview which clients will be imported, and what will not:\n  {_import_command(old_file)} --dry-run")
     click.echo(
-        "If the old server's machine becomes a gateway, give it that node's address, and check it while it serves:\n"
+        "If the old server's machine becomes a gateway, give it that node's address, and check it while it runs:\n"
         f"  raftstore doctor --replacing {_as_typed(old_file)}{config_option}"
     )
     click.echo(
-        "Stop the old server, and keep it from starting again. Its clients wait from now until the import. With "
+        "Stop and disable the old server. Its clients are disconnected from then until the import. With "
         f"wg-quick:\n  systemctl disable --now {quoted(f'wg-quick@{device}')}"
     )
     if gateways.address:
-        click.echo(f"Take {gateways.address} away from its machine, because the gateways answer for that address.")
+        click.echo(f"Remove {gateways.address} from its machine, because the gateways answer for that address.")
 
 
 def _print_next_steps(directory: Path, made: NewCluster, old_file: str | None) -> None:
@@ -232,42 +238,40 @@ def _print_next_steps(directory: Path, made: NewCluster, old_file: str | None) -
     has_bundles = all(has_own_machine(config, node_id) for node_id in config.node_ids)
     if config.wireguard is not None:
         if AUTO not in (config.wireguard.outer, config.wireguard.inner):
-            click.echo(f"\nFirst, make sure that outer, inner and networks in {path} fit your machines.")
+            click.echo(f"\nFirst, check that outer, inner and networks in {path} match your machines.")
         if has_bundles:
             click.echo(f"If you edit {path}, rebuild the bundles:\n  raftstore bundle{option}")
         if old_file is not None:
             _print_replacement_steps(config.wireguard, old_file, option)
     if has_bundles:
-        click.echo("\nNext, install each bundle on its machine, which needs raftstore. Bundles hold private keys.")
+        click.echo("\nNext, install raftstore on each machine, and then its bundle. Bundles contain private keys.")
     elif is_on_loopback(config):
-        click.echo("\nNext, start each node in a terminal of its own:")
+        click.echo("\nNext, start each node in its own terminal:")
     else:
         option = ""
         server_key = "" if config.wireguard is None else f" Each gateway also needs {Path(config.wireguard.key).name}."
         click.echo(
             f"\nNext, copy {CONFIG_NAME}, {CA_NAME}.pem and the node's own two files to each machine. Where you want "
-            f"to type commands, put {OPERATOR}.pem and {OPERATOR}.key beside them. They may do everything.{server_key} "
-            f"Keep {CA_NAME}.key here or in a safer place. Then type there, where {CONFIG_NAME} is:"
+            f"to run commands, add {OPERATOR}.pem and {OPERATOR}.key, which grant full access.{server_key} "
+            f"Keep {CA_NAME}.key here or in a safer place. Then run on each machine, in the directory of {CONFIG_NAME}:"
         )
     for node_id in config.node_ids:
         click.echo(f"  {how_to_install(config, node_id) if has_bundles else f'raftstore run{option} --node {node_id}'}")
     if is_marked and is_on_loopback(config):
-        click.echo("The cluster bootstraps itself when all of them run.")
+        click.echo("The cluster bootstraps itself once they are all running.")
     elif has_bundles and not config.is_sticky:
         where = "here" if config.nodes[0].api.path is None else "there as root"
         option = option if config.nodes[0].api.path is None else ""
-        click.echo(
-            f"When all of them run, type this {where}, once in the cluster's life:\n  raftstore bootstrap{option}"
-        )
+        click.echo(f"When they are all running, run this {where}, only once:\n  raftstore bootstrap{option}")
     elif is_marked:
         click.echo(
-            f"If they run in {directory} on this machine, the cluster bootstraps itself. Otherwise type this, "
-            "once in its life:\n  raftstore bootstrap"
+            f"If they run in {directory} on this machine, the cluster bootstraps itself. Otherwise run this, "
+            "only once:\n  raftstore bootstrap"
         )
     elif not config.is_sticky:
-        click.echo(f"When all of them run, bootstrap the cluster, once in its life:\n  raftstore bootstrap{option}")
-    click.echo(f"Then see whether they work together:\n  raftstore status{option}")
+        click.echo(f"When they are all running, bootstrap the cluster, only once:\n  raftstore bootstrap{option}")
+    click.echo(f"Then check the cluster:\n  raftstore status{option}")
     if old_file is not None:
-        click.echo(f"And move the clients in:\n  {_import_command(old_file)}{option}")
+        click.echo(f"Finally, import the clients:\n  {_import_command(old_file)}{option}")
     elif config.wireguard is not None:
-        click.echo(f"And add a client:\n  raftstore wireguard add alice{option} --file alice.conf")
+        click.echo(f"Finally, add a client:\n  raftstore wireguard add alice{option} --file alice.conf")

@@ -1,4 +1,4 @@
-"""`raftstore bundle` writes one file for each machine, and `install` and `uninstall` are typed on that machine."""
+"""`raftstore bundle` writes one file for each machine, and `install` and `uninstall` run on that machine."""
 
 from __future__ import annotations
 
@@ -19,19 +19,17 @@ from raftstore.hook import GatedPlace
 from raftstore.manage.bundles.writing import how_to_install, write_bundle
 from raftstore.system.platform import require_linux, require_node_platform
 
-dry_run_option = click.option(
-    "--dry-run", is_flag=True, help="Only show what would be done. This needs no root rights."
-)
+dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what would be done. This does not need root.")
 
 
 @click.command()
 @click.argument("names", metavar="[NODE]...", nargs=-1)
 @common_options()
 def bundle(target: Target, names: tuple[str, ...]) -> None:
-    """Write the bundles of these nodes, or of all, beside cluster.conf.
+    """Write the bundles of the given nodes, or of all, next to cluster.conf.
 
-    A bundle is one file with all that its node needs, for `raftstore install`. It holds private keys. `init`, `member`
-    and `cert` keep the bundles up to date. Type this command after you have edited a file yourself.
+    A bundle is a single file with everything that `raftstore install` needs for one node, including private keys.
+    `init`, `member` and `cert` keep the bundles up to date. Run this command after you edit a file yourself.
 
     \b
       raftstore bundle
@@ -53,9 +51,9 @@ def bundle(target: Target, names: tuple[str, ...]) -> None:
     multiple=True,
     metavar="DIR",
     type=TypedPath(path_type=Path, readable=False),
-    help="Let the bundle's cluster.conf point into this directory, such as with data_dir.",
+    help="Allow paths in the bundle's cluster.conf, such as data_dir, to be in this directory.",
 )
-@click.option("--allow-older", is_flag=True, help="Install the bundle although it has older files or a stale key.")
+@click.option("--allow-older", is_flag=True, help="Install the bundle even if it has older files or a stale key.")
 @click.option(
     "--interface", metavar="NAME", help='The interface to use for "auto" in cluster.conf. [default: detected]'
 )
@@ -75,17 +73,17 @@ def install(
     announce: str | None,
     no_options: bool,
 ) -> None:
-    """Make this machine the node of a bundle. With "-" the bundle comes through standard input.
+    """Install and start a bundle's node on this machine. Use "-" to read the bundle from stdin.
 
-    It runs the checks of `raftstore doctor`, puts the files into /etc/raftstore, installs a systemd unit for the Python
-    that runs it, and starts the service. The data goes to /var/lib/raftstore. It refuses a machine that belongs to
+    This runs the checks of `raftstore doctor`, puts the files into /etc/raftstore, installs a systemd unit that uses
+    the current Python, and starts the service. Data goes to /var/lib/raftstore. It refuses a machine that belongs to
     another cluster or node.
 
-    Typed again, it changes nothing. A newer bundle updates the files, but keeps what you have edited here. A node that
-    runs is never restarted. It uses new certificates by itself.
+    Running it again changes nothing. A newer bundle updates the files, but keeps your local edits. A running node is
+    never restarted. It picks up new certificates automatically.
 
-    --drain, --no-gate, --hook, --gate and --announce are for the service, as in `raftstore run`. They stay until you
-    give others, which replace all of them.
+    --drain, --no-gate, --hook, --gate and --announce are passed to the service, as in `raftstore run`. They are
+    remembered until you give any of them again, which replaces them all.
 
     \b
       sudo raftstore install vpn-2.bundle
@@ -95,7 +93,7 @@ def install(
     options = library.RunOptions(hook, tuple(gates), announce, no_gate, drain)
     if no_options and options.words():
         raise click.UsageError(f"Use --no-options or {options.words()[0]}, but not both.")
-    logging.getLogger("raftstore").addHandler(logging.NullHandler())  # The checks have all that they would log.
+    logging.getLogger("raftstore").addHandler(logging.NullHandler())  # The checks report everything they would log.
     if file == STDIN and sys.stdin.isatty():
         print_progress("Paste the bundle.")
     found = library.read_bundle(file_or_stdin(file))
@@ -114,7 +112,7 @@ def install(
         click.echo(note)
     who = f"{found.node_id} of the cluster {found.cluster}"
     if not installed.steps:
-        click.echo(f"{who} is installed already, so nothing was changed.")
+        click.echo(f"{who} is already installed, so nothing was changed.")
     else:
         click.echo("Nothing was changed, because this is a dry run." if dry_run else f"{who} is installed.")
     if installed.next_steps:
@@ -130,12 +128,13 @@ def _show_checks(report: Report) -> None:
 @click.command()
 @dry_run_option
 def uninstall(dry_run: bool) -> None:
-    """Stop the node of this machine, and remove what it has put into the kernel and into systemd.
+    """Stop this machine's node, and remove its kernel state and its systemd unit.
 
-    Its data, its configuration and its keys stay, and so does its place in the cluster. `raftstore install` brings it
-    back. To take it out of the cluster, type `raftstore member remove` first.
+    Its data, configuration, keys and cluster membership are kept, and `raftstore install` brings it back. To remove it
+    from the cluster, run `raftstore member remove` first.
 
-    The gate of a node with --hook stays shut until its VPN is stopped, because other gateways may have its clients.
+    The gate of a node with --hook stays closed until its VPN is stopped, because other gateways may be serving its
+    clients.
 
     \b
       sudo raftstore uninstall
@@ -143,9 +142,9 @@ def uninstall(dry_run: bool) -> None:
     require_linux()
     removed = library.uninstall(dry_run=dry_run, progress=click.echo)
     if removed.node_id is None:
-        click.echo("`raftstore install` has put no node on this machine, so nothing was changed.")
+        click.echo("`raftstore install` has not installed a node on this machine, so nothing was changed.")
     elif not removed.steps:
-        click.echo(f"{removed.node_id} is uninstalled already, so nothing was changed.")
+        click.echo(f"{removed.node_id} is already uninstalled, so nothing was changed.")
     else:
         click.echo(
             "Nothing was changed, because this is a dry run." if dry_run else f"{removed.node_id} is uninstalled."

@@ -1,4 +1,4 @@
-"""Leads the commands that work on a node's data directory to the node that is installed on this machine."""
+"""Points commands that work on a node's data directory at the node installed on this machine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftstore.manage.backup.saving import nodes_with_data
 
 
 def with_own_data(target: Target) -> Target:
-    """Return the target, with the cluster.conf of the installed node if its own leads to no data."""
+    """Return the target, switched to the installed node's cluster.conf if its own data directories are empty."""
     installed = None if nodes_with_data(target) else installed_node(target.config, target.node_id)
     if installed is None or installed.data_dir.resolve() == _data_dirs(target).get(installed.node_id):
         return target

@@ -62,7 +62,7 @@ _optional_name = click.argument("name", metavar="[CLIENT]", required=False)
 
 
 def _client_options(removable: type[click.Option]) -> Option:
-    """The options of `add` and `set`. `removable` is the class of those whose value `set` can take away."""
+    """Return the options of `add` and `set`. `removable` is the class for those that `set` can clear."""
     options = (
         click.option(
             "--file",
@@ -71,10 +71,10 @@ def _client_options(removable: type[click.Option]) -> Option:
             metavar="FILE",
             help="Write the configuration to a new file that only its owner can read.",
         ),
-        click.option("--qr", is_flag=True, help="Print a QR code for the WireGuard app of a phone."),
-        click.option("--label", cls=MayBeEmpty, metavar="TEXT", help="Free text that `list` shows beside the name."),
+        click.option("--qr", is_flag=True, help="Print a QR code for the WireGuard phone app."),
+        click.option("--label", cls=MayBeEmpty, metavar="TEXT", help="Free text that `list` shows next to the name."),
         click.option(
-            "--public-key", metavar="KEY", help="The client's public key, if it keeps its private key for itself."
+            "--public-key", metavar="KEY", help="The client's public key, if it generates its own private key."
         ),
         click.option("--preshared-key", is_flag=True, help="Give the client a new preshared key."),
         click.option(
@@ -85,7 +85,7 @@ def _client_options(removable: type[click.Option]) -> Option:
             "wanted",
             cls=removable,
             multiple=True,
-            help="The client's address. `add` takes the next free ones without it.",
+            help="The client's address. By default, `add` assigns the next free one.",
         ),
         click.option(
             "--network",
@@ -99,7 +99,7 @@ def _client_options(removable: type[click.Option]) -> Option:
             "--endpoint",
             cls=removable,
             metavar="HOST:PORT",
-            help="Where the gateway dials the client. Without one it waits.",
+            help="Where the gateway connects to the client. By default it waits for the client.",
         ),
         click.option(
             "--keepalive",
@@ -113,7 +113,7 @@ def _client_options(removable: type[click.Option]) -> Option:
             cls=removable,
             type=ComingTime(),
             metavar="TIME",
-            help='When the client is disabled, such as 30d, "2027-03-31 18:00" or never. A day means its beginning.',
+            help='When to disable the client, such as 30d, "2027-03-31 18:00" or never. A date alone means 00:00.',
         ),
     )
 
@@ -145,10 +145,10 @@ def add(
     keepalive: int | None,
     expires: int | None,
 ) -> None:
-    """Add a client, and print its configuration for the WireGuard program.
+    """Add a client, and print or save its WireGuard configuration.
 
-    All gateways know the client at once, and serve it after timing.lease_ttl_ms at most. The configuration contains its
-    private key, which is stored nowhere else. If it gets lost, `raftstore wireguard set --new-key` makes another.
+    The gateways serve the client within timing.lease_ttl_ms. The configuration contains its private key, which is not
+    stored anywhere else. If it is lost, `raftstore wireguard set --new-key` generates a new one.
     """
     if qr and public_key:
         raise click.UsageError("A QR code needs the private key, so use either --qr or --public-key.")
@@ -174,8 +174,8 @@ def add(
 @wireguard.command("set")
 @_name
 @_client_options(MayBeEmpty)
-@click.option("--new-key", is_flag=True, help="Make a new key pair. The former file of the client works no more.")
-@click.option("--no-preshared-key", is_flag=True, help="Take its preshared key away.")
+@click.option("--new-key", is_flag=True, help="Generate a new key pair. The client's old file stops working.")
+@click.option("--no-preshared-key", is_flag=True, help="Remove its preshared key.")
 @api_command
 def set_(
     target: Target,
@@ -197,9 +197,9 @@ def set_(
 ) -> None:
     """Change a client, and print its configuration unless only its label or expiry date changes.
 
-    What you do not name stays. --address and --network replace all former ones, and "" takes a value away. A new label
-    or date does not interrupt the tunnel. Any other change does, for timing.lease_ttl_ms at most. A new date brings a
-    client back that has expired.
+    Settings that you omit are kept. --address and --network replace all previous values, and "" clears a value. A new
+    label or date does not interrupt the tunnel. Any other change does, for up to timing.lease_ttl_ms. A new date
+    re-enables an expired client.
 
     \b
       raftstore wireguard set alice --label "Alice's phone"
@@ -208,17 +208,17 @@ def set_(
       raftstore wireguard set office --network 192.168.7.0/24 --endpoint ""
     """
     if qr and not new_key:
-        raise click.UsageError("A QR code needs the private key, which is stored nowhere. So add --new-key.")
+        raise click.UsageError("A QR code needs the private key, which is not stored anywhere. Add --new-key.")
     if path and not new_key:
         raise click.UsageError("--file needs --new-key, because the client's private key is not stored anywhere.")
     if new_key and public_key:
-        raise click.UsageError("Use either --new-key, which makes a key pair, or --public-key.")
+        raise click.UsageError("Use either --new-key, which generates a key pair, or --public-key.")
     secret = _preshared_key(preshared_key, preshared_key_file)
     if secret and no_preshared_key:
         raise click.UsageError("Either give it a preshared key, or use --no-preshared-key.")
     has_flag = secret or no_preshared_key or new_key or public_key or wanted or networks
     if not has_flag and all(value is None for value in (label, endpoint, keepalive, expires)):
-        raise click.UsageError("Name what shall change, such as --label or --address.")
+        raise click.UsageError("Specify what to change, such as --label or --address.")
     changing = partial(
         set_wireguard_client,
         target,
@@ -239,12 +239,12 @@ def set_(
         if changed.configuration:
             output.deliver(changed._asdict())
         else:
-            show(target.output, changed._asdict(), f"{name} is changed.")
+            show(target.output, changed._asdict(), f"Updated {name}.")
 
 
 def _preshared_key(is_new: bool, file: str | None) -> str | bool:
     if is_new and file:
-        raise click.UsageError("Use either --preshared-key, which makes a new key, or --preshared-key-file.")
+        raise click.UsageError("Use either --preshared-key, which generates a key, or --preshared-key-file.")
     return read_key_file(file_or_stdin(file), "preshared") if file else is_new
 
 
@@ -256,18 +256,18 @@ def list_(target: Target, expired: bool) -> None:
 
     \b
       connected   It had a handshake in the last three minutes.
-      idle        It has been heard before, and its gateway is ready for it.
-      never_seen  Its gateway is ready for it, but it has not been heard yet.
+      idle        It has connected before, and its gateway is ready for it.
+      never_seen  Its gateway is ready for it, but it has never connected.
       waiting     It has no gateway yet.
-      refused     Its gateway cannot serve it, and says why.
+      refused     Its gateway cannot serve it. The reason is shown.
       disabled    No gateway serves it.
-      expired     It is disabled, because its expiry date has come.
+      expired     It is disabled, because its expiry date has passed.
       unknown     Its gateway does not answer, or has more than 1,000 newer clients.
 
-    RECEIVED and SENT count at the gateway, since the client came there. LAST MOVE tells for how long the tunnel was
-    silent. The real silence may have been much shorter, because a gateway looks once a second, and counts from the last
-    sign of life of a lost one. It was longer if the takeover had to wait, as for a majority. A narrow terminal gets
-    fewer columns, and a pipe gets all.
+    RECEIVED and SENT are counted at the gateway, since the client moved there. LAST MOVE shows how long the tunnel was
+    down. The real outage may have been much shorter, because a gateway polls once a second and counts from the last
+    sign of life of the failed gateway. It was longer if the takeover had to wait, for example for a majority. A narrow
+    terminal gets fewer columns, and a pipe gets all of them.
     """
     found = asyncio.run(list_wireguard_clients(target, expired=expired))
     parts = [] if target.output == "json" else client_table(found, console().width)
@@ -281,7 +281,7 @@ def list_(target: Target, expired: bool) -> None:
 def show_(target: Target, name: str) -> None:
     """Print a client's configuration without its private key.
 
-    It follows today's `client-settings` and other sites. For a preshared key this needs the gateways' key file.
+    It reflects the current `client-settings` and sites. Printing a preshared key needs the gateways' key file.
     """
     text = asyncio.run(show_wireguard_client(target, name))
     show(target.output, {"client": name, "configuration": text}, text.rstrip("\n"))
@@ -290,10 +290,10 @@ def show_(target: Target, name: str) -> None:
 @wireguard.command()
 @_optional_name
 @click.option("--address", is_flag=True, help="Move the virtual IP. This is the default in the mode floating.")
-@click.option("--to", required=True, metavar="NODE", help="The gateway that serves from now on.")
+@click.option("--to", required=True, metavar="NODE", help="The gateway to move to.")
 @api_command
 def move(target: Target, name: str | None, address: bool, to: str) -> None:
-    """Let another gateway serve one client, or hold the virtual IP.
+    """Move the virtual IP or a client to another gateway.
 
     In the mode "floating" this moves the virtual IP, and waits until the gateway has announced it. In the mode
     "shared", name the client to move. In the mode "balanced" the network decides.
@@ -319,9 +319,9 @@ def move(target: Target, name: str | None, address: bool, to: str) -> None:
 @_name
 @api_command
 def disable(target: Target, name: str) -> None:
-    """Serve a client no more, but keep its keys and its addresses.
+    """Stop serving a client, but keep its keys and addresses.
 
-    A gateway that is cut off serves it until its lease expires.
+    A partitioned gateway keeps serving it until its lease expires.
     """
     asyncio.run(disable_wireguard_client(target, name))
     show(target.output, {"disabled": name}, f"{name} is disabled.")
@@ -329,7 +329,7 @@ def disable(target: Target, name: str) -> None:
 
 @wireguard.command()
 @_optional_name
-@click.option("--expired-early", is_flag=True, help="Enable all clients that expired although their date lies ahead.")
+@click.option("--expired-early", is_flag=True, help="Enable all clients that expired before their date.")
 @api_command
 def enable(target: Target, name: str | None, expired_early: bool) -> None:
     """Serve a disabled client again.
@@ -351,10 +351,10 @@ def enable(target: Target, name: str | None, expired_early: bool) -> None:
 @click.option("--expired", is_flag=True, help="Remove all clients that have expired. `list --expired` shows them.")
 @api_command
 def remove(target: Target, name: str | None, expired: bool) -> None:
-    """Remove a client. The gateways serve it no more.
+    """Remove a client, and stop serving it.
 
-    A gateway that is cut off serves it until its lease expires. --expired keeps a client whose date lies ahead by this
-    machine's clock.
+    A partitioned gateway keeps serving it until its lease expires. --expired keeps a client whose date is still in the
+    future by this machine's clock.
     """
     if expired == (name is not None):
         raise click.UsageError("Name either a client, or --expired.")

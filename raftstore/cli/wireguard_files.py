@@ -24,17 +24,17 @@ HEADINGS = ("CLIENT", "LABEL", "ALLOWED IPS", "PRESHARED KEY", "ENDPOINT", "KEEP
 
 @click.command("import")
 @click.argument("file", metavar="FILE")
-@click.option("--dry-run", is_flag=True, help="Only show what the file holds. This needs no cluster.")
+@click.option("--dry-run", is_flag=True, help="Only show what the file contains. This needs no cluster.")
 @api_command
 def import_(target: Target, file: str, dry_run: bool) -> None:
     """Add the peers of a WireGuard server as clients.
 
-    FILE is the server's file for wg-quick, its .netdev for systemd-networkd, or wg0.json of wg-easy. With - it is
-    standard input. No line of it is run.
+    FILE is the server's wg-quick configuration, its systemd-networkd .netdev file, or wg-easy's wg0.json. Use - for
+    stdin. Nothing in it is executed.
 
-    A file with an error changes nothing. Clients that exist stay as they are, so an interrupted import can be typed
-    again. An item of AllowedIPs, an Endpoint or a keepalive that cannot be taken is named and left out, and so is a
-    peer that cannot be served at all. Then the exit status is 6, except in a dry run.
+    If the file has an error, nothing is changed. Existing clients are never modified, so you can repeat an interrupted
+    import. An unusable AllowedIPs item, Endpoint or keepalive is reported and left out, and so is a peer that cannot be
+    served at all. The exit status is then 6, except in a dry run.
 
     \b
       raftstore wireguard import /etc/wireguard/wg0.conf --dry-run
@@ -77,23 +77,25 @@ def _row(peer: WireguardPeer, result: WireguardImport) -> tuple[object, ...]:
 def _summary(result: WireguardImport, dry_run: bool) -> str:
     total = counted(len(result.peers), "peer")
     left_out = len(result.left_out)
-    parts = f" Parts of {counted(len(result.parts_left_out), 'peer')} cannot be taken." if result.parts_left_out else ""
+    parts = (
+        f" Parts of {counted(len(result.parts_left_out), 'peer')} cannot be imported." if result.parts_left_out else ""
+    )
     if dry_run:
         return f"{total}: {len(result.added)} to add, {left_out} to leave out.{parts} Nothing was changed."
-    return f"{total}: {len(result.added)} added, {len(result.present)} there already, {left_out} left out.{parts}"
+    return f"{total}: {len(result.added)} added, {len(result.present)} already present, {left_out} left out.{parts}"
 
 
 @click.command()
-@click.option("--local", is_flag=True, help="Read the copy of the node on this machine. It may be old.")
+@click.option("--local", is_flag=True, help="Read the local node's copy, which may be out of date.")
 @api_command
 def export(target: Target, local: bool) -> None:
-    """Print a file for wg-quick, with which one plain server serves all clients.
+    """Print a wg-quick configuration that lets a single plain server serve all clients.
 
-    It holds the private key of the gateways and all preshared keys, so let nobody else read it. Disabled clients are
-    commented out, and `raftstore wireguard import` reads them back. A stored value that would stop wg-quick, such as
-    an impossible endpoint, is left out and named.
+    It contains the gateways' private key and all preshared keys, so keep it secret. Disabled clients are commented out,
+    and `raftstore wireguard import` reads them back. A stored value that wg-quick would reject, such as an invalid
+    endpoint, is reported and left out.
 
-    Without a majority, type it on a gateway with --local. That reads the node's disk, so the node need not run.
+    Without a majority, run it on a gateway with --local. That reads the node's disk, so the node need not be running.
 
     \b
       (umask 077; raftstore wireguard export > wg0.conf)

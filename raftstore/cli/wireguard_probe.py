@@ -1,4 +1,4 @@
-"""`raftstore wireguard probe` tries a gateway with real packets, as one of its clients."""
+"""`raftstore wireguard probe` tests a gateway with real packets, as one of its clients."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ HEADINGS = ("STEP", "TARGET", "RESULT", "RTT", "TRIES")
 
 
 def _addresses(_context: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> list[packets.Address]:
-    """Read the values of a repeated option. Each may be a list."""
+    """Parse the values of a repeated option. Each may be a list."""
     items = read_list(option.opts[0], texts)
     try:
         return [ip_address(item) for item in items]
@@ -44,7 +44,7 @@ def _addresses(_context: click.Context, option: click.Parameter, texts: tuple[st
     multiple=True,
     metavar="ADDRESS",
     callback=_addresses,
-    help="Ping this host behind the gateway, which tries forwarding and the return path. May be repeated.",
+    help="Ping this host behind the gateway, to test forwarding and the return path. May be repeated.",
 )
 @click.option(
     "--tunnel-address",
@@ -52,7 +52,7 @@ def _addresses(_context: click.Context, option: click.Parameter, texts: tuple[st
     multiple=True,
     metavar="ADDRESS",
     callback=_addresses,
-    help="Ping the gateway at this one of its `tunnel_addresses`. May be repeated.",
+    help="Ping the gateway at this address from its `tunnel_addresses`. May be repeated.",
 )
 @click.option("--endpoint", metavar="HOST[:PORT]", help="Send to this address. [default: Endpoint in FILE]")
 @click.option(
@@ -61,7 +61,7 @@ def _addresses(_context: click.Context, option: click.Parameter, texts: tuple[st
     type=Duration("s", 0.2, PROBE_TIMEOUT_MAX_S),
     default=PROBE_TIMEOUT_S,
     metavar="SECONDS",
-    help=f"Spread {PROBE_TRIES} tries of the handshake over this time, and then those of the pings.",
+    help=f"The time allowed for the handshake, and again for the pings. Each is tried {PROBE_TRIES} times.",
 )
 @output_option
 def probe(
@@ -73,25 +73,24 @@ def probe(
     timeout_s: float,
     output: str,
 ) -> None:
-    """Connect as a client, and tell whether packets pass.
+    """Connect as a client, and report whether packets pass.
 
-    This makes a handshake, and sends the pings that you name through the tunnel. It works on any machine, without root
-    rights, cluster.conf or certificates.
+    This performs a handshake, and sends the given pings through the tunnel. It works on any machine, and needs no root
+    privileges, cluster.conf or certificates.
 
-    FILE is the configuration of a client, or - for standard input. Add a client for this alone, and use its file for
-    nothing else, because each probe takes over that client's session. No probe from the LAN proves the way from the
-    Internet.
+    FILE is a client's configuration, or - for stdin. Use a dedicated client, because each probe takes over that
+    client's session. A probe from the LAN does not prove that the gateway is reachable from the Internet.
 
     \b
-      raftstore wireguard add monitor > monitor.conf
+      raftstore wireguard add monitor --file monitor.conf
       raftstore wireguard probe monitor.conf --ping 10.0.0.5
 
     \b
     Exit status:
-      0  All steps have passed.
+      0  All steps passed.
       1  There was no handshake.
-      2  The command line or FILE has a mistake, so nothing was sent.
-      6  The handshake has passed, but a ping was not answered.
+      2  The command line or FILE is invalid, so nothing was sent.
+      6  The handshake succeeded, but a ping was not answered.
     """
     client = read_client_file(file_or_stdin(file))
     place = None if endpoint is None else _endpoint(endpoint, client)
@@ -103,7 +102,7 @@ def probe(
 
 
 def _endpoint(text: str, client: ClientFile) -> Address:
-    """Read --endpoint. Without a port it has that of the file."""
+    """Parse --endpoint. The port defaults to the one in the file."""
     try:
         return read_endpoint(text, client.endpoint.port if client.endpoint else None, allows_zone=True)
     except ValueError as problem:
@@ -123,9 +122,9 @@ def _row(step: ProbeStep) -> tuple[object, ...]:
 
 
 def _sentences(report: ProbeReport) -> list[str]:
-    notes = ["The gateway is under load, and has asked for a cookie."] if report.under_load else []
+    notes = ["The gateway is under load, and asked for a cookie."] if report.under_load else []
     if problems := [f"{step.step} {step.target}: {step.problem}" for step in report.steps if step.problem]:
         return [*notes, *problems]
     if any(step.step == "forwarding" for step in report.steps):
         return [*notes, "Packets pass through the gateway, and their answers come back."]
-    return [*notes, "The gateway answers. Forwarding was not tried: name a host behind it with --ping."]
+    return [*notes, "The gateway answers. Forwarding was not tested: name a host behind it with --ping."]

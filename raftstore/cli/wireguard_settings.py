@@ -1,4 +1,4 @@
-"""`raftstore wireguard client-settings` shows and changes what stands in the files of all clients."""
+"""`raftstore wireguard client-settings` shows and changes the settings that all clients' files share."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftstore.manage.wireguard.client_settings import wireguard_client_settings
     "--endpoint",
     cls=MayBeEmpty,
     metavar="HOST:PORT",
-    help="What clients dial. Without a port, it is that of the gateways.",
+    help="Where clients connect. The port defaults to that of the gateways.",
 )
 @click.option(
     "--dns", cls=MayBeEmpty, multiple=True, metavar="IP", help="A DNS server or search domain. May be repeated."
@@ -28,12 +28,12 @@ from raftstore.manage.wireguard.client_settings import wireguard_client_settings
     cls=MayBeEmpty,
     multiple=True,
     metavar="CIDR",
-    help="What clients send into the tunnel. May be repeated.",
+    help="A network that clients route through the tunnel. May be repeated.",
 )
 @click.option(
-    "--mtu", cls=MayBeEmpty, type=int, metavar="BYTES", help="The MTU of their tunnels. With 0 their programs choose."
+    "--mtu", cls=MayBeEmpty, type=int, metavar="BYTES", help="The clients' MTU. With 0, each client chooses its own."
 )
-@click.option("--reset", is_flag=True, help="Forget what the cluster holds, so that cluster.conf counts again.")
+@click.option("--reset", is_flag=True, help="Discard the values stored in the cluster, and use cluster.conf again.")
 @api_command
 def client_settings(
     target: Target,
@@ -44,11 +44,11 @@ def client_settings(
     mtu: int | None,
     reset: bool,
 ) -> None:
-    """Show or change what stands in the files of all clients.
+    """Show or change the settings that all clients' files share.
 
-    What you do not name stays. --dns and --network replace all former ones, and "" takes a value away. After the first
-    change the cluster holds all four values, and those in cluster.conf no longer count for the files. No tunnel is
-    interrupted. A client has the change when it has its new file.
+    Settings that you omit are kept. --dns and --network replace all previous values, and "" clears a value. After the
+    first change the cluster stores all four values, and those in cluster.conf no longer apply to clients' files. No
+    tunnel is interrupted. A change takes effect for a client when you update its file.
 
     \b
       raftstore wireguard client-settings

@@ -16,11 +16,11 @@ from raftstore.wireguard.clients.entry import printable
 
 FOLDED_WIDTH = 16  # Rather than lose a column, a terminal folds a longer name or label.
 FOLDED = ("CLIENT", "LABEL")
-DISPENSABLE = ("EPOCH", "LAST MOVE", "ENDPOINT", "LAST HANDSHAKE")  # in the order in which they go
+DISPENSABLE = ("EPOCH", "LAST MOVE", "ENDPOINT", "LAST HANDSHAKE")  # in the order in which they are dropped
 
 
 def client_table(found: Sequence[WireguardClient], width: int) -> list[Table | str]:
-    """Return the table for so many characters in a line, and the remarks that stand below it."""
+    """Return the table for a line of `width` characters, and the notes below it."""
     cells = {heading: [shown(cell(each)) for each in found] for heading, cell in _COLUMNS.items()}
     if not any(each.expires_at for each in found):
         del cells["EXPIRES"]
@@ -78,7 +78,7 @@ def _last_move(found: WireguardClient) -> str | None:
 def _ago(moment_s: int | None) -> str | None:
     if not moment_s:
         return None
-    seconds = max(0, int(time.time() - moment_s))  # Gateways tell whole seconds only.
+    seconds = max(0, int(time.time() - moment_s))  # Gateways report whole seconds only.
     return f"{_span(seconds)} ago"
 
 

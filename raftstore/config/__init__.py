@@ -1,10 +1,10 @@
-"""Reads `cluster.conf`, the file from which a cluster begins and each node takes its own settings.
+"""Reads `cluster.conf`, the file from which a cluster is bootstrapped and each node takes its own settings.
 
-`ClusterConfig.load` returns its content as values that never change, with defaults filled in and paths made absolute. A
+`ClusterConfig.load` returns its content as immutable values, with defaults filled in and paths made absolute. A
 file that cannot work is refused with one line that names the file, the line, the key, the problem and what to do. The
-check reads that file and no other. It opens no socket, no certificate and no data directory, so anybody can run it.
+check reads that file and no other. It opens no socket, no certificate and no data directory, so any user can run it.
 
-Begin at `tables.py`, which has the keys, and at `reading.py`, which checks them.
+Start reading at `tables.py`, which has the keys, and at `reading.py`, which checks them.
 
 `pasted_addresses.py` and `typed_values.py` read what people type into commands and pass to procedures.
 

@@ -1,6 +1,6 @@
 """The addresses in `cluster.conf`: where nodes connect to each other, and where a node serves its HTTP API.
 
-Nothing here looks a name up or opens a socket. If a text is no address, ValueError says why.
+Nothing here resolves a name or opens a socket. An invalid address raises ValueError with the reason.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Address(NamedTuple):
     def parse(cls, text: str) -> Address:
         """Read "host:port" or "[IPv6]:port". Raises ValueError, which says what is wrong."""
         if "://" in text:
-            raise ValueError("it is a URL, of which only the host and the port belong here")
+            raise ValueError("it is a URL, but only the host and the port belong here")
         host, colon, port = text.rpartition(":")
         if not colon or not host or text.endswith("]"):
             raise ValueError("the host or the port is missing")
@@ -40,7 +40,7 @@ class Address(NamedTuple):
         elif ":" in host:
             raise ValueError("an IPv6 address needs brackets, as in [::1]:7400")
         elif not _HOST_NAME.match(host):
-            raise ValueError(f"{host!r} is no host name")
+            raise ValueError(f"{host!r} is not a host name")
         if not (_PORT.fullmatch(port) and 1 <= int(port) <= 65_535):
             raise ValueError(f"the port is {port!r}, but must be a number from 1 to 65535")
         return cls(host.lower(), int(port))
@@ -91,8 +91,8 @@ class ApiEndpoint(NamedTuple):
             path = (base_dir / rest).absolute()
             if is_long(path) and len(os.fsencode(path.name)) > SOCKET_NAME_BYTES_MAX:
                 raise ValueError(
-                    f"the path {path} is longer than {UNIX_PATH_BYTES_MAX} bytes, and then the name of the socket may "
-                    f"have only {SOCKET_NAME_BYTES_MAX}"
+                    f"the path {path} is longer than {UNIX_PATH_BYTES_MAX} bytes, so the socket's name is limited "
+                    f"to {SOCKET_NAME_BYTES_MAX} bytes"
                 )
             return cls(kind, path, None)
         if kind not in ("tcp", PLAIN_TCP):

@@ -36,7 +36,7 @@ from raftstore.system.text_files import expanded
 @compat.accepts_old_order
 @dataclass(frozen=True)
 class ClusterConfig(Tables):
-    """What `cluster.conf` says. Make it with `load`, which checks that all values are allowed and fit together.
+    """The content of `cluster.conf`. Create it with `load`, which checks that all values are allowed and fit together.
 
     Relative paths in the file start at `base_dir`, which is the directory of the file. `source` is the path of the
     file, for messages.
@@ -52,7 +52,7 @@ class ClusterConfig(Tables):
     source: str = "<dict>"
     deprecated: tuple[compat.Deprecated, ...] = field(
         default=(), compare=False
-    )  # what the file should not say any more
+    )  # deprecated keys and values in the file
     stall_limit_follows: bool = field(default=False, compare=False)  # whether the file leaves out `loop_stall_max_ms`
 
     digest = compat.digest
@@ -72,7 +72,7 @@ class ClusterConfig(Tables):
 
     @classmethod
     def from_dict(cls, data: Mapping[str, object], *, base_dir: str | Path = ".", source: str = "<dict>") -> Self:
-        """Do what `load` does, but with values that are in memory already. Relative paths start at `base_dir`."""
+        """Do what `load` does, but with values that are already in memory. Relative paths start at `base_dir`."""
         return cls._checked(data, ConfigReader(source, Path(base_dir).absolute()))
 
     @classmethod
@@ -88,12 +88,12 @@ class ClusterConfig(Tables):
 
     @property
     def weights(self) -> dict[str, int]:
-        """How many of the new sessions should begin at each node, compared with the others. This is advice only."""
+        """How many of the new sessions should start at each node, compared with the others. This is advice only."""
         return {node.id: node.weight for node in self.nodes}
 
     @cached_property  # because each operation asks several times
     def is_sticky(self) -> bool:
-        """Whether the id of a session says for ever which node owns it, so that nodes need no agreement."""
+        """Whether the id of a session permanently determines its owner, so that nodes need no consensus."""
         return self.strategy == "sticky"
 
     @property
@@ -119,32 +119,32 @@ class ClusterConfig(Tables):
         raise ConfigError(f"{self.source}: node: there is no node {node_id!r}. Use one of: {known}")
 
     def check_founding(self) -> None:
-        """Raise ConfigError if a new cluster should not begin with so many votes. Later any number may do."""
+        """Raise ConfigError if a new cluster should not start with this many voters. Later any number is allowed."""
         votes = sum(node.role != LEARNER for node in self.nodes)
         if self.is_sticky or votes in (1, 3, 5, 7):
             return
         if votes % 2 == 0:
-            why = f"survive no more failures than {votes - 1} would, and one of them fails more often"
+            why = f"survive no more failures than {votes - 1} would, and have a failure more often"
         else:
             why = "are too many, because every change waits for a majority of them"
-        raise ConfigError(f"{self.source}: node: {votes} nodes with a vote {why}. Use 1, 3, 5 or 7.")
+        raise ConfigError(f"{self.source}: node: {votes} voting nodes {why}. Use 1, 3, 5 or 7.")
 
     @property
     def founder(self) -> str:
-        """The node that writes the first cluster map. It is the one with the smallest id of all that vote."""
+        """The node that writes the first cluster map. It is the voter with the smallest id."""
         return min(node.id for node in self.nodes if node.role != LEARNER)
 
     def settings(self) -> dict[str, int | str]:
         """Return every setting that all nodes share, by names such as "timing.lease_ttl_ms".
 
-        They go into the first cluster map. From then on the map counts, and not this file. A setting of a later
+        They go into the first cluster map. From then on the map applies, not this file. A setting of a later
         protocol level is left out while it has its default.
         """
         defaults = later_defaults()
         return {name: value for name, value in self._shared_values().items() if value != defaults.get(name)}
 
     def changes_of(self, cluster_map: ClusterMap) -> dict[str, int | str]:
-        """Return the settings to which this file gives other values than those in force by a cluster map."""
+        """Return the settings whose values in this file differ from those in force in a cluster map."""
         found = settings_in_force(cluster_map)
         return {name: value for name, value in self._shared_values().items() if found.get(name, value) != value}
 
@@ -153,7 +153,7 @@ class ClusterConfig(Tables):
         return shared | {f"{table}.{key}": getattr(getattr(self, table), key) for table, key in SHARED_KEYS}
 
     def first_map(self, cluster_id: str, level: int, store_ids: Mapping[str, int]) -> ClusterMap:
-        """Return the map with which a cluster of these nodes begins. `store_ids` has 0 for a node without a seat."""
+        """Return the map with which a cluster of these nodes starts. `store_ids` has 0 for a node without a seat."""
         members = [
             Member(node.id, str(node.peer), node.role, node.weight, 0 if node.role == LEARNER else store_ids[node.id])
             for node in sorted(self.nodes, key=lambda node: node.id)
@@ -164,9 +164,9 @@ class ClusterConfig(Tables):
         return addressed(first, self.public_addresses_for(first))
 
     def public_addresses_for(self, cluster_map: ClusterMap) -> dict[str, str]:
-        """Return the public addresses of this file that a map can hold: none below their level, else its members'.
+        """Return the public addresses of this file that a map can hold: its members', if its level allows any.
 
-        A sticky node sends clients to nodes that are no members of its own cluster, so its map holds all of them.
+        A sticky node sends clients to nodes that are not members of its own cluster, so its map holds all of them.
         """
         addresses = {
             node.id: str(node.public_address)
@@ -176,7 +176,7 @@ class ClusterConfig(Tables):
         return {} if not addresses or why_no_public_addresses(cluster_map) else addresses
 
     def unused_public_addresses(self, cluster_map: ClusterMap) -> list[str]:
-        """Say which public addresses of this file are not those of the cluster map."""
+        """Describe the public addresses in this file that differ from the cluster map."""
         if too_low := why_no_public_addresses(cluster_map):
             has_any = any(node.public_address for node in self.nodes)
             return [f"public_address has no effect, because {too_low.detail}"] if has_any else []
@@ -200,18 +200,18 @@ class ClusterConfig(Tables):
         return replace(self, **changed)
 
     def differences(self, cluster_map: ClusterMap) -> list[str]:
-        """Say where this file differs from the cluster map. The map counts, so the difference does no harm."""
+        """Describe where this file differs from the cluster map. The map takes precedence, so this is harmless."""
         found = settings_in_force(cluster_map)
         differing = [f"{key} is {found[key]}, and not {mine}" for key, mine in self.changes_of(cluster_map).items()]
         if not self.is_sticky:
             here = set(self.node_ids)
             there = set(cluster_map.node_ids)
             differing += [f"{node_id} is a member, but has no [[node]] table" for node_id in sorted(there - here)]
-            differing += [f"{node_id} has a [[node]] table, but is no member" for node_id in sorted(here - there)]
+            differing += [f"{node_id} has a [[node]] table, but is not a member" for node_id in sorted(here - there)]
         return differing + self.unused_public_addresses(cluster_map)
 
     def other_addresses(self, cluster_map: ClusterMap) -> list[str]:
-        """Say which members have another address in the cluster map than in this file."""
+        """Describe the members that have a different address in the cluster map than in this file."""
         unnamed = [
             f"{node.id} has the public address {address}, which its [[node]] table does not name"
             for node in self.nodes

@@ -1,4 +1,4 @@
-"""`ConfigFile`: a `cluster.conf` as an editor has saved it, with its values and the lines in which they stand."""
+"""`ConfigFile`: a `cluster.conf` as an editor has saved it, with its values and their line numbers."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ CONFIG_BYTES_MAX = 1 << 20  # a larger file was named by mistake
 
 _PLACE = re.compile(r"(.*) \(at (?:line (\d+), column (\d+)|end of document)\)")
 _ADVICE = {  # by the beginnings of tomllib's messages
-    "Cannot overwrite": "The key stands twice in its table. Keep one.",
-    "Cannot declare": "The table stands twice in the file. Put all its keys under one heading.",
-    "Invalid value": 'Write text in quotes, as in takeover = "auto", and true and false in small letters.',
-    "Expected newline": "Write text in quotes, and numbers without a unit or commas.",
+    "Cannot overwrite": "This is a duplicate key in its table. Keep only one.",
+    "Cannot declare": "This is a duplicate table. Put all its keys under one heading.",
+    "Invalid value": 'Put strings in quotes, as in takeover = "auto", and write true and false in lowercase.',
+    "Expected newline": "Put strings in quotes, and write numbers without a unit or commas.",
     "Expected '='": "Write KEY = VALUE.",
 }
 
@@ -46,12 +46,12 @@ class ConfigFile:
 
     @classmethod
     def read(cls, path: str | Path) -> Self:
-        """Read the file. Raises ConfigError if that is not possible, too."""
+        """Read the file. Also raises ConfigError if it cannot be read."""
         try:
             with expanded(path).open("rb") as file:
                 data = read_bytes(file, str(path), CONFIG_BYTES_MAX)
         except FileNotFoundError:
-            raise ConfigError(f"{path}: there is no such file. To make one, use: raftstore init DIR") from None
+            raise ConfigError(f"{path}: there is no such file. To create one, run: raftstore init DIR") from None
         except OSError as error:
             problem = f"the file cannot be read: {error.strerror}"
             raise ConfigError(f"{path}: {problem}. Check the path and the permissions.") from None
@@ -63,13 +63,14 @@ class ConfigFile:
 
     @property
     def first_heading(self) -> int | None:
-        """The line in which the first table begins."""
+        """The line on which the first table starts."""
         return next((each.first_line for each in self._statements if each.is_heading), None)
 
     def without_node(self, node_id: str) -> bytes | None:
         """Return the file without the node's [[node]] table, or None if it has none of that form.
 
-        A table with comments is commented out instead. So no text is lost, and none seems to be about the next table.
+        A table with comments is commented out instead, so that no comment is lost or appears to belong to the next
+        table.
         """
         table = self._table_of(node_id)
         if not table:
@@ -81,7 +82,7 @@ class ConfigFile:
         return self.saved.without_lines(first, last + is_blank_below)
 
     def has_comments_on(self, node_id: str) -> bool:
-        """Return whether a comment stands in the node's [[node]] table, or directly above or below it."""
+        """Return whether there is a comment in the node's [[node]] table, or directly above or below it."""
         table = self._table_of(node_id)
         if not table:
             return False
@@ -101,14 +102,14 @@ class ConfigFile:
     def with_node_keys(self, node_id: str, keys: Mapping[str, str | int | None]) -> bytes | None:
         """Return the file with these values in the node's [[node]] table, or None if it has none of that form.
 
-        A key whose value is None is deleted. Raises ConfigError if a value has taken several lines.
+        A key whose value is None is deleted. Raises ConfigError if a value spans several lines.
         """
         id_key = f"node {node_id}.id"
         if self.line_of(id_key) is None:
             return None
         changed = self
         for key, value in keys.items():
-            written = json.dumps(value)  # TOML writes texts and whole numbers in the same way.
+            written = json.dumps(value)  # TOML and JSON write strings and integers the same way.
             line = changed.line_of(f"node {node_id}.{key}")
             if line and value is None:
                 data = changed.saved.without_lines(line, line)
@@ -162,9 +163,9 @@ class ConfigFile:
         problem, line, column = found[1], int(found[2]), int(found[3])
         rest = self._plain.split("\n")[line - 1][column - 1 :]
         if rest.startswith((";", "//")):
-            advice = 'A comment begins with "#".'
+            advice = 'A comment starts with "#".'
         elif rest and not (rest[0].isascii() and rest[0].isprintable()):
-            advice = f"The character there is {character_name(rest[0])}. Type the line again."
+            advice = f"The character there is {character_name(rest[0])}. Retype the line."
         else:
             advice = next((text for start, text in _ADVICE.items() if problem.startswith(start)), "Correct that line.")
         return f"line {line}: this is not valid TOML: {problem} (column {column}). {advice}"

@@ -1,7 +1,8 @@
 """Reads the hosts, endpoints and networks that people type or paste, for all commands and procedures.
 
-This is stricter than `Address.parse`, which must go on reading whatever a cluster has stored. It refuses what no
-resolver finds or what a resolver misreads, while somebody can still correct it. ValueError says why, and what to write.
+This is stricter than `Address.parse`, which must keep accepting whatever a cluster has stored. It rejects what no
+resolver can find, or what a resolver would misread, while the user can still correct it. ValueError says why, and what
+to write.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ from raftstore.system.text_files import with_plain_spaces
 
 ADDRESS_CHARS_MAX = 2_048  # room for the longest host name inside a URL
 
-# What stands around a host in a URL, in `api` of cluster.conf, in a command of ssh, or in the output of `ip address`.
+# What surrounds a host in a URL, in `api` of cluster.conf, in an ssh command, or in the output of `ip address`.
 _WRAPPED = re.compile(r"(?P<scheme>[A-Za-z][A-Za-z0-9+-]*://|tcp:(?=.*:))?(?:[^@/]*@)?(?P<bare>[^/?#]*)(?:[/?#].*)?")
 _NUMBERS = re.compile(r"[0-9.]+")
 _SHORT_LOOPBACK = re.compile(r"127(?:\.0)?\.(?P<last>[1-9][0-9]?)")
 _NAME = re.compile(r"(?:[a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}\.?")
-_ZONE = re.compile(r"([a-z0-9_-]{1,15}(\.[0-9]{1,4}){0,2})?")  # a device, which may be one of a VLAN
+_ZONE = re.compile(r"([a-z0-9_-]{1,15}(\.[0-9]{1,4}){0,2})?")  # an interface, possibly a VLAN
 _DOMAIN = re.compile(r"[A-Za-z0-9._-]{0,252}[A-Za-z.]")
 _MISTYPED_ADDRESS = re.compile(r"(?=[0-9])([0-9lIoO]{1,3}\.){2,}[0-9]*[A-Za-z]?[0-9]*\.?")  # such as 10.8.0.l
 _NUMBERED_HOST = re.compile(r"[a-z][a-z0-9_-]*\.[0-9]{1,3}")
@@ -104,7 +105,7 @@ def read_network(text: str) -> IPv4Network | IPv6Network:
     try:
         return ip_network(_trimmed(text).replace("%", " "), strict=False)  # No network belongs to one device only.
     except ValueError:
-        raise ValueError(f"{text!r} is no network; write it like 192.168.7.0/24") from None
+        raise ValueError(f"{text!r} is not a network; write it like 192.168.7.0/24") from None
 
 
 def read_dns(text: str) -> str:
@@ -153,7 +154,7 @@ def _check_no_typo(address: Address) -> None:
 
 
 def _is_mistyped(name: str) -> bool:
-    """No name in DNS ends in a number, but one such as gw.1 may stand in /etc/hosts."""
+    """No name in DNS ends in a number, but one such as gw.1 may be in /etc/hosts."""
     ends_in_number = name.rpartition(".")[2].isdigit() and not _NUMBERED_HOST.fullmatch(name)
     return ends_in_number or ".." in name or _MISTYPED_ADDRESS.fullmatch(name) is not None
 
@@ -169,7 +170,7 @@ def _address(text: str) -> Address:
     elif _NUMBERS.fullmatch(host):
         try:
             ip_address(host)
-        except ValueError:  # A resolver takes 10.0.1 for 10.0.0.1, and 010.0.0.1 for 8.0.0.1.
+        except ValueError:  # A resolver reads 10.0.1 as 10.0.0.1, and 010.0.0.1 as 8.0.0.1.
             raise ValueError("an IPv4 address has four numbers from 0 to 255, without leading zeros") from None
     elif not _NAME.fullmatch(host):
         raise ValueError("a host name has 1 to 63 characters between its dots")

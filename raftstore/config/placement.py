@@ -1,8 +1,8 @@
-"""Tells which node a session id names, and where a new session had better begin.
+"""Determines which node a session id names, and where a new session should preferably start.
 
-Routers, load balancers and clients use this to ask the right node at the first try. It computes everything from the
-nodes and weights in `cluster.conf`, so all who know that file get the same result, and nobody has to be asked.
-Programs import these names from `raftstore.routing`, which also makes new ids.
+Routers, load balancers and clients use this to ask the right node on the first try. It computes everything from the
+nodes and weights in `cluster.conf`, so everyone with that file gets the same result without asking a node.
+Programs import these names from `raftstore.routing`, which also generates new ids.
 
 None of this decides who owns a session. If a router is wrong, the node that it asks refuses and names the right one.
 
@@ -12,13 +12,13 @@ None of this decides who owns a session. If a router is wrong, the node that it 
         node tag  nonce
 
 The node tag is the first 32 bits of SHA-256("node" NUL node_id). It does not depend on the other nodes, so an id keeps
-its meaning when nodes are added or removed. The nonce has 96 random bits. So a node never makes the same id twice, even
-if it has lost its disk. In the sticky strategy this is why an ended or lost session can never begin again. An id of an
-earlier release has 16 further hexadecimal digits, and names its node all the same.
+its meaning when nodes are added or removed. The nonce has 96 random bits. So a node never generates the same id twice,
+even if it has lost its disk. In the sticky strategy this is why an ended or lost session can never be recreated. An id
+of an earlier release has 16 further hexadecimal digits, and still names its node.
 
 **For any other id there is advice**, which follows the weights of the nodes. Every node gets a score for the session,
 and the best score wins (weighted rendezvous hashing). The score of a node depends on the session, the node and the
-weight of that node only. So when one node is added, removed or gets another weight, the advice changes to that node or
+weight of that node only. So when one node is added, removed or reweighted, the advice changes to that node or
 away from it, and never between two others.
 
     s        the first 8 bytes of SHA-256(session_id), as a big-endian unsigned integer
@@ -30,8 +30,8 @@ away from it, and never between two others.
 The advised node has the least L(h) / weight. If two are equal, the one with the larger h wins, and then the one with
 the smaller id. With equal weights this is simply the node with the largest h. A node of weight 0 is never advised.
 
-All of this uses whole numbers, because floating-point results may differ between languages. `docs/routing.md` has the
-formula for people who write it in another language, with test vectors.
+All of this uses integers, because floating-point results may differ between languages. `docs/routing.md` has the
+formula for people who implement it in another language, with test vectors.
 """
 
 from __future__ import annotations
@@ -63,17 +63,17 @@ def minted_prefix(node_id: str) -> str:
 
 
 def is_minted(session_id: str) -> bool:
-    """Return whether the id has this form. Anybody can write such an id, so this does not prove that a node made it."""
+    """Return whether the id has this form. Anyone can write such an id, so this does not prove that a node made it."""
     return _FORM.fullmatch(session_id) is not None
 
 
-# -- where a new session had better begin ------------------------------------------------------------------------------
+# -- where a new session should start ----------------------------------------------------------------------------------
 
 FORMULA = "raftstore-rendezvous-1"
 
-LOG_BITS = 32  # a logarithm has so many bits behind the point
+LOG_BITS = 32  # a logarithm has this many fractional bits
 _STEP_BITS = 8  # the table divides the numbers from 1 to 2 into 2^8 steps
-_WORK_BITS = 128  # bits behind the point while the table is made, so that rounding never reaches the 32 that count
+_WORK_BITS = 128  # fractional bits while the table is built, so that rounding never reaches the 32 that count
 
 _MASK = 2**64 - 1
 _MIX_1 = 0xFF51AFD7ED558CCD
@@ -107,7 +107,7 @@ def cost(h: int) -> int:
     """Return L(h), which is -log2((2h + 1) / 2^65) in units of 2^-32. A larger h never costs more.
 
     Let n = 2h + 1, and let e be the position of its highest bit. The logarithm of n is then e plus the logarithm of a
-    number from 1 to 2, whose 64 bits behind the point are f. The first 8 bits of f are k, which chooses an entry of
+    number from 1 to 2, whose 64 fractional bits are f. The first 8 bits of f are k, which chooses an entry of
     LOG_TABLE. The next 32 bits are r, with which the result is interpolated between this entry and the next.
 
     The interpolation always stays below the next entry, so the result is never 0. Otherwise a weight would make no
@@ -123,7 +123,7 @@ def cost(h: int) -> int:
 
 
 class Placement:
-    """Knows the nodes and their weights, and answers for any session id. It never changes, so any thread may ask."""
+    """Knows the nodes and their weights, and answers for any session id. It is immutable and thread-safe."""
 
     def __init__(self, weights: abc.Mapping[str, int]) -> None:
         self.weights = dict(sorted(weights.items()))

@@ -68,14 +68,14 @@ class NodeConfig:
 
 
 def node_tag(node_id: str) -> str:
-    """Return the 8 hexadecimal characters that stand for this node in the ids of its sessions."""
+    """Return the 8 hexadecimal characters that identify this node in its session ids."""
     return hashlib.sha256(b"node\0" + node_id.encode("ascii")).hexdigest()[:8]
 
 
 class ConfigReader:
-    """Checks plain data and turns them into the arguments of ClusterConfig.
+    """Checks plain data and turns it into the arguments of ClusterConfig.
 
-    `source` is the file's name for messages. Relative paths start at `base_dir`. `file` tells the lines of keys.
+    `source` is the file's name for messages. Relative paths start at `base_dir`. `file` provides line numbers.
     With `on_unknown_key`, an unknown key or table is skipped, and the function gets a warning about it.
     """
 
@@ -93,7 +93,7 @@ class ConfigReader:
         self._on_unknown_key = on_unknown_key
 
     def fail(self, key: str, problem: str, remedy: str) -> ConfigError:
-        """Return the error for one key. `remedy` says what to do, and ends with a full stop or a question mark."""
+        """Return the error for one key. `remedy` says what to do, and ends with a period or a question mark."""
         return self._error(key, f"{problem}. {remedy}")
 
     def _error(self, key: str, sentences: str) -> ConfigError:
@@ -136,7 +136,7 @@ class ConfigReader:
     def known(self, where: str, data: Mapping[str, Any], keys: tuple[str, ...]) -> dict[str, Any]:
         """Check that a table has no key but `keys`, and return their entries. `where` is its name, or empty at the top.
 
-        A misspelled key would otherwise be ignored, and its default would count without anybody noticing.
+        A misspelled key would otherwise be ignored, and its default would silently apply.
         """
         for name in data:
             if name in keys:
@@ -153,16 +153,16 @@ class ConfigReader:
         """Say where a key of another table belongs. People add keys at the end, which is in the last node's table."""
         if where and name in _PLAIN_TOP_KEYS:
             if line := self._line_of(name):
-                return f"It belongs at the top of the file, where line {line} has it already. Change it there."
+                return f"It belongs at the top of the file, where line {line} already sets it. Change it there."
             first = self._file and self._file.first_heading
-            return f"It belongs at the top of the file, above the first table{f' in line {first}' if first else ''}."
+            return f"It belongs at the top of the file, above the first table{f' on line {first}' if first else ''}."
         if where and name in (*TABLES, "wireguard"):
-            return f"Write [{name}] on a line of its own, and its keys below that."
+            return f"Write [{name}] on its own line, and its keys below that."
         tables = (TABLES | {"wireguard": WireguardTable}) if self._line_of("wireguard") else TABLES
         home = next((table for table, kind in tables.items() if name in (f.name for f in fields(kind))), None)
         if home is not None and f"{home}.{name}" not in keys:
             line = self._line_of(home)
-            return f"It belongs in [{home}]{f', which begins in line {line}' if line else ''}."
+            return f"It belongs in [{home}]{f', which starts on line {line}' if line else ''}."
         return "It belongs in the [[node]] table of a node." if self._file and name in _NODE_KEYS else None
 
     def with_homes(self, where: str, table: Mapping[str, Any]) -> dict[str, Any]:
@@ -179,8 +179,8 @@ class ConfigReader:
             self.deprecated.append(deprecation)
             return path
         if not (whole := expanded(path)).is_absolute():
-            problem = f"this machine knows no home directory for {path.partition('/')[0]!r}"
-            raise self.fail(key, problem, "Write the whole path.")
+            problem = f"this machine has no home directory for {path.partition('/')[0]!r}"
+            raise self.fail(key, problem, "Write the full path.")
         return str(whole)
 
     def cluster_name(self, data: Mapping[str, object]) -> str:
@@ -212,7 +212,7 @@ class ConfigReader:
             remedy = "Write [timing] and its keys. `raftstore init --timing` and `raftstore config set` take a name."
             raise self.fail(name, "this file cannot name a timing", remedy)
         if not isinstance(data, Mapping):
-            raise self.fail(name, "this must be a table", f"Write [{name}] on a line of its own.")
+            raise self.fail(name, "this must be a table", f"Write [{name}] on its own line.")
         specs = {f.name: f for f in fields(kind)}  # type: ignore[arg-type]  # every kind is a dataclass
         data = self.known(name, data, tuple(specs))
         for key, value in data.items():
@@ -234,17 +234,17 @@ class ConfigReader:
         return kind(**self.with_homes(name, data))
 
     def text(self, key: str, value: object, *, empty: bool = False) -> str:
-        """Check that a value is a text on one line. `empty` allows the empty text."""
+        """Check that a value is a single-line string. `empty` allows the empty string."""
         if isinstance(value, str) and value.isprintable() and (value or empty):
             return value
-        remedy = "Use a text in quotes, on one line" + ("." if empty else " and not empty.")
+        remedy = "Use a string in quotes, on one line" + ("." if empty else " and not empty.")
         raise self.refuse(key, value, remedy)
 
     def check_timing(self, t: TimingTable) -> None:
         """Check that the times in [timing] can work together.
 
         Together with the range of `max_clock_drift_ppm`, these rules make every lease longer than four heartbeats, even
-        after the allowance for clock drift. So a healthy node always has the time to renew its lease.
+        after the allowance for clock drift. So a healthy node always has time to renew its lease.
         """
         lowest = t.election_timeout_min_ms
         highest = t.election_timeout_max_ms
@@ -254,7 +254,7 @@ class ConfigReader:
             raise self.fail("timing.heartbeat_interval_ms", f"{problem}, {why}", f"Use at most {lowest // 3}.")
         if lowest >= highest:
             problem = f"{lowest} is not below election_timeout_max_ms ({highest})"
-            why = "so all nodes would start elections at the same time and nobody would win"
+            why = "so all nodes would start elections at the same time and none would win"
             raise self.fail("timing.election_timeout_min_ms", f"{problem}, {why}", "Raise election_timeout_max_ms.")
         if t.lease_ttl_ms < 2 * highest:
             problem = f"{t.lease_ttl_ms} is less than twice election_timeout_max_ms ({highest})"
@@ -262,7 +262,7 @@ class ConfigReader:
             raise self.fail("timing.lease_ttl_ms", f"{problem}, {why}", f"Use at least {2 * highest}.")
         if t.short_lease_ms and not SHORT_LEASE_MIN_MS <= t.short_lease_ms <= t.lease_ttl_ms // 2:
             allowed = f"between {SHORT_LEASE_MIN_MS} and half of lease_ttl_ms ({t.lease_ttl_ms})"
-            remedy = "Use such a value, raise lease_ttl_ms, or use 0 for no short lease."
+            remedy = "Use a value in that range, raise lease_ttl_ms, or use 0 for no short lease."
             raise self.fail("timing.short_lease_ms", f"{t.short_lease_ms} is not {allowed}", remedy)
         self._check_fit("timing.op_timeout_ms", t.op_timeout_ms, "op_timeout_max_ms", t.op_timeout_max_ms)
 
@@ -295,8 +295,8 @@ class ConfigReader:
             raise self.fail("node", "no node has a vote", "Remove the role of 1, 3, 5 or 7 nodes.")
         self.check_unique(nodes)
         if not any(node.weight for node in nodes):
-            remedy = "Give one node another weight."
-            raise self.fail("node.weight", "it is 0 for every node, so no session could begin anywhere", remedy)
+            remedy = "Give at least one node a positive weight."
+            raise self.fail("node.weight", "it is 0 for every node, so no session could start anywhere", remedy)
         return nodes
 
     def node(self, i: int, table: Mapping[str, Any], values: dict[str, Any]) -> NodeConfig:
@@ -355,7 +355,7 @@ class ConfigReader:
         return role
 
     def weight(self, key: str, table: Mapping[str, object], role: str) -> int:
-        """Return the weight of a node. A witness has none, because no session may begin there."""
+        """Return the weight of a node. A witness has none, because no session may start there."""
         value = table.get("weight", int(role != WITNESS))
         if type(value) is not int or not 0 <= value <= WEIGHT_MAX:
             raise self.refuse(key, value, f"Use a whole number from 0 to {WEIGHT_MAX}.{_quotes_advice(value)}")
@@ -364,7 +364,7 @@ class ConfigReader:
         return value
 
     def parsed(self, key: str, text: str, parse: Callable[[str], _T], form: str) -> _T:
-        """Read an address. `form` tells people how to write it."""
+        """Read an address. `form` describes the expected format."""
         try:
             return parse(text)
         except ValueError as error:
@@ -374,8 +374,8 @@ class ConfigReader:
     def check_unique(self, nodes: tuple[NodeConfig, ...]) -> None:
         """Check that no two nodes share an id, an address or a data directory.
 
-        The ids of sessions contain the tag of a node, so it must tell the nodes apart, too. Of about four thousand
-        million pairs of node ids, one has the same tag.
+        The ids of sessions contain the tag of a node, so tags must be unique too. About one in four billion pairs of
+        node ids has the same tag.
         """
         seen: dict[tuple[str, str], str] = {}
         for node in nodes:
@@ -385,7 +385,7 @@ class ConfigReader:
                 places.append(("public_address", str(node.public_address)))
             for key, value in [("id", node.id), ("id", tag), *places]:
                 if (key, value) in seen:
-                    problem = f"node {seen[key, value]} has {value} already"
+                    problem = f"node {seen[key, value]} already has {value}"
                     raise self.fail(f"node {node.id}.{key}", problem, "Give each node its own.")
                 seen[key, value] = node.id
 
@@ -413,5 +413,5 @@ def _problem_with(value: object) -> str:
     if len(shown) > SHOWN_VALUE_CHARS_MAX:
         shown = f"{shown[:SHOWN_VALUE_CHARS_MAX]}..."
     invisible = [each for each in value if not (each.isascii() or each.isprintable())] if isinstance(value, str) else []
-    why = f", because it holds the invisible character {character_name(invisible[0])}" if invisible else ""
+    why = f", because it contains the invisible character {character_name(invisible[0])}" if invisible else ""
     return f"the value {shown} is not allowed{why}"

@@ -1,7 +1,7 @@
 """Every key of `cluster.conf` outside [[node]], with its default and its range.
 
-The end of a key's name tells its unit. A key that is marked `shared` goes into the first cluster map, and from then on
-that map counts for all nodes. `cluster.conf.example` explains the keys to operators, and a test checks that it agrees
+A key's suffix gives its unit. A key that is marked `shared` goes into the first cluster map, and from then on
+that map applies to all nodes. `cluster.conf.example` explains the keys to operators, and a test checks that it agrees
 with these tables.
 """
 
@@ -78,7 +78,7 @@ class SessionsTable:
 
 @dataclass(frozen=True, slots=True)
 class LimitsTable:
-    """[limits]: how much may wait or be sent at once. A node refuses what goes beyond, so its memory is bounded."""
+    """[limits]: how much may wait or be in flight. A node refuses anything beyond that, so its memory is bounded."""
 
     pending_ops_max: int = _num(8_192, 1, 65_536)
     batch_ops_max: int = _num(1_024, 1, 65_536, shared=True)
@@ -124,7 +124,7 @@ class TlsTable:
 
 IPV4_MTU_MIN = 576
 IPV6_MTU_MIN = 1_280
-MTU_MAX = 9_216  # the largest jumbo frames of usual switches. `config check` warns of a larger `mtu`.
+MTU_MAX = 9_216  # the largest jumbo frame on common switches. `config check` warns of a larger `mtu`.
 
 SHARED = "shared"
 FLOATING = "floating"
@@ -148,7 +148,7 @@ class WireguardTable:
     health_address: str = ""  # an inner host that answers pings, or empty
     mtu: int = _num(0, 0, 65_535)  # of `device`. With 0 it follows `outer`.
     mode: str = SHARED
-    endpoint: str = ""  # "host:port" to which clients send, or empty if that is `address` and `port`
+    endpoint: str = ""  # "host:port" that clients connect to, or empty if that is `address` and `port`
     tunnel_addresses: tuple[str, ...] = _list("10.0.0.129")  # the gateways' own
     dns: tuple[str, ...] = _list("10.0.0.53")  # servers and search domains for the configurations of clients
     masquerade: bool = False
@@ -159,7 +159,7 @@ class WireguardTable:
 
     @property
     def public_endpoint(self) -> str:
-        """Where clients send to, as "host:port"."""
+        """Where clients connect, as "host:port"."""
         return self.endpoint or str(Address(self.address, self.port))
 
 

@@ -4,9 +4,9 @@ A cluster stores the keys and never the name, so releases that do not know the n
 
 The values follow from the short lease (raftstore/store/core/short_lease.py):
 
-- A node sends five pulses per short lease, so it survives a pause of almost four fifths of that lease.
-- The others take over one short lease after the last pulse. If the lost node was the leader, they need a new one by
-  then. So the longest election timeout is below the short lease.
+- A node sends five lease heartbeats per short lease, so it survives a pause of almost four fifths of that lease.
+- The others take over one short lease after the last lease heartbeat. If the lost node was the leader, they need a new
+  one by then. So the longest election timeout is below the short lease.
 - The logged lease outlasts a short lease, an election and a leadership transfer, even when its renewal was due.
 """
 
@@ -19,7 +19,7 @@ from raftstore.config.tables import SHORT_LEASE_TIMING, TimingTable
 from raftstore.errors import ConfigError
 
 SHORTHAND = "timing"  # the setting whose value is the name of a timing
-# So many round trips must fit into the election timeout and into the short lease. The leader insists on five (see
+# This many round trips must fit into the election timeout and into the short lease. The leader insists on five (see
 # raftstore/store/core/answer_times.py), and a lost packet costs two more.
 ROUND_TRIPS_MIN = 7
 
@@ -49,7 +49,7 @@ BUSY = Timing(
         "short_lease_ms": 1_600,
     },
 )
-# Each lost packet holds a TCP connection up for a round trip plus 200 ms, and for twice that if it is lost again.
+# Each lost packet stalls a TCP connection for a round trip plus 200 ms, and for twice that if it is lost again.
 DISTANT = Timing(
     "distant",
     "sites up to 200 ms apart, and links that lose packets",
@@ -67,7 +67,7 @@ GATEWAY_DEFAULT = BUSY  # what `raftstore init --wireguard` writes
 
 
 def expand_shorthand(changes: Mapping[str, int | str]) -> dict[str, int | str]:
-    """Return the changes with the keys of a named timing in place of its name. Keys that are given too take precedence.
+    """Return the changes with the keys of a named timing in place of its name. Explicit keys take precedence.
 
     Raises ConfigError if no timing has that name.
     """

@@ -1,7 +1,7 @@
-"""Prepares the text of a `cluster.conf` for `tomllib`, which is strict, has no limits, and tells no lines of keys.
+"""Prepares the text of a `cluster.conf` for `tomllib`, which is strict, has no limits, and reports no line numbers.
 
-Outside of quotes and comments, this undoes what a web page or a word processor does to text. All that it changes is
-an error in TOML, so a valid file keeps its meaning.
+Outside quotes and comments, this undoes what a web page or a word processor does to text. It changes only what is
+invalid TOML, so a valid file keeps its meaning.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from typing import NamedTuple
 from raftstore.errors import ConfigError
 from raftstore.system.text_files import DOUBLE_QUOTES, QUOTES, SINGLE_QUOTES, with_plain_spaces
 
-# tomllib needs time and memory that grow with the square of a key's parts, and Python converts no very long number.
-CONFIG_WORDS_MAX = 50_000  # keys, values and signs
-CONFIG_DEPTH_MAX = 16  # parts of one dotted key, and brackets inside each other
+# tomllib needs time and memory that grow quadratically with a key's parts, and Python rejects very long numbers.
+CONFIG_WORDS_MAX = 50_000  # keys, values and punctuation
+CONFIG_DEPTH_MAX = 16  # parts of one dotted key, and nested brackets
 CONFIG_WORD_CHARS_MAX = 200  # of a key or number without quotes
-CONFIG_TEXT_CHARS_MAX = 4_096  # of a text in quotes; Linux allows no longer path
+CONFIG_TEXT_CHARS_MAX = 4_096  # of a quoted string; Linux allows no longer path
 
 _TOKEN = re.compile(
     rf"""
@@ -52,7 +52,7 @@ class Statement(NamedTuple):
 def plain_toml(text: str, source: str, is_guessed: Callable[[int], bool]) -> tuple[str, list[Statement]]:
     """Return the text for `tomllib`, with the same lines, and its statements. Raises ConfigError beyond a limit.
 
-    `is_guessed` tells whether the encoding of a line was guessed. That will do for a comment, but not for a path.
+    `is_guessed` returns whether the encoding of a line was guessed. That will do for a comment, but not for a path.
     """
     scanner = _Scanner(source, is_guessed)
     plain = "".join(map(scanner.take, _TOKEN.finditer(f"{text}\n")))
@@ -67,19 +67,19 @@ class _Scanner:
         self._is_guessed = is_guessed
         self._line = 1
         self._words = 0
-        self._dots = 0  # since the last sign
+        self._dots = 0  # since the last punctuation
         self._brackets: list[int] = []  # the lines of those that are open
-        self._pieces: list[str] = []  # of the statement that is under way
+        self._pieces: list[str] = []  # of the current statement
         self._first_line = 1
 
     def take(self, token: re.Match[str]) -> str:
-        """Return what stands for the token in the plain text."""
+        """Return the token's replacement in the plain text."""
         text = token[0]
         match token.lastgroup:
             case "comment":
                 return text
             case "unclosed":
-                raise self._error("a quote is not closed. Write text between two straight quotes.")
+                raise self._error("a quote is not closed. Put strings between two straight quotes.")
             case "quoted":
                 self._check_quoted(text)
             case "typographic":
@@ -101,13 +101,13 @@ class _Scanner:
 
     def _check_quoted(self, text: str) -> None:
         if self._pieces and self._pieces[-1][-1] in QUOTES:
-            raise self._error("two texts in quotes follow each other. Is a comma missing, or a quote too many?")
+            raise self._error("two strings follow each other. Is a comma missing, or is there an extra quote?")
         if len(text) > CONFIG_TEXT_CHARS_MAX + len('""'):
-            raise self._beyond(f"a text has more than {CONFIG_TEXT_CHARS_MAX:,} characters")
+            raise self._beyond(f"a string has more than {CONFIG_TEXT_CHARS_MAX:,} characters")
         for line, part in enumerate(text.split("\n"), self._line):
             if not part.isascii() and self._is_guessed(line):
                 self._line = line
-                raise self._error("a text in quotes is not UTF-8, so its letters are unclear. Save the file as UTF-8.")
+                raise self._error("a string is not UTF-8, so its characters are ambiguous. Save the file as UTF-8.")
 
     def _check_bare(self, text: str) -> None:
         self._dots += text.count(".")
@@ -130,7 +130,7 @@ class _Scanner:
         if text.strip():
             self._words += 1
             if self._words > CONFIG_WORDS_MAX:
-                raise self._beyond(f"the file has more than {CONFIG_WORDS_MAX:,} words and signs")
+                raise self._beyond(f"the file has more than {CONFIG_WORDS_MAX:,} tokens")
             if not self._pieces:
                 self._first_line = self._line
             self._pieces.append(text)

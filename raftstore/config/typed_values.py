@@ -1,4 +1,4 @@
-"""What all commands and procedures do with a typed value of any kind: lists, empty values and refusals.
+"""Input handling that all commands and procedures share: lists, empty values and errors.
 
 `pasted_addresses.py` reads hosts, endpoints and networks. `raftstore.system` has the readers of times and durations.
 """
@@ -16,20 +16,20 @@ IS_EMPTY = "is empty. If it comes from a variable, check that the variable is se
 
 
 def split_list(text: str) -> list[str]:
-    """Return the items of a list with commas or white space between them. "10.0.0.0 / 24" is one item."""
+    """Return the items of a list separated by commas or whitespace. "10.0.0.0 / 24" is one item."""
     return re.sub(r" ?/ ?", "/", " ".join(with_plain_spaces(text).split())).replace(",", " ").split()
 
 
 def read_list(field: str, given: str | Iterable[str], *, may_be_empty: bool = False) -> tuple[str, ...]:
-    """Return the items of one text or of several, each of which may be a list.
+    """Return the items of one or more strings, each of which may be a list.
 
-    Raises InvalidArgument for a text without any item, unless it `may_be_empty`.
+    Raises InvalidArgument for a string without any item, unless it `may_be_empty`.
     """
     texts = [given] if isinstance(given, str) or not isinstance(given, Iterable) else given
     items: list[str] = []
     for text in texts:
         if not isinstance(text, str):
-            raise InvalidArgument(field, f"must be a text or a list of texts, and has the type {type(text).__name__}")
+            raise InvalidArgument(field, f"must be a string or a list of strings, not {type(text).__name__}")
         found = split_list(text)
         if not found and not may_be_empty:
             raise InvalidArgument(field, IS_EMPTY)
@@ -38,12 +38,12 @@ def read_list(field: str, given: str | Iterable[str], *, may_be_empty: bool = Fa
 
 
 def is_empty(value: object) -> bool:
-    """Return whether this is a text with nothing but white space, which is what an unset variable gives."""
+    """Return whether this is a string of only whitespace, which is what an unset variable gives."""
     return isinstance(value, str) and not with_plain_spaces(value).strip()
 
 
 def refuse_empty(**arguments: object) -> None:
-    """Raise InvalidArgument for an empty text, which would otherwise count as not given."""
+    """Raise InvalidArgument for an empty string, which would otherwise count as not given."""
     for field, value in arguments.items():
         if is_empty(value):
             raise InvalidArgument(field, IS_EMPTY)

@@ -1,4 +1,4 @@
-"""Checks the table [wireguard] of a `cluster.conf`, and gives its addresses their usual form."""
+"""Validates the [wireguard] table of a `cluster.conf`, and normalizes its addresses."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ def read_wireguard(reader: ConfigReader, data: object, strategy: str, nodes: tup
             raise reader.refuse(f"wireguard.{key}", name, 'Use the name of a device, such as "eth0".')
     if not table.clients:
         raise reader.fail("wireguard.clients", "there is no range", 'Write a list, such as ["10.0.0.128/26"].')
-    if _WIREGUARD_KEY.search(table.key):  # Messages name the file, so they would tell the key.
-        advice = 'Put the key into a file that only root may read, and name that, such as "server.key".'
-        raise reader.fail("wireguard.key", "this is a key, and not the name of a file", advice)
+    if _WIREGUARD_KEY.search(table.key):  # Messages name the file, so they would reveal the key.
+        advice = 'Put the key into a file that only root can read, and name that, such as "server.key".'
+        raise reader.fail("wireguard.key", "this is a key, not a file name", advice)
     table = _in_usual_form(reader, table)
     _check_ranges_are_free(reader, table, nodes)
     if misfit := misfit_in(table):
@@ -47,7 +47,7 @@ def read_wireguard(reader: ConfigReader, data: object, strategy: str, nodes: tup
 
 
 def read_typed_keys(given: Mapping[str, Any], *, may_be_empty: bool = False) -> dict[str, Any]:
-    """Return keys of [wireguard] that somebody has typed, with lists and networks in the form that the table has.
+    """Return keys of [wireguard] from user input, with lists and networks normalized as in the table.
 
     Raises InvalidArgument. The result still needs the checks that stored values get.
     """
@@ -62,13 +62,13 @@ def read_typed_keys(given: Mapping[str, Any], *, may_be_empty: bool = False) -> 
     for key, names in {"endpoint": [keys.get("endpoint")], "dns": keys.get("dns", [])}.items():
         for name in names:
             if isinstance(name, str) and name.strip().lower() in _WORDS_FOR_NOTHING:
-                advice = 'Give "" to take the value away.' if may_be_empty else "Leave the option out."
-                raise InvalidArgument(key, f"{name!r} would be taken for a name. {advice}")
+                advice = 'Give "" to clear the value.' if may_be_empty else "Omit the option."
+                raise InvalidArgument(key, f"{name!r} would be treated as a name. {advice}")
     return keys
 
 
 class Misfit(NamedTuple):
-    """A value for the files of clients that has the right form, and cannot work."""
+    """A value for the files of clients that is well-formed but cannot work."""
 
     key: str
     problem: str
@@ -76,7 +76,7 @@ class Misfit(NamedTuple):
 
 
 def misfit_in(table: WireguardTable) -> Misfit | None:
-    """Return what speaks against `mtu` or `endpoint` in a table whose values have their usual form."""
+    """Return what is wrong with `mtu` or `endpoint` in a normalized table, or None."""
     ranges = [ip_network(text) for text in table.clients]
     least_mtu = IPV6_MTU_MIN if any(each.version == 6 for each in ranges) else IPV4_MTU_MIN
     if table.mtu and table.mtu < least_mtu:
@@ -84,13 +84,13 @@ def misfit_in(table: WireguardTable) -> Misfit | None:
         return Misfit("mtu", f"{table.mtu} is too small for the addresses in `clients`", advice)
     dialled = Address.parse(table.endpoint).ip if table.endpoint else None
     if dialled is not None and any(dialled in each for each in ranges):
-        return Misfit("endpoint", f"{dialled} lies inside the tunnel", "Name what clients reach without the tunnel.")
+        return Misfit("endpoint", f"{dialled} is inside the tunnel", "Use an address reachable without the tunnel.")
     return None
 
 
 def doubt_about_mtu(mtu: int) -> str | None:
-    """Return why this is probably a typing error. A cluster.conf with it stays valid, because a device can have it."""
-    return f"{mtu} is more than usual networks carry. Use at most {MTU_MAX}. 1420 is usual." if mtu > MTU_MAX else None
+    """Return why this is probably a typo. A cluster.conf with it stays valid, because a device can have it."""
+    return f"{mtu} is more than most networks carry. Use at most {MTU_MAX}. 1420 is typical." if mtu > MTU_MAX else None
 
 
 def _in_usual_form(reader: ConfigReader, table: WireguardTable) -> WireguardTable:
@@ -119,7 +119,7 @@ def _in_usual_form(reader: ConfigReader, table: WireguardTable) -> WireguardTabl
 
 
 def _tunnel_address(text: str) -> str:
-    """Read an address, which may have the length of its network behind it as in the files of wg-quick."""
+    """Read an address, which may have a prefix length, as in wg-quick's files."""
     address = ip_interface(text).ip
     if "%" in text or address.is_unspecified or address.is_multicast or address.is_loopback:
         raise ValueError("no gateway can have this address in the tunnel")

@@ -1,12 +1,12 @@
-"""Examines whether this machine can run its node, before or after the start. `raftstore doctor` prints the result.
+"""Checks whether this machine can run its node, before or after it starts. `raftstore doctor` prints the result.
 
     report = examine(ClusterConfig.load("cluster.conf"))
     for check in report.checks:
         print(check.verdict, check.name, check.detail, check.remedy)
 
-An examination changes nothing. It writes no file, takes no lock, makes no device and listens on no port.
-A gateway under `raftstore run` repeats it, and so `raftstore status` tells the same (`watch.py`).
-Begin at `examination.py`, which chooses the checks. Most other files hold the checks of one subject.
+An examination changes nothing. It writes no file, takes no lock, creates no device and listens on no port.
+A gateway under `raftstore run` repeats it, so `raftstore status` reports the same problems (`watch.py`).
+Start reading at `examination.py`, which chooses the checks. Most other files hold the checks of one subject.
 """
 
 from raftstore.doctor.examination import examine

@@ -24,11 +24,11 @@ from raftstore.system.shell import shell_command
 
 
 def check_certificates(config: ClusterConfig, node: NodeConfig) -> Iterator[Check]:
-    """Check the files as a node does at its start. A user who may not read the key still learns the rest."""
+    """Check the files as a node does at startup. A user who cannot read the key still gets the other checks."""
     files = TlsFiles(config.ca_path, node.cert, node.key)
     for path in (files.ca, files.cert, revoked_path(files.ca)):
         if _is_denied(path):
-            yield Check("certificate", Verdict.UNCHECKED, f"this user may not read {path}", AS_ROOT)
+            yield Check("certificate", Verdict.UNCHECKED, f"this user cannot read {path}", AS_ROOT)
             return
     certificate = check_certificate(config, node)
     yield certificate
@@ -60,15 +60,15 @@ def check_certificate(config: ClusterConfig, node: NodeConfig) -> Check:
 
 def _check_key(files: TlsFiles) -> Check:
     if _is_denied(files.key):
-        return Check("key", Verdict.UNCHECKED, f"this user may not read {files.key}", AS_ROOT)
+        return Check("key", Verdict.UNCHECKED, f"this user cannot read {files.key}", AS_ROOT)
     try:
         refusal = why_refused(files, server_context(files), client_context(files))
     except TransportError as problem:
-        return Check("key", Verdict.PROBLEM, str(problem), "Copy the key that was made with the certificate.")
+        return Check("key", Verdict.PROBLEM, str(problem), "Copy the key that belongs to the certificate.")
     if refusal:
-        return Check("key", Verdict.PROBLEM, refusal, "Have the certificate issued again.")
+        return Check("key", Verdict.PROBLEM, refusal, "Reissue the certificate.")
     if advice := advice_on_mode(files.key):
-        return Check("key", Verdict.WARNING, f"other users may read {files.key}", advice)
+        return Check("key", Verdict.WARNING, f"other users can read {files.key}", advice)
     return Check("key", Verdict.OK, f"{files.key} belongs to the certificate")
 
 

@@ -1,4 +1,4 @@
-"""Checks that the clients' ranges are free. cluster.conf alone cannot tell that for host names and routers."""
+"""Checks that the clients' ranges are free. cluster.conf alone does not show that for host names and routers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NAME = "routes"
 
 
 def check_ranges_are_free(config: ClusterConfig, settings: WireguardTable, names: ResolvedNames) -> Iterator[Check]:
-    """Name each node and each default router of this machine that lies in a range. All other addresses are served.
+    """Report each node and each default router of this machine that is in a range. All other addresses are served.
 
     The next hop of a route to a smaller network may be a client with that network behind it, which only the cluster
     knows.
@@ -34,4 +34,4 @@ def check_ranges_are_free(config: ClusterConfig, settings: WireguardTable, names
         for host, whose in in_use.items()
         if host in clients
     ]
-    yield from clashes or [Check(NAME, Verdict.OK, "no node and no default router lies in the clients' ranges")]
+    yield from clashes or [Check(NAME, Verdict.OK, "no node and no default router is in the clients' ranges")]

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from raftstore.doctor.report import Check, Verdict
 
 NAME = "clock"
-OFFSET_MAX_S = 2.0  # An HTTP answer tells the time in whole seconds, so a smaller offset cannot be seen.
-USE_NTP = "Switch NTP on, for example with `timedatectl set-ntp true`."
+OFFSET_MAX_S = 2.0  # An HTTP response gives the time in whole seconds, so a smaller offset is undetectable.
+USE_NTP = "Enable NTP, for example with `timedatectl set-ntp true`."
 
 _TIME_ERROR = 5  # what adjtimex(2) returns while no NTP client keeps the clock
 _TIMEX_BYTES = 512  # more than `struct timex` takes on any architecture
@@ -18,11 +18,11 @@ _TIMEX_BYTES = 512  # more than `struct timex` takes on any architecture
 
 def check_clock() -> Iterator[Check]:
     """Ask the kernel whether the clock is synchronized."""
-    request = ctypes.create_string_buffer(_TIMEX_BYTES)  # All zeros ask, and set nothing.
+    request = ctypes.create_string_buffer(_TIMEX_BYTES)  # An all-zero request only reads.
     state = ctypes.CDLL(None, use_errno=True).adjtimex(request)
     if state < 0:
-        detail = f"the kernel does not tell whether the clock is synchronized: {os.strerror(ctypes.get_errno())}"
-        yield Check(NAME, Verdict.UNCHECKED, detail, "Look with `timedatectl`.")
+        detail = f"the kernel does not report whether the clock is synchronized: {os.strerror(ctypes.get_errno())}"
+        yield Check(NAME, Verdict.UNCHECKED, detail, "Check with `timedatectl`.")
     elif state == _TIME_ERROR:
         yield Check(NAME, Verdict.WARNING, "the clock is not synchronized", USE_NTP)
     else:
@@ -30,8 +30,8 @@ def check_clock() -> Iterator[Check]:
 
 
 def check_offset(node_id: str, ahead_s: float) -> Check:
-    """Judge how far the clock of another node is ahead of the one here."""
+    """Check the offset between another node's clock and the local one."""
     if abs(ahead_s) <= OFFSET_MAX_S:
-        return Check(NAME, Verdict.OK, f"the clock of {node_id} agrees with the one here")
-    detail = f"the clock of {node_id} is {abs(ahead_s):.0f} s {'ahead of' if ahead_s > 0 else 'behind'} the one here"
+        return Check(NAME, Verdict.OK, f"the clock of {node_id} agrees with the local clock")
+    detail = f"the clock of {node_id} is {abs(ahead_s):.0f} s {'ahead of' if ahead_s > 0 else 'behind'} the local clock"
     return Check(NAME, Verdict.WARNING, detail, f"{USE_NTP} Do that on both machines.")

@@ -1,4 +1,4 @@
-"""Checks the directories of a node: their file system, free space and rights, and to whom the data belongs."""
+"""Checks the directories of a node: their file system, free space and permissions, and whose data they hold."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftstore.system.disk import OsDisk
 
 MOUNTS = Path("/proc/self/mounts")
 VOLATILE = ("tmpfs", "ramfs")
-LOW_SPACE_FACTOR = 2  # Free space below so many times `disk_free_min_bytes` is worth a warning.
+LOW_SPACE_FACTOR = 2  # Free space below this multiple of `disk_free_min_bytes` causes a warning.
 
 
 def check_disk(config: ClusterConfig, node: NodeConfig) -> Iterator[Check]:
@@ -31,7 +31,7 @@ def check_disk(config: ClusterConfig, node: NodeConfig) -> Iterator[Check]:
 def _check_directory(config: ClusterConfig, directory: Path, key: str) -> Check:
     existing = next(path for path in (directory, *directory.parents) if os.path.exists(path))
     if not existing.is_dir():
-        return Check("disk", Verdict.PROBLEM, f"{existing} is no directory", f"Move it away, or change {key}.")
+        return Check("disk", Verdict.PROBLEM, f"{existing} is not a directory", f"Move it away, or change {key}.")
     info = os.statvfs(existing)
     if info.f_flag & os.ST_RDONLY:
         remedy = f"Look for disk errors with `dmesg` and mount it again, or change {key}."
@@ -49,13 +49,13 @@ def _check_directory(config: ClusterConfig, directory: Path, key: str) -> Check:
         detail = f"{directory} is on {kind}, so a reboot loses what the node has acknowledged"
         return Check("disk", Verdict.WARNING, detail, f"Set {key} to a directory on a disk.")
     if not os.access(existing, os.W_OK | os.X_OK):
-        detail = f"{free}, but this user may not write to {existing}"
+        detail = f"{free}, but this user cannot write to {existing}"
         return Check("disk", Verdict.UNCHECKED, detail, "Run this as the user who runs the node.")
     return Check("disk", Verdict.OK, free)
 
 
 def _file_system(path: Path) -> str:
-    """Return the type of the file system that holds this path. Of two mounts at one place, the later one counts."""
+    """Return the type of the file system that holds this path. Of two mounts at one point, the later one wins."""
     real = path.resolve()
     found = ""
     depth = 0
@@ -69,18 +69,18 @@ def _file_system(path: Path) -> str:
 
 
 def _check_data(config: ClusterConfig, node: NodeConfig) -> Check:
-    """Leave the log out. To verify it takes as long as it is large, and has a command of its own."""
+    """Skip the log. Verifying it takes time proportional to its size, and has its own command."""
     directory = str(node.data_dir)
     try:
         found = read_identity(OsDisk(), directory)
         if found is None:
-            return Check("data", Verdict.OK, f"{directory} has no data of a node yet")
+            return Check("data", Verdict.OK, f"{directory} has no node data yet")
         wanted = found._replace(cluster=config.cluster, node_id=node.id, strategy=config.strategy)
         check_identity(directory, found, wanted)
         check_not_replaced(OsDisk(), directory)
         check_not_copied(OsDisk(), directory)
     except PermissionError:
-        return Check("data", Verdict.UNCHECKED, f"this user may not read {directory}", AS_ROOT)
+        return Check("data", Verdict.UNCHECKED, f"this user cannot read {directory}", AS_ROOT)
     except StorageError as problem:
         return Check("data", Verdict.PROBLEM, str(problem))
     return Check("data", Verdict.OK, f"{directory} belongs to {node.id} (`raftstore wal verify` checks its log)")

@@ -1,4 +1,4 @@
-"""Finds out which nodes belong on this machine and which checks they need, and makes these within a time limit."""
+"""Finds out which nodes belong on this machine and which checks they need, and runs them within a time limit."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from raftstore.wireguard.server_files.model import Server
 from raftstore.wireguard.server_files.reading import read_server_file
 
 TIMEOUT_S = 10.0
-NAMES_SHARE = 0.3  # The name server gets this part of the time at most, because all other checks wait for it.
+NAMES_SHARE = 0.3  # DNS gets at most this share of the time, because all other checks wait for it.
 
 
 def examine(
@@ -50,16 +50,17 @@ def examine(
     """Examine this machine for the node `node_id`, or for the nodes of `config` that it seems to be.
 
     `gated_devices` are the devices of `--gate`, and `has_gate` is false for `--no-gate`. This blocks for about
-    `timeout_s` seconds at most. What has not ended by then is reported as unchecked. Raises ConfigError if `config` has
-    no such node. Without `needs_others`, another node that has no name yet or does not answer is no problem.
+    `timeout_s` seconds at most. Any check that has not finished by then is reported as unchecked. Raises ConfigError if
+    `config` has no such node. Without `needs_others`, another node that does not resolve or answer yet is not a
+    problem.
 
-    `replacing` is the file of a plain WireGuard server that still runs here. The machine is then judged as it will be
-    when that server has stopped and the virtual IP is taken off its card.
+    `replacing` is the file of a plain WireGuard server that still runs here. The machine is then checked as it will be
+    once that server has stopped and the virtual IP has been removed from its interface.
     """
     require_node_platform()
     server = None if replacing is None else read_server_file(replacing)
     if server is not None and config.wireguard is None:
-        raise ConfigError(f"{config.source} has no table [wireguard], so no node of it replaces a WireGuard server.")
+        raise ConfigError(f"{config.source} has no [wireguard] table, so its nodes cannot replace a WireGuard server.")
     end_s = time.monotonic() + timeout_s
     own: tuple[NodeConfig, ...] = () if node_id is None else (config.node(node_id),)
     names = ResolvedNames(config, timeout_s * NAMES_SHARE)
@@ -124,7 +125,7 @@ def jobs_for(
 
 
 def run_jobs(jobs: Sequence[Job], left_s: float, timeout_s: float) -> list[Check]:
-    """Make the checks side by side, within what is left of the time limit `timeout_s`."""
+    """Run the checks concurrently, within what is left of the time limit `timeout_s`."""
     futures = run_within(left_s, [job.run for job in jobs])
     return [check for job, future in zip(jobs, futures, strict=True) for check in _outcome(job, future, timeout_s)]
 
@@ -132,7 +133,7 @@ def run_jobs(jobs: Sequence[Job], left_s: float, timeout_s: float) -> list[Check
 def _find_own_nodes(config: ClusterConfig, names: ResolvedNames) -> tuple[tuple[NodeConfig, ...], Check]:
     """Return the nodes of this machine, and a check that says how they were found. A test cluster has all on one.
 
-    The address is the best sign. It may be missing, which is what somebody wants to find out, so weaker signs follow.
+    The address is the best sign. But a missing address is one of the faults to detect, so fall back to weaker signs.
     """
     if found := tuple(node for node in config.nodes if names.local(node.peer) or _has_bind(node, names)):
         return found, _found(found, "its addresses")
@@ -142,13 +143,13 @@ def _find_own_nodes(config: ClusterConfig, names: ResolvedNames) -> tuple[tuple[
         return by_name, _found(by_name, "its host name")
     by_key = tuple(node for node in config.nodes if os.path.exists(node.key))
     if len(by_key) == 1:
-        return by_key, _found(by_key, "the only key that is here")
+        return by_key, _found(by_key, "the only key on it")
     detail = f"no node of {config.source} has an address or the name of this machine, so little else is checked"
-    return (), Check("node", Verdict.PROBLEM, detail, "Say with --node which node belongs here.")
+    return (), Check("node", Verdict.PROBLEM, detail, "Use --node to specify this machine's node.")
 
 
 def _has_bind(node: NodeConfig, names: ResolvedNames) -> bool:
-    """Every machine has the wildcard and loopback addresses, so these tell nothing."""
+    """Every machine has the wildcard and loopback addresses, so they prove nothing."""
     return not is_wildcard(node.bind) and not node.bind.is_loopback() and bool(names.local(node.bind))
 
 
@@ -200,10 +201,10 @@ def _probe(config: ClusterConfig, own: Sequence[NodeConfig], port: Port, timeout
 
 def _outcome(job: Job, future: Future[list[Check]], timeout_s: float) -> list[Check]:
     if not future.done():
-        detail = f"this check did not end within {timeout_s:g} s"
-        return [Check(job.name, Verdict.UNCHECKED, detail, "Look for what hangs, or raise --timeout.")]
+        detail = f"this check did not finish within {timeout_s:g} s"
+        return [Check(job.name, Verdict.UNCHECKED, detail, "Find out what is hanging, or raise --timeout.")]
     try:
         return future.result()
-    except (RaftstoreError, OSError) as problem:  # A program or a right is missing.
+    except (RaftstoreError, OSError) as problem:  # A program or a privilege is missing.
         is_denied = isinstance(problem, PermissionError) and os.geteuid() != 0
         return [Check(job.name, Verdict.UNCHECKED, str(problem), AS_ROOT if is_denied else "")]

@@ -1,4 +1,4 @@
-"""Checks the network of a gateway. The findings are those by which a gateway itself decides to start or to warn."""
+"""Checks the network of a gateway. A gateway uses the same findings to decide whether to start or to warn."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _BODY_BYTES_MAX = 64
 def wireguard_jobs(
     settings: WireguardTable, node_id: str, *, has_gate: bool, old: OldServer | None = None
 ) -> Iterator[Job]:
-    """Return the checks of a WireGuard gateway. With `old` they judge the machine as it will be without that server."""
+    """Return the checks of a WireGuard gateway. With `old` they check the machine as it will be without that server."""
     read_links = old.links_afterwards if old else links_now
 
     def inspect(name: str, find: Callable[[WireguardTable], list[Finding]], ok_detail: str, shown_by: str = "") -> Job:
@@ -65,7 +65,7 @@ def wireguard_jobs(
     yield Job("key", partial(_check_key, settings.key))
     links = " and ".join(dict.fromkeys((settings.outer, settings.inner)))
     check_links = partial(inspection.check_links, read_links=read_links)
-    yield inspect("devices", check_links, f"there is a link on {links}", shown_by="the gateway's look at its links")
+    yield inspect("devices", check_links, f"there is a link on {links}", shown_by="the gateway's link check")
     if settings.mode != BALANCED:
         is_free = f"no other machine on {settings.outer} answers for the virtual IP"
         yield inspect(
@@ -78,9 +78,9 @@ def wireguard_jobs(
     if settings.health_port:
         yield Job("port", partial(check_health_port, settings.health_port), shown_by=OWN_PORT)
     check_firewall = partial(_check_firewall, settings, old.check_firewall if old else inspection.check_firewall)
-    yield Job("firewall", check_firewall, shown_by="the gateway's look at the firewall")
+    yield Job("firewall", check_firewall, shown_by="the gateway's firewall check")
     if not (old and old.ends_forwarding):
-        yield inspect("firewall", inspection.check_forwarding, "the gateway opens no way between outer and inner")
+        yield inspect("firewall", inspection.check_forwarding, "the gateway does not route between outer and inner")
     if settings.address:
         yield inspect("routes", inspection.check_routes, f"handshake initiations can leave from {settings.address}")
     if not settings.masquerade:
@@ -100,7 +100,7 @@ def hook_jobs(node_ids: Sequence[str], devices: Sequence[str]) -> Iterator[Job]:
 
 
 def _order_job(node_id: str, devices: Sequence[str]) -> Job:
-    return Job("eBPF", partial(check_order, node_id, devices), shown_by="the gateway's look at its gate")
+    return Job("eBPF", partial(check_order, node_id, devices), shown_by="the gateway's gate check")
 
 
 def check_order(node_id: str, devices: Sequence[str]) -> list[Check]:
@@ -111,10 +111,10 @@ def check_order(node_id: str, devices: Sequence[str]) -> list[Check]:
     try:
         found = [(programs_before(kernel.BPFFS, node_id, *place), *place) for place in places]
     except (BpfDeniedError, PermissionError):
-        return [Check("eBPF", Verdict.UNCHECKED, "this process may not list the tcx programs", AS_ROOT)]
+        return [Check("eBPF", Verdict.UNCHECKED, "this process cannot list the tcx programs", AS_ROOT)]
     remedy = (
-        "It can let packets pass the shut gate. A running node puts its gate first again, so start the node. If this "
-        "stays, make the other program attach last; `bpftool net` names it."
+        "It can let packets pass the closed gate. A running node puts its gate first again, so start the node. If this "
+        "persists, make the other program attach last; `bpftool net` names it."
     )
     checks = [Check("eBPF", Verdict.WARNING, describe(before, *place), remedy) for before, *place in found if before]
     return checks or [Check("eBPF", Verdict.OK, "no other program runs before the gate")]
@@ -161,25 +161,25 @@ def _sentence(remedy: str) -> str:
 
 
 def _check_key(path: str) -> Iterator[Check]:
-    remedy = "Copy it from another gateway, because all have the same one."
+    remedy = "Copy it from another gateway, because they all use the same key."
     try:
         read_key(path)
     except PermissionError:
-        yield Check("key", Verdict.UNCHECKED, f"this user may not read {path}", AS_ROOT)
+        yield Check("key", Verdict.UNCHECKED, f"this user cannot read {path}", AS_ROOT)
     except OSError as problem:
         yield Check("key", Verdict.PROBLEM, f"{path}: {problem.strerror}", remedy)
     except ConfigError:
-        yield Check("key", Verdict.PROBLEM, f"{path} holds no WireGuard key", remedy)
+        yield Check("key", Verdict.PROBLEM, f"{path} does not contain a WireGuard key", remedy)
     else:
         if advice := advice_on_mode(path):
-            yield Check("key", Verdict.WARNING, f"other users may read {path}", advice)
+            yield Check("key", Verdict.WARNING, f"other users can read {path}", advice)
         else:
-            yield Check("key", Verdict.OK, f"{path} holds a WireGuard key")
+            yield Check("key", Verdict.OK, f"{path} contains a WireGuard key")
 
 
 def _check_gated_device(device: str) -> Iterator[Check]:
     if device not in (name for _, name in socket.if_nameindex()):
-        remedy = "Make it before the VPN starts, or correct --gate."
+        remedy = "Create it before the VPN starts, or correct --gate."
         yield Check("devices", Verdict.PROBLEM, f"there is no network device {device}", remedy)
     elif obstacle := find_obstacle(device, ("ingress", "egress")):
         problem, remedy = obstacle

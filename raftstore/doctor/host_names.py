@@ -1,4 +1,4 @@
-"""Looks the host names of cluster.conf up, and checks whether they lead where the nodes need them."""
+"""Resolves the host names in cluster.conf, and checks that they point to the right machines."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NAME = "address"
 
 
 class ResolvedNames:
-    """The IP addresses of all nodes, as this machine's resolver tells them within `timeout_s` seconds."""
+    """The IP addresses of all nodes, as this machine resolves them within `timeout_s` seconds."""
 
     def __init__(self, config: ClusterConfig, timeout_s: float) -> None:
         named = [address for node in config.nodes for address in (node.peer, node.bind, node.api.address)]
@@ -26,7 +26,7 @@ class ResolvedNames:
         for address, answer in zip(addresses, answers, strict=True):
             try:
                 self._found[address] = answer.result(timeout=0)
-            except OSError as problem:  # TimeoutError is one
+            except OSError as problem:  # including TimeoutError
                 self._problems[address] = in_words(problem)
 
     def resolved(self, address: Address) -> list[Resolved]:
@@ -60,7 +60,7 @@ def reached_at(config: ClusterConfig, node: NodeConfig) -> dict[str, Address]:
 def check_names(
     config: ClusterConfig, own: Sequence[NodeConfig], names: ResolvedNames, *, needs_others: bool = True
 ) -> Iterator[Check]:
-    """Check that this machine has the addresses of its own nodes, and that the names of the others lead elsewhere."""
+    """Check that this machine has the addresses of its own nodes, and that the others' names resolve elsewhere."""
     for node in config.nodes:
         is_own = node in own
         for key, address in (listens_at if is_own else reached_at)(config, node).items():
@@ -76,10 +76,10 @@ def check_names(
 
 
 def _loopback(config: ClusterConfig, what: str, address: Address, names: ResolvedNames) -> Check:
-    """A cluster on one machine works all the same. It has one host, whereas each of several machines has its own."""
+    """A cluster on a single machine still works. It is recognized by all nodes having the same host."""
     is_one_machine = len({node.peer.host for node in config.nodes}) == 1
     hosts = own_address.hosts_in_words(names.resolved(address))
-    detail = f"{what} resolves to the loopback address {hosts}, which does not lead from one machine to another"
+    detail = f"{what} resolves to the loopback address {hosts}, which other machines cannot reach"
     remedy = f"In /etc/hosts, give {address.host} its network address, or remove the name."
     return Check(NAME, Verdict.WARNING if is_one_machine else Verdict.PROBLEM, detail, remedy)
 

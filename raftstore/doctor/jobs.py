@@ -1,4 +1,4 @@
-"""Runs jobs side by side until a deadline, because a name server, a disk or a command may hang for any time."""
+"""Runs jobs concurrently until a deadline, because a name server, a disk or a command may hang indefinitely."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """Checks that are made together. If they fail or hang, one check with this name says so.
+    """Checks that run together. If they raise or hang, a single check with this name reports it.
 
-    A running gateway makes each job again and again (`watch.py`), unless `shown_by` says what tells the status instead.
-    One that is `notified` is repeated only after a change. It reads only what the kernel notifies, and what
-    `NetworkFindings` compares.
+    A running gateway repeats each job periodically (`watch.py`), unless `shown_by` names what reports the same fault in
+    the status. A `notified` job is repeated only after a change. It may read only what the kernel sends notifications
+    for, and what `NetworkFindings` compares.
     """
 
     name: str
@@ -30,14 +30,14 @@ class Job:
     notified: bool = False
 
     def run(self) -> list[Check]:
-        """Make the checks. This may block."""
+        """Run the checks. This may block."""
         return list(self.check())
 
 
 def run_within(seconds: float, jobs: Sequence[Callable[[], T]]) -> list[Future[T]]:
-    """Run each job in a thread, and return their futures when all are done or the time is over.
+    """Run each job in a thread, and return their futures when all are done or the time is up.
 
-    The threads are daemons, unlike those of an executor. So a job that hangs does not keep the process from ending.
+    The threads are daemons, unlike those of an executor. So a job that hangs does not keep the process from exiting.
     """
     futures = [Future[T]() for _ in jobs]
     for job, future in zip(jobs, futures, strict=True):
@@ -47,12 +47,12 @@ def run_within(seconds: float, jobs: Sequence[Callable[[], T]]) -> list[Future[T
 
 
 def count_unfinished() -> int:
-    """Return how many jobs of this process still run."""
+    """Return how many jobs of this process are still running."""
     return sum(thread.name == THREAD_NAME for thread in threading.enumerate())
 
 
 def _run(job: Callable[[], T], future: Future[T]) -> None:
     try:
         future.set_result(job())
-    except Exception as problem:  # Whoever asks for the result gets it.
+    except Exception as problem:  # `Future.result` raises it again.
         future.set_exception(problem)

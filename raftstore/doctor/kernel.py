@@ -1,4 +1,4 @@
-"""Checks what a gateway needs of the system: programs, the kernel's WireGuard, and eBPF for the gate."""
+"""Checks a gateway's system requirements: programs, the kernel's WireGuard, and eBPF for the gate."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ def check_programs(programs: Sequence[str]) -> Iterator[Check]:
 
 
 def check_wireguard() -> Iterator[Check]:
-    """Check that a WireGuard device can be made. To try it would load the module, so this only looks for that."""
+    """Check that a WireGuard device can be created. Trying would load the module, so this only looks for it."""
     linux = f"Linux {platform.release()}"
     if _has_module("wireguard"):
         yield Check("kernel", Verdict.OK, f"{linux} has WireGuard")
     elif which("wireguard-go") is not None:
         yield _check_tun(f"{linux} shows no WireGuard module")
     elif not _lists_modules():
-        detail = f"{linux} has not loaded WireGuard, and its list of modules is not here"
+        detail = f"{linux} has not loaded WireGuard, and its module list is not available"
         remedy = f"In a container, run `modprobe wireguard` on the host. Otherwise install wireguard-go, with {TUN}."
         yield Check("kernel", Verdict.WARNING, detail, remedy)
     else:
@@ -49,15 +49,15 @@ def check_wireguard() -> Iterator[Check]:
 
 
 def _check_tun(why_needed: str) -> Check:
-    """A container may have the file, and yet not be allowed to open it. Opening it makes no device."""
+    """A container may have the file, and yet not be allowed to open it. Opening it creates no device."""
     try:
         os.close(os.open(TUN, os.O_RDWR))
     except OSError as problem:
         if isinstance(problem, PermissionError) and os.geteuid() != 0:
-            return Check("kernel", Verdict.UNCHECKED, f"this user may not open {TUN}", AS_ROOT)
+            return Check("kernel", Verdict.UNCHECKED, f"this user cannot open {TUN}", AS_ROOT)
         detail = f"{why_needed}, and wireguard-go cannot open {TUN} ({problem.strerror})"
         remedy = f"Run `modprobe wireguard` or `modprobe tun` on the host. For tun, give a container `--device {TUN}`."
-        may_load_module = not _lists_modules()  # The host of a container may do that when the device is made.
+        may_load_module = not _lists_modules()  # The host of a container may do that when the device is created.
         return Check("kernel", Verdict.WARNING if may_load_module else Verdict.PROBLEM, detail, remedy)
     return Check("kernel", Verdict.OK, f"{why_needed}, so the gateway uses wireguard-go")
 
@@ -79,7 +79,7 @@ def check_ebpf() -> Iterator[Check]:
 
 
 def _check_bpffs() -> Check | None:
-    remedy = f"Give a container that of its host, with `--volume {BPFFS}:{BPFFS}`. {_WITHOUT_GATE}"
+    remedy = f"In a container, share the host's with `--volume {BPFFS}:{BPFFS}`. {_WITHOUT_GATE}"
     try:
         bpf.check_bpffs(BPFFS)
     except gate.GateError as problem:
@@ -95,10 +95,10 @@ def _check_program() -> Check:
         gate.try_out(BPFFS)
     except gate.BpfDeniedError as problem:
         if os.geteuid() != 0:
-            return Check("eBPF", Verdict.UNCHECKED, "this user may not load eBPF programs", AS_ROOT)
+            return Check("eBPF", Verdict.UNCHECKED, "this user cannot load eBPF programs", AS_ROOT)
         if rights.may_seccomp_deny(rights.OF_GATE):
-            detail = "this process may not use BPF despite its capabilities, and it has a seccomp filter"
-            remedy = "Let the filter allow the system call bpf, which some do with `--cap-add SYS_ADMIN`"
+            detail = "this process cannot use BPF despite its capabilities, and it has a seccomp filter"
+            remedy = "Allow the bpf system call in the filter, which some runtimes do with `--cap-add SYS_ADMIN`"
             return Check("eBPF", Verdict.PROBLEM, detail, f"{remedy}{bpf.locked_memory_advice()}. {_WITHOUT_GATE}")
         return Check("eBPF", Verdict.PROBLEM, str(problem), _WITHOUT_GATE)
     except gate.GateError as problem:

@@ -1,7 +1,7 @@
-"""Examines the machine of a plain WireGuard server that still serves, as it will be when a gateway takes its place.
+"""Checks the machine of a running plain WireGuard server, as it will be when a gateway replaces the server.
 
-By then the server has stopped, and the virtual IP is taken off its card. A fault that would show only then would cut
-the clients off while somebody looks for it.
+By then the server has stopped, and the virtual IP has been removed from its interface. A fault that appeared only at
+that point would leave the clients disconnected while the operator looks for it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _ENDS_FORWARDING = re.compile(r"forward(ing)? ?= ?0|\becho 0 ?>.*forward")
 
 
 class OldServer:
-    """The server of a file, on this machine. The methods block, and raise CommandError if a right is missing."""
+    """A server that runs on this machine. The methods block, and raise CommandError if a privilege is missing."""
 
     def __init__(self, server: Server, settings: WireguardTable, node_id: str) -> None:
         self._server = server
@@ -34,7 +34,7 @@ class OldServer:
 
     @property
     def ends_forwarding(self) -> bool:
-        """Whether it switches the machine's forwarding off when it stops."""
+        """Whether it disables the machine's forwarding when it stops."""
         return any(_ENDS_FORWARDING.search(command.text) for command in self._server.stop_commands)
 
     def links_afterwards(self) -> dict[str, kernel.Link]:
@@ -47,7 +47,7 @@ class OldServer:
         }
 
     def check_port(self, settings: WireguardTable) -> list[Finding]:
-        """Look whether the UDP port will be free. A server in a container has no device here that could tell."""
+        """Check whether the UDP port will be free. A server in a container has no device here to identify it."""
         port = settings.port
         device = self._device()
         if device is not None and inspection.listen_port(device) == port:
@@ -59,7 +59,7 @@ class OldServer:
         return found
 
     def check_firewall(self, settings: WireguardTable) -> list[Finding]:
-        """Look at the firewall without the server's rules. Whatever only they let pass counts as a grave fault."""
+        """Check the firewall without the server's rules. Traffic that only they allow counts as a serious fault."""
         device = self._device() or settings.device
         exits = [name for name in inspection.exits(settings) if name != device]
         at_start = _by_text(self._server.commands, device)
@@ -77,18 +77,18 @@ class OldServer:
     def _after_the_stop(self, finding: Finding) -> Finding:
         problem = f"without the server of {self._server.source}, {finding.problem}"
         remedy = finding.remedy
-        if "`ufw " in remedy:  # ufw adds no rule twice.
+        if "`ufw " in remedy:  # ufw does not add a duplicate rule.
             remedy = f"remove `ufw delete` and `ufw route delete` from that file, and {remedy}"
         return Finding(Impact.UNHEALTHY, problem, remedy)
 
     def _unforeseen(self, command: Command) -> Finding:
         place = f"{self._server.source}: line {command.line}"
-        problem = f"{place}: it is not known what `{shown(command.text)}` does to the firewall"
+        problem = f"{place}: cannot determine what `{shown(command.text)}` does to the firewall"
         remedy = 'make sure that the rules of the page "Firewalls" of the manual do not depend on that line'
         return Finding(Impact.NOTE, problem, remedy)
 
     def _device(self) -> str | None:
-        """Return the device that has the server's key, whatever its name is."""
+        """Return the device that has the server's key, regardless of its name."""
         key = public_key(self._server.private_key or read_key(self._settings.key))
         devices = (line.split() for line in run("wg", "show", "all", "public-key").splitlines())
         return next((words[0] for words in devices if key in words), None)

@@ -10,12 +10,12 @@ AS_ROOT = "Run this as root."
 
 
 class Verdict(StrEnum):
-    """How a check has ended. These words stay the same, because programs read them."""
+    """The result of a check. These values are stable, because programs read them."""
 
     OK = "ok"
-    WARNING = "warning"  # The node can work, but somebody should look.
+    WARNING = "warning"  # The node can work, but needs attention.
     PROBLEM = "problem"  # The node cannot start, cannot reach others, or cannot pass packets.
-    UNCHECKED = "unchecked"  # This user may not find out, or there was no answer in time.
+    UNCHECKED = "unchecked"  # This user lacks the privileges, or the check timed out.
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,12 +36,12 @@ class Report:
     checks: tuple[Check, ...]
 
     def count(self, verdict: Verdict) -> int:
-        """Return how many checks have ended with this verdict."""
+        """Return how many checks have this verdict."""
         return sum(check.verdict is verdict for check in self.checks)
 
     @property
     def has_problems(self) -> bool:
-        """Whether something must be mended. Warnings and what could not be checked do not count."""
+        """Whether something must be fixed. Warnings and skipped checks do not count."""
         return self.count(Verdict.PROBLEM) > 0
 
     def as_dict(self) -> dict[str, Any]:

@@ -30,7 +30,7 @@ def check_reserve(node: NodeConfig) -> Iterator[Check]:
     if priority.oom_score_adjust(pid) >= priority.NORMAL_OOM_SCORE:
         lacks.append("protection from the OOM killer")
     if lacks:
-        detail = f"{node.id} runs without {' and '.join(lacks)}, so a busy machine can cut its clients off"
+        detail = f"{node.id} runs without {' and '.join(lacks)}, so a busy machine can disconnect its clients"
         yield Check(NAME, Verdict.WARNING, detail, REMEDY)
     else:
         yield Check(NAME, Verdict.OK, f"{node.id} runs with CPU priority and protection from the OOM killer")
@@ -39,7 +39,7 @@ def check_reserve(node: NodeConfig) -> Iterator[Check]:
 def _holder_of(lock: Path) -> int | None:
     """Return the process that holds this lock, if this user can see it.
 
-    The list of locks names other devices than `stat` does on btrfs and overlayfs. So its inode only finds candidates.
+    On btrfs and overlayfs, /proc/locks shows a different device than `stat` does, so the inode only finds candidates.
     """
     try:
         wanted = lock.stat()

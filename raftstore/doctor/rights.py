@@ -1,4 +1,4 @@
-"""Checks the rights that root has on a machine of its own, and may lack in a container or another sandbox."""
+"""Checks the privileges that root normally has, but may lack in a container or another sandbox."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftstore.wireguard.kernel.inspection import exits
 from raftstore.wireguard.kernel.neighbours import strict_arp_settings
 
 _THREAD = Path("/proc/thread-self")
-_ALL_USERS = ["0", "0", "4294967295"]  # the map of user ids outside of all user namespaces
+_ALL_USERS = ["0", "0", "4294967295"]  # the map of user ids outside any user namespace
 
 
 class Capability(enum.IntEnum):
@@ -64,7 +64,7 @@ def may_seccomp_deny(needed: Collection[Capability]) -> bool:
 def _missing(needed: Collection[Capability]) -> list[Capability]:
     bits = int(_status()["CapEff"], 16)
     effective = {capability for capability in Capability if bits >> capability & 1}
-    if Capability.SYS_ADMIN in effective:  # The kernel takes it for BPF too.
+    if Capability.SYS_ADMIN in effective:  # The kernel accepts it in place of CAP_BPF.
         effective.add(Capability.BPF)
     return [capability for capability in needed if capability not in effective]
 
@@ -84,13 +84,13 @@ def is_read_only(path: str | Path) -> bool:
 
 
 def check_sysctls(settings: WireguardTable) -> Iterator[Check]:
-    """Check that the gateway can set its sysctls, or that somebody else has done so."""
+    """Check that the gateway can set its sysctls, or that they already have the right values."""
     if not is_read_only(kernel.SETTINGS):
         yield Check("rights", Verdict.OK, f"{kernel.SETTINGS} is writable")
     elif unmet := _unmet_sysctls(settings):
         words = " ".join(quoted(f"{_dotted(name)}={value}") for name, value in unmet.items())
         remedy = (
-            "Make it writable, as by `--security-opt unmask=/proc/sys` of Podman or `systempaths=unconfined` of "
+            "Make it writable, with `--security-opt unmask=/proc/sys` in Podman or `systempaths=unconfined` in "
             f"Docker. Or set these from outside, where they may make the machine a router: `sysctl {words}`."
         )
         yield Check(
@@ -101,7 +101,7 @@ def check_sysctls(settings: WireguardTable) -> Iterator[Check]:
 
 
 def _unmet_sysctls(settings: WireguardTable) -> dict[str, int]:
-    """Return values with which the gateway would write none. A new device inherits those of `default`."""
+    """Return the sysctls that the gateway would have to change. A new device inherits those of `default`."""
     tunnel = settings.device if kernel.number_of(settings.device) else "default"
     versions = {ip_network(text).version for text in settings.clients}
     wanted = proxy_settings(settings.inner, tunnel, versions)

@@ -1,7 +1,7 @@
-"""Checks who answers at the ports of the nodes: those of the others, and those that this machine's nodes need.
+"""Checks what answers on the other nodes' ports, and on the ports that this machine's nodes need.
 
-A probe does not disturb a node. With the certificate of a node it completes the TLS handshake and leaves before the
-hello, so it never takes the place of a real link, and the other side logs nothing. Without one it only connects. It
+A probe does not disturb a node. With the certificate of a node it completes the TLS handshake and disconnects before
+the hello, so it never replaces a real connection, and the other side logs nothing. Without one it only connects. It
 never binds a port to see whether that is free, because a node might start at that moment.
 """
 
@@ -26,8 +26,8 @@ from raftstore.store.transport.sockets import Resolved, in_words
 from raftstore.store.transport.tls import PeerName, TlsFiles, client_context, peer_node_id
 
 NAME = "port"
-# What shows a fault of a port in `raftstore status`. A running gateway makes no probes, because on a busy machine one
-# could end in the middle of its TLS handshake, which the other node would report as a security event.
+# What reports a port's fault in `raftstore status`. A running gateway does not probe ports, because on a busy machine a
+# probe could time out in the middle of its TLS handshake, which the other node would report as a security event.
 OWN_PORT = "the node, which does not run without its ports"
 OTHER_PORT = "the nodes' connections and clocks"
 
@@ -48,7 +48,7 @@ class Port:
 
 
 def probing_context(config: ClusterConfig, own: Sequence[NodeConfig]) -> ssl.SSLContext | None:
-    """Return a TLS context with the certificate of an own node, or None. A bad certificate would raise alarms there."""
+    """Return a TLS context with the certificate of a local node, or None. A bad one would raise alerts on its peers."""
     for node in own:
         if check_certificate(config, node).verdict is not Verdict.PROBLEM:
             with contextlib.suppress(TransportError):
@@ -57,7 +57,7 @@ def probing_context(config: ClusterConfig, own: Sequence[NodeConfig]) -> ssl.SSL
 
 
 def check_port(cluster: str, port: Port, tls: ssl.SSLContext | None, timeout_s: float) -> Iterator[Check]:
-    """Check one port within about `timeout_s` seconds. The API of another node also tells its time."""
+    """Check one port within about `timeout_s` seconds. The API of another node also reports its time."""
     try:
         connection = _connect(port.resolved, timeout_s / 2)
     except OSError as problem:
@@ -72,7 +72,7 @@ def check_port(cluster: str, port: Port, tls: ssl.SSLContext | None, timeout_s: 
 
 
 def _connect(resolved: Sequence[Resolved], timeout_s: float) -> socket.socket:
-    """Connect to the first address that accepts. A refusal says most, because it proves that the machine is there."""
+    """Connect to the first address that accepts. Prefer a refusal as the error: it proves that the machine is up."""
     problems: list[OSError] = []
     for _family, (host, number, *_) in resolved:
         try:
@@ -86,11 +86,11 @@ def _unanswered(port: Port, problem: OSError) -> Check:
     node_id = port.node.id
     is_refused = isinstance(problem, ConnectionRefusedError)
     if port.is_own and is_refused:
-        return Check(NAME, Verdict.OK, f"{port} is free, so {node_id} does not run yet")
+        return Check(NAME, Verdict.OK, f"{port} is free, so {node_id} is not running yet")
     if is_refused and not port.must_answer:
-        return Check(NAME, Verdict.OK, f"{port} refuses connections, so {node_id} does not run yet")
+        return Check(NAME, Verdict.OK, f"{port} refuses connections, so {node_id} is not running yet")
     if is_refused:
-        remedy = f"Start {node_id}. If it runs, run `raftstore doctor` there, and look for a firewall that rejects."
+        remedy = f"Start {node_id}. If it is running, run `raftstore doctor` there, and check for a firewall."
         return Check(NAME, Verdict.WARNING, f"{port} refuses connections", remedy)
     remedy = (
         f"Check that the machine is up and has a route, and let TCP port {port.address.port} through the firewalls."
@@ -101,9 +101,9 @@ def _unanswered(port: Port, problem: OSError) -> Check:
 
 def _anonymous(port: Port) -> Check:
     if not port.is_own:
-        return Check(NAME, Verdict.OK, f"{port} accepts connections (who answers was not checked)")
-    detail = f"{port} is in use, and without TLS it is unknown whether by {port.node.id}"
-    return Check(NAME, Verdict.UNCHECKED, detail, "Look with `ss -ltnp` as root.")
+        return Check(NAME, Verdict.OK, f"{port} accepts connections (its identity was not checked)")
+    detail = f"{port} is in use, but without TLS it cannot be confirmed that this is {port.node.id}"
+    return Check(NAME, Verdict.UNCHECKED, detail, "Check with `ss -ltnp` as root.")
 
 
 def _identify(cluster: str, port: Port, connection: socket.socket, tls: ssl.SSLContext) -> Iterator[Check]:
@@ -112,7 +112,7 @@ def _identify(cluster: str, port: Port, connection: socket.socket, tls: ssl.SSLC
         remedy = f"Correct {port.key} or DNS, and run `raftstore doctor` on {port.node.id}."
     try:
         secured = tls.wrap_socket(connection)
-    except OSError as problem:  # TimeoutError and SSLError are ones
+    except OSError as problem:  # including TimeoutError and SSLError
         detail = f"{port} is open, but no node of this cluster answers: {in_words(problem)}"
         yield Check(NAME, Verdict.PROBLEM, detail, remedy)
         return
@@ -120,9 +120,9 @@ def _identify(cluster: str, port: Port, connection: socket.socket, tls: ssl.SSLC
         found = peer_node_id(secured)
         ahead_s = _clock_ahead_s(secured, port.address) if port.key == "api" else None
         with contextlib.suppress(OSError):
-            secured.unwrap()  # To hang up without this would look like a failed handshake.
+            secured.unwrap()  # Closing without this would look like a failed handshake.
     if found != PeerName(cluster, port.node.id):
-        who = "a program that is no node" if found is None else f"{found.name} of cluster {found.cluster}"
+        who = "a program that is not a node" if found is None else f"{found.name} of cluster {found.cluster}"
         yield Check(NAME, Verdict.PROBLEM, f"{port} leads to {who}", remedy)
         return
     yield Check(NAME, Verdict.OK, f"{port} answers")
@@ -131,7 +131,7 @@ def _identify(cluster: str, port: Port, connection: socket.socket, tls: ssl.SSLC
 
 
 def _clock_ahead_s(api: ssl.SSLSocket, address: Address) -> float | None:
-    """Return how far the clock of this API is ahead at least, or None if it does not tell. Behind is negative."""
+    """Return the minimum offset of this API's clock, negative if it is behind, or None if it sends no date."""
     asked_s = time.time()
     try:
         api.sendall(f"GET /livez HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n".encode())
@@ -140,6 +140,4 @@ def _clock_ahead_s(api: ssl.SSLSocket, address: Address) -> float | None:
             reported_s = parsedate_to_datetime(answer.getheader("Date", "")).timestamp()
     except (OSError, HTTPException, ValueError):
         return None
-    return reported_s - min(
-        max(reported_s, asked_s), time.time()
-    )  # It was told at some moment between question and answer.
+    return reported_s - min(max(reported_s, asked_s), time.time())  # It was read between request and response.

@@ -1,7 +1,7 @@
 """Repeats the examination on a running gateway, so that `raftstore status` shows what `raftstore doctor` objects to.
 
 The jobs are those of the command, so a new check needs nothing here. Like the command, each round reads cluster.conf
-anew, because the next start will. An objection moves no client and stops nothing.
+again, because the next start will. An objection moves no client and stops nothing.
 
 The checks of the network start programs and read all routes. So a round repeats them only if something has changed.
 """
@@ -26,16 +26,16 @@ from raftstore.wireguard.kernel.inspection import is_port_in_use
 from raftstore.wireguard.kernel.notifications import Subject
 
 EVERY_S = 8.0
-CONFIRM_AFTER_S = 1.0  # An objection counts at the second look, because a file may just be copied.
-WHILE_PROBLEM_S = 2.0  # The status should soon tell that a problem is mended.
+CONFIRM_AFTER_S = 1.0  # An objection counts only if it is seen twice, because a file may be in mid-copy.
+WHILE_PROBLEM_S = 2.0  # The status should show promptly that a problem is fixed.
 TIMEOUT_S = 10.0
-UNFINISHED_MAX = 64  # While so many checks hang, no round begins.
+UNFINISHED_MAX = 64  # No new round starts while this many checks are hanging.
 
 log = logging.getLogger("raftstore.gateway")
 
 
 class NetworkFindings:
-    """Keeps what the `notified` jobs have found, for as long as it holds. One round at a time may use this."""
+    """Caches the results of the `notified` jobs while they are valid. One round at a time may use this."""
 
     def __init__(self, running: WireguardTable) -> None:
         subjects = (*ROUTING, Subject.FILTERS)
@@ -44,7 +44,7 @@ class NetworkFindings:
         self._found: dict[int, list[Check]] = {}  # by the number of the job
 
     def reusing(self, jobs: Sequence[Job], config: ClusterConfig, names: ResolvedNames) -> list[Job]:
-        """Return these jobs, of which the `notified` ones answer as before if nothing has changed since then."""
+        """Return these jobs, with the `notified` ones returning their cached results if nothing has changed."""
         if config.wireguard is None:
             return list(jobs)
         nodes = [(node, names.resolved(node.peer)) for node in config.nodes]
@@ -52,7 +52,7 @@ class NetworkFindings:
         if inputs != self._inputs or self._schedule.is_due():
             with self._schedule.checking():
                 self._inputs = inputs
-                self._found = {}  # A job that hangs writes into the former one.
+                self._found = {}  # A job that hangs writes into the previous dict.
         return [
             replace(job, check=partial(_run_cached, job, number, self._found)) if job.notified else job
             for number, job in enumerate(jobs)
@@ -60,7 +60,7 @@ class NetworkFindings:
 
 
 def _run_cached(job: Job, number: int, found: dict[int, list[Check]]) -> list[Check]:
-    """A problem is never kept, because it may come from a program that has failed."""
+    """A problem is never cached, because it may come from a program that has failed."""
     checks = found.get(number) or job.run()
     if all(check.verdict in (Verdict.OK, Verdict.WARNING) for check in checks):
         found[number] = checks
@@ -75,7 +75,7 @@ def find_objections(
     has_gate: bool,
     kept: NetworkFindings | None = None,
 ) -> list[Check]:
-    """Return the problems and warnings of which the status of this running node would not tell otherwise.
+    """Return the problems and warnings that the status of this running node would not otherwise report.
 
     That another node's name does not resolve is only a warning, because known addresses stay in use.
     """
@@ -83,7 +83,7 @@ def find_objections(
         config = ClusterConfig.load(running.source)
         own = (config.node(node_id),)
     except ConfigError as problem:
-        return [Check("node", Verdict.PROBLEM, str(problem), "Until that is mended, the node cannot start again.")]
+        return [Check("node", Verdict.PROBLEM, str(problem), "The node cannot restart until that is fixed.")]
     names = ResolvedNames(config, TIMEOUT_S * NAMES_SHARE)
     jobs = jobs_for(config, own, names, gated_devices, has_gate=has_gate, needs_others=False, timeout_s=TIMEOUT_S)
     jobs = [job for job in jobs if not job.shown_by]
@@ -102,7 +102,7 @@ async def watch(find: Callable[[], list[Check]], report: Callable[[list[Objectio
             continue
         try:
             found = await asyncio.to_thread(find)
-        except Exception as problem:  # Whatever it is, the gateway goes on, and so do the rounds.
+        except Exception as problem:  # No error may stop the gateway or the rounds.
             found = [Check("node", Verdict.WARNING, f"the machine cannot be examined: {problem!r}")]
         confirmed = [check for check in found if (check.name, check.verdict) in suspected]
         suspected = {(check.name, check.verdict) for check in found}

@@ -1,10 +1,10 @@
-"""Makes this machine a node from a bundle, and takes the node away again. The commands of these names call it.
+"""Installs a bundle's node on this machine, and uninstalls it. This implements the commands of the same names.
 
     installed = install(read_bundle("vpn-2.bundle"), progress=print)
     uninstall(progress=print)
 
-Both first look at everything and plan their steps, so a refusal changes nothing. Each step leaves a state from which
-the same call goes on. Begin at `installing.py`.
+Both check everything and plan their steps first, so a refusal changes nothing. After any step, the same call can resume
+the work. Start reading at `installing.py`.
 """
 
 from raftstore.install.installing import Installed, install

@@ -1,7 +1,7 @@
-"""Puts the data of a new installation into /var/lib/raftstore, so that a restored /etc brings back no old Raft log.
+"""Puts a new installation's data into /var/lib/raftstore, so that restoring /etc cannot bring back an old Raft log.
 
-/etc/raftstore/data becomes a link. So cluster.conf stays the same on all machines, whenever each was installed, and an
-earlier release finds the data after a rollback.
+/etc/raftstore/data becomes a symlink. So data_dir is the same on all machines, regardless of when each was installed,
+and an earlier release finds the data after a rollback.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def is_needed(node: NodeConfig, machine: Machine) -> bool:
 
 
 def as_linked(config: ClusterConfig, machine: Machine) -> ClusterConfig:
-    """Return the configuration with the paths to which the link will lead, for the checks that come before it."""
+    """Return the configuration with paths as the symlink will resolve them, for checks that run before it exists."""
     link = _link(machine)
 
     def follow(path: Path) -> Path:
@@ -34,7 +34,7 @@ def as_linked(config: ClusterConfig, machine: Machine) -> ClusterConfig:
 
 
 def step(machine: Machine) -> PlannedStep:
-    """Return the step that makes the link. It is durable, because without it the node would begin empty in /etc."""
+    """Return the step that creates the symlink. It is synced, because without it the node would start empty in /etc."""
 
     def make() -> None:
         _link(machine).symlink_to(machine.state_directory)

@@ -14,7 +14,7 @@ from raftstore.wireguard.shared_settings import ExpectedKeys
 
 
 def is_unexpected(private_key: str, cluster: Cluster) -> bool:
-    """Return whether the cluster expects other keys than this one. That is false if it cannot be asked."""
+    """Return whether the cluster expects only keys other than this one. Returns False if it is unreachable."""
     try:
         table = asyncio.run(_read_table(cluster))
     except (RaftstoreError, OSError):

@@ -1,4 +1,4 @@
-"""Plans how the files of a bundle get into their places, without the loss of anything that the operator has made."""
+"""Plans where and how to write a bundle's files, without losing anything that the operator has created."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ PRIVATE = 0o600
 
 
 class WantedFile(NamedTuple):
-    """What a file should be."""
+    """The desired content and mode of a file."""
 
     path: Path
     data: bytes
@@ -46,23 +46,23 @@ class WantedFile(NamedTuple):
         return repr_without(self, "data")
 
     def write(self) -> None:
-        """Put the file in its place."""
+        """Write the file atomically."""
         make_directory(self.path.parent)
         write_atomically(self.path, self.data, self.mode)
 
 
 def content_of(path: Path) -> bytes | None:
-    """Return what a file holds, or None if there is none. Raises InstallError if it is no plain file."""
+    """Return a file's content, or None if it does not exist. Raises InstallError if it is not a regular file."""
     if not os.path.lexists(path):
         return None
     if not path.is_file():
-        raise InstallError(f"{path} is in the way, and is no file. Move it away.")
+        raise InstallError(f"{path} is in the way, and is not a regular file. Move it away.")
     with path.open("rb") as file:
         return read_bytes(file, str(path), ARCHIVE_BYTES_MAX)
 
 
 def make_directory(path: Path, mode: int = 0o755) -> None:
-    """Make a directory and those above it, whatever the umask is. Those that exist stay as they are."""
+    """Create a directory and its parents, regardless of the umask. Existing directories are left unchanged."""
     if not path.is_dir():
         make_directory(path.parent)
         path.mkdir(mode)
@@ -70,34 +70,34 @@ def make_directory(path: Path, mode: int = 0o755) -> None:
 
 
 def steps_for(file: WantedFile, machine: Machine) -> Iterator[PlannedStep]:
-    """Yield what it takes to make a file what it should be. A stricter mode is the operator's choice, and stays."""
+    """Yield the steps that bring a file to its desired state. A stricter mode is the operator's choice, and is kept."""
     path = file.path
     try:
         existing = content_of(path)
     except PermissionError:
-        yield PlannedStep(f"write {path}, unless it is the same (only root can tell)", file.write)
+        yield PlannedStep(f"write {path}, unless it is unchanged (only root can check)", file.write)
         return
     if existing is None:
         yield PlannedStep(f"write {path}", file.write)
     elif existing != file.data:
         if path.is_symlink():
-            raise InstallError(f"{path} is a link, so something else looks after it. Remove it, or update its target.")
+            raise InstallError(f"{path} is a symlink, so something else manages it. Remove it, or update its target.")
         yield PlannedStep(f"replace {path}", file.write)
     elif not path.is_symlink():
         info = path.stat()
         if info.st_uid != machine.owner or stat.S_IMODE(info.st_mode) & ~file.mode:
-            yield PlannedStep(f"give {path} to root, with the mode {file.mode:o}", file.write)
+            yield PlannedStep(f"set the owner of {path} to root, and its mode to {file.mode:o}", file.write)
 
 
 def directory_steps(directories: list[Path]) -> Iterator[PlannedStep]:
-    """Yield the steps that make the missing ones. The sandbox can open only what exists."""
+    """Yield the steps that create the missing directories. The sandbox can open only what exists."""
     for path in directories:
         if not os.path.exists(path):
-            yield PlannedStep(f"make the directory {path}", partial(make_directory, path, 0o700))
+            yield PlannedStep(f"create the directory {path}", partial(make_directory, path, 0o700))
 
 
 def credentials(bundle: Bundle, config: ClusterConfig, installed_key: Path | None) -> Iterator[WantedFile]:
-    """Yield the authority, the certificate and the key. A running node needs the new authority first.
+    """Yield the CA, the certificate and the key. A running node needs the new CA first.
 
     `installed_key` is where the machine's cluster.conf has the node's key. No other file is replaced by a key.
     """
@@ -114,7 +114,7 @@ def credentials(bundle: Bundle, config: ClusterConfig, installed_key: Path | Non
 
 
 def revoked_file(bundle: Bundle, config: ClusterConfig) -> WantedFile | None:
-    """Return the machine's list with the lines that only the bundle has, or None if neither has a list."""
+    """Return the machine's revocation list merged with the bundle's, or None if neither has one."""
     path = file_places(config, config.node(bundle.node_id))[REVOKED]
     existing = content_of(path)
     bundled = decode(bundle.files.get(REVOKED, b""), f"the bundle's {REVOKED}").splitlines()
@@ -124,12 +124,12 @@ def revoked_file(bundle: Bundle, config: ClusterConfig) -> WantedFile | None:
         return None if existing is None else WantedFile(path, existing)
     merged = with_lines(config.ca_path, missing)
     if len(merged) > REVOKED_BYTES_MAX:
-        raise InstallError(f"{path} would have more than {REVOKED_BYTES_MAX:,} bytes. Delete the lines that are old.")
+        raise InstallError(f"{path} would have more than {REVOKED_BYTES_MAX:,} bytes. Delete old lines.")
     return WantedFile(path, merged)
 
 
 def server_key_file(bundle: Bundle, config: ClusterConfig, record: InstallRecord) -> WantedFile | None:
-    """Return the gateways' key, or None if the node needs none. A key that no bundle has brought is never replaced."""
+    """Return the gateways' key, or None if the node needs none. A key that is not from a bundle is never replaced."""
     path = file_places(config, config.node(bundle.node_id)).get(SERVER_KEY)
     bundled = bundle.files.get(SERVER_KEY)
     if path is None or bundled is None:
@@ -138,7 +138,7 @@ def server_key_file(bundle: Bundle, config: ClusterConfig, record: InstallRecord
         existing = content_of(path)
         if existing is not None and not record.is_from_bundle(SERVER_KEY, existing):
             if read_key(path) != bundled.decode().strip():
-                raise InstallError(f"{path} is another key than the bundle's. If no client needs it, move it away.")
+                raise InstallError(f"{path} differs from the bundle's key. If no client needs it, move it away.")
             return WantedFile(path, existing, PRIVATE)
     return WantedFile(path, bundled, PRIVATE)
 

@@ -1,13 +1,13 @@
 """Finds and removes what is left of a node's gate: its tc filters, its tcx links, and its pinned deadline.
 
-**Why removing it lets no second gateway serve a client.** A shut gate drops everything, and a removed one nothing. So
-it goes only when the node has ended and nothing is left behind it that could pass a client's packets:
+**Why removing it lets no second gateway serve a client.** A closed gate drops everything, and a removed one drops
+nothing. So it is removed only when the node has exited and nothing behind it could pass a client's packets:
 
-- No device that it guards as a tunnel can carry packets. Either the device is gone and has taken its peers along, or it
+- No device that it guards as a tunnel can carry packets. Either the device is gone along with its peers, or it
   is a tun device to which no process is attached.
-- No socket listens at a port that it guards, so no VPN answers clients or unpacks their packets there.
+- No socket listens on a port that it guards, so no VPN answers clients or decrypts their packets there.
 
-Otherwise all of it stays, and stays shut. A VPN that somebody starts afterwards is no gateway of the cluster.
+Otherwise the whole gate stays, and stays closed. A VPN that is started afterwards is not a gateway of the cluster.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raftstore.wireguard.kernel.gate_filters import gated_devices
 
 
 class GateRemains:
-    """The gate of a node that has ended, as it is in the network namespace of the calling thread."""
+    """The gate of a node that has exited, as it is in the network namespace of the calling thread."""
 
     def __init__(self, node_id: str, bpffs: str) -> None:
         self._node_id = node_id
@@ -35,7 +35,7 @@ class GateRemains:
         self._is_open_for_good = False
 
     def shut(self) -> None:
-        """End the last lease early. A gate that `--no-gate` has opened stays open, because nobody counts on it."""
+        """End the last lease early. A gate that `--no-gate` has opened stays open, because nothing relies on it."""
         if os.path.exists(self._pin):
             gate = Gate.open(self._node_id, bpffs=self._bpffs, watch=True)
             self._is_open_for_good = gate.deadline_ns == FOR_GOOD
@@ -52,14 +52,14 @@ class GateRemains:
         return next(filter(None, reasons), None)
 
     def steps(self) -> Iterator[PlannedStep]:
-        """Yield the steps that remove the gate. Take them only if `why_needed` has found nothing."""
+        """Yield the steps that remove the gate. Run them only if `why_needed` returned None."""
         for filters in gated_devices(self._bpffs, self._node_id):
             yield PlannedStep(f"remove the gate from {filters.device}", partial(filters.remove, filters.ours))
         if pins := self._pins():
             yield PlannedStep(f"remove {self._pin}", partial(_unpin, pins))
 
     def _pins(self) -> list[Path]:
-        """The links of devices that have gone are still pinned, and so is a program that a crash has left."""
+        """The links of deleted devices are still pinned, and so is a program left over from a crash."""
         program = re.compile(rf"{self._pin.name}-(?:{USES})")
         programs = [path for path in self._pin.parent.glob(f"{self._pin.name}-*") if program.fullmatch(path.name)]
         # The deadline of a node with an id such as "vpn-tunnel" looks like a program of "vpn", but it has a lock.
@@ -76,4 +76,4 @@ def _unpin(pins: list[Path]) -> None:
         if path.is_dir():
             path.rmdir()
         else:
-            path.unlink(missing_ok=True)  # A link may have gone with the step for its device.
+            path.unlink(missing_ok=True)  # The step for its device may already have removed a link.

@@ -32,7 +32,7 @@ from raftstore.system.shell import shell_command
 from raftstore.system.steps import PlannedStep, take_steps
 from raftstore.wireguard.kernel.removal import current_sysctls
 
-_BUNDLE_CHECKS = ("certificate", "key")  # the checks whose problems would also harm a node that runs
+_BUNDLE_CHECKS = ("certificate", "key")  # the checks whose problems would also harm a running node
 
 
 @dataclass(frozen=True)
@@ -40,11 +40,11 @@ class Installed:
     """What `install` has done, or would do."""
 
     steps: tuple[str, ...]
-    """The changes, for people. There are none if the bundle was installed already."""
+    """Human-readable descriptions of the changes. Empty if the bundle was already installed."""
     notes: tuple[str, ...]
-    """What the operator should know or do, for people."""
+    """Human-readable notes on what the operator should know or do."""
     next_steps: str
-    """What to type next, for people. It is empty after a dry run."""
+    """Human-readable advice on what to run next. Empty after a dry run."""
 
 
 def install(
@@ -62,13 +62,13 @@ def install(
 ) -> Installed:
     """Put the files of a bundle in place, install the systemd unit, and start the node.
 
-    `options` are for the service, and without them those of the last call stay. `allowed` are directories into which
+    `options` are for the service, and default to those of the last call. `allowed` are directories into which
     the bundle's cluster.conf may point. `examined` gets the checks of `raftstore doctor`, which come before any change.
     Without `start` there are no such checks, and the service is neither enabled nor started. `interface` replaces
     "auto" in `outer` and `inner`. It is needed only if the machine's addresses leave the choice open.
 
-    A node that runs is never restarted, because a script that updates all machines would stop the whole cluster. It
-    reads new certificates by itself. Raises InstallError, BundleError or ConfigError.
+    A running node is never restarted, because a script that updates all machines would stop the whole cluster. It
+    picks up new certificates automatically. Raises InstallError, BundleError or ConfigError.
     """
     machine = machine or Machine()
     with machine.changing("install", dry_run=dry_run), staged(bundle) as stage:
@@ -86,12 +86,12 @@ def install(
         if dry_run:
             next_steps = ""
         else:
-            next_steps = plan.wait_for_node() if start else "To start it, type this again without --no-start."
+            next_steps = plan.wait_for_node() if start else "To start it, run this again without --no-start."
         return Installed(tuple(taken), tuple(plan.notes), next_steps)
 
 
 class _Plan:
-    """Looks at the bundle and the machine, and says which steps lead from the one to the other. It takes none."""
+    """Compares the bundle with the machine, and plans the steps that install it. It does not run them."""
 
     def __init__(self, bundle: Bundle, machine: Machine, options: RunOptions | None, allowed: Iterable[Path]) -> None:
         self.notes: list[str] = []
@@ -113,7 +113,7 @@ class _Plan:
 
         self._config = installed if installed is not None and self._is_config_edited() else bundled
         self._needs_link = data_link.is_needed(self._config.node(bundle.node_id), machine)
-        if self._needs_link:  # The paths must be usable both as they are written and where the link leads.
+        if self._needs_link:  # The paths must be usable both as written and as the symlink resolves them.
             places.check_usable(self._config, self._config.node(bundle.node_id), machine)
             self._config = data_link.as_linked(self._config, machine)
         self._node = self._config.node(bundle.node_id)
@@ -143,25 +143,25 @@ class _Plan:
         directory = self._machine.directory
         if directory.exists() and directory.stat().st_uid != self._machine.owner:
             remedy = shell_command("chown -R root", directory)
-            raise InstallError(f"{directory} must belong to root, or the node cannot write. Type: {remedy}")
+            raise InstallError(f"{directory} must belong to root, or the node cannot write. Run: {remedy}")
 
     def check_is_not_older(self) -> None:
         """Raise InstallError if the bundle would undo a newer one."""
         if why := occupant.why_older(self._bundle, self._config, self._previous):
             raise InstallError(
-                f"The bundle is older than what is installed: {why}. Make a new one with `raftstore bundle`. To go "
-                "back on purpose, add --allow-older."
+                f"The bundle is older than what is installed: {why}. Rebuild it with `raftstore bundle`. To "
+                "downgrade deliberately, add --allow-older."
             )
 
     def check_key_is_expected(self) -> None:
-        """Raise InstallError if the bundle would replace the gateways' key with one that the cluster knows as stale."""
+        """Raise InstallError if the bundle would replace the gateways' key with a stale one."""
         server_key = files.server_key_file(self._bundle, self._config, self._previous)
         if server_key is None or files.replaced_key_file(server_key) is None:
             return
         if is_unexpected(server_key.data.decode().strip(), self._cluster()):
             raise InstallError(
-                f"The bundle would replace {server_key.path} with a key that no client expects. Make the bundle where "
-                "`raftstore wireguard rotate-key` ran last, or copy server.key from there. To go back on purpose, add "
+                f"The bundle would replace {server_key.path} with a key that no client expects. Build the bundle where "
+                "`raftstore wireguard rotate-key` ran last, or copy server.key from there. To revert deliberately, add "
                 "--allow-older."
             )
 
@@ -182,22 +182,22 @@ class _Plan:
         record = self._new_record(has_new_settings=any(map(_is_changed, read_at_start)), has_new_key=has_new_key)
         previous = self._previous.checksums
         both = {name: sorted({*sums, *previous.get(name, ())}) for name, sums in record.checksums.items()}
-        yield from self._offer_config()  # before the record knows the new cluster.conf, which ends the offer
+        yield from self._offer_config()  # first, because a cluster.conf in the record is not offered again
         yield from steps_for(self._record_file(replace(record, checksums=both)), machine)
         yield from files.directory_steps(writable)
         yield from self._link_data()
         yield from changes
         if both != record.checksums:
-            yield PlannedStep(f"note in {record_path(machine)} that all is written", self._record_file(record).write)
+            yield PlannedStep(f"mark {record_path(machine)} as complete", self._record_file(record).write)
         if _is_changed(unit_file) or self._state.needs_reload:
-            yield PlannedStep("let systemd read its units again", self._service.reload)
+            yield PlannedStep("reload the systemd units", self._service.reload)
 
     def _link_data(self) -> Iterator[PlannedStep]:
         if not self._needs_link:
             return
         if os.path.exists(self._node.data_dir / IDENTITY):
             self.notes.append(
-                f"{self._node.data_dir} has the data of an earlier installation, and {self._node.id} goes on with it. "
+                f"{self._node.data_dir} has the data of an earlier installation, and {self._node.id} will use it. "
                 "For a new cluster, stop the node and move that directory away."
             )
         yield data_link.step(self._machine)
@@ -206,15 +206,15 @@ class _Plan:
         return self._installed_text if self._is_config_edited() else None
 
     def _offer_config(self) -> Iterator[PlannedStep]:
-        """Leave the bundle's cluster.conf beside an edited one, if it has news."""
+        """Save the bundle's cluster.conf next to an edited one, if it has changed."""
         if not self._is_config_edited():
             return
         bundled = self._bundle.files[CONFIG]
         offered = places.offered_path(self._machine)
         is_new = not self._previous.is_from_bundle(CONFIG, bundled)
-        note = f"{self._machine.config_path} was edited on this machine, so it stays."
+        note = f"{self._machine.config_path} was edited on this machine, so it is kept."
         if is_new or offered.exists():
-            note += f" That of the bundle is {offered}. Take from it what you need, and delete it."
+            note += f" The bundle's version is in {offered}. Merge what you need, and delete it."
         self.notes.append(note)
         if is_new:
             yield from steps_for(WantedFile(offered, bundled), self._machine)
@@ -231,22 +231,22 @@ class _Plan:
             return wanted
         if not is_written_by_install(installed) or self._has_new_options:
             raise _foreign_unit(path)
-        self.notes.append(f"{path} was edited on this machine, so it stays.")
+        self.notes.append(f"{path} was edited on this machine, so it is kept.")
         return WantedFile(path, installed)
 
     def _new_record(self, *, has_new_settings: bool, has_new_key: bool) -> InstallRecord:
         bundle = self._bundle
         state = self._state
         is_outdated = state.is_running and (has_new_settings or self._previous.outdated_run == state.run_id != "")
-        if is_outdated and has_new_key:  # After a rotation `status` finds something wrong until this restart.
+        if is_outdated and has_new_key:  # After a rotation `status` reports a problem until this restart.
             self.notes.append(
-                f"{bundle.node_id} still runs with its former server.key. Restart it now: systemctl restart "
+                f"{bundle.node_id} still runs with its old server.key. Restart it now: systemctl restart "
                 f"{self._service.name}"
             )
         elif is_outdated:
             self.notes.append(
-                f"{bundle.node_id} still runs with its former settings. Restart one node at a time, while `raftstore "
-                f"status` finds nothing wrong: systemctl restart {self._service.name}"
+                f"{bundle.node_id} still runs with its old settings. Restart one node at a time, while `raftstore "
+                f"status` reports no problem: systemctl restart {self._service.name}"
             )
         return replace(
             self._previous,
@@ -259,7 +259,7 @@ class _Plan:
         )
 
     def _sysctls(self) -> dict[str, int]:
-        """Return what `uninstall` will put back. The first value counts, because later ones may be the gateway's."""
+        """Return what `uninstall` will restore. The first value wins, because later ones may be the gateway's."""
         gateways = self._config.wireguard
         if gateways is None or self._node.role == WITNESS or self._state.is_running:
             return self._previous.sysctls
@@ -270,13 +270,13 @@ class _Plan:
 
     # --- the service
     def examine(self, stage: Path) -> Report:
-        """Run the checks of `raftstore doctor` on what the machine would be."""
+        """Run the checks of `raftstore doctor` on the machine as it would be after the installation."""
         if revoked := files.revoked_file(self._bundle, self._config):
             revoked._replace(path=stage / REVOKED).write()
         return examine_staged(self._config, self._node.id, self._options, stage)
 
     def check_may_start(self, report: Report) -> None:
-        """Raise InstallError if there is a problem. A node that runs must get its new certificate all the same."""
+        """Raise InstallError if there is a problem. A running node must still get its new certificate."""
         problems = [check for check in report.checks if check.verdict is Verdict.PROBLEM]
         if self._state.is_running:
             problems = [check for check in problems if check.name in _BUNDLE_CHECKS]
@@ -286,7 +286,7 @@ class _Plan:
         if problems:
             raise InstallError(
                 f"Nothing was changed, because {self._node.id} could not work here: {problems[0].detail.rstrip('.')}. "
-                "Mend each problem, and type this again. With --no-start you get the files, and can edit them here."
+                "Fix each problem, and run this again. Or install the files with --no-start, and edit them here."
             )
 
     def service_steps(self) -> Iterator[PlannedStep]:
@@ -297,15 +297,15 @@ class _Plan:
             yield PlannedStep(f"start {self._service.name}", self._service.start)
 
     def wait_for_node(self) -> str:
-        """Return what to type next, when the node has started. Raises InstallError if it ends, or does not answer."""
+        """Wait for the node, and return what to run next. Raises InstallError if it exits or does not answer."""
         self._service.wait_until_started(lambda: self._status() is not None)
         status = self._status()
         if status is None or status["role"] != "new":
-            return "The node runs. See how the cluster is:\n  raftstore status"
+            return "The node is running. Check the cluster:\n  raftstore status"
         where = "here" if self._node.api.address is None else "where you ran `raftstore init`"
         return (
-            "The node runs, and waits for its cluster. If it had data before, check that its volume is mounted. Only "
-            f"for a new cluster, install all nodes, and then type {where}:\n"
+            "The node is running, and waits for its cluster. If it had data before, check that its volume is mounted. "
+            f"For a new cluster only, install all nodes, and then run {where}:\n"
             "  raftstore bootstrap"
         )
 
@@ -327,6 +327,6 @@ def _is_changed(file: WantedFile) -> bool:
 
 def _foreign_unit(path: Path) -> InstallError:
     return InstallError(
-        f"{path} is not as `raftstore install` writes it, so it is not replaced. Move it away. Then give its options, "
+        f"{path} differs from what `raftstore install` writes, so it is kept. Move it away. Then pass its options, "
         "such as --hook, to this command, and put other settings into: systemctl edit raftstore@"
     )

@@ -1,7 +1,7 @@
 """Finds the node that `install` has put on this machine, for commands that work on a node's own data.
 
-Operators type commands in the directory of `init`, because the operator's key is there. The same relative `data_dir`
-leads to another place from there than from /etc/raftstore.
+Operators run commands in the directory of `init`, because the operator's key is there. The same relative `data_dir`
+resolves differently from there than from /etc/raftstore.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ class InstalledNode(NamedTuple):
 def installed_node(config: ClusterConfig, node_id: str | None = None) -> InstalledNode | None:
     """Return the node of this machine if it belongs to the cluster of `config`, and is `node_id` if that is given.
 
-    Many clusters have the default name, so their certificate authorities are compared too. What this user cannot read
-    counts as not installed.
+    Many clusters have the default name, so their certificate authorities are compared too. A node whose files this user
+    cannot read counts as not installed.
     """
     machine = Machine()
     try:

@@ -1,4 +1,4 @@
-"""The machine on which a node is installed: its directories, its Python, and the rights that a change needs."""
+"""The machine on which a node is installed: its directories, its Python, and the privileges needed to change it."""
 
 from __future__ import annotations
 
@@ -58,36 +58,38 @@ class Machine:
 
     @property
     def has_systemd(self) -> bool:
-        """Whether systemd has booted the machine. `sd_booted` tells it in the same way."""
+        """Whether systemd has booted the machine. `sd_booted` uses the same test."""
         return (self.root / "run/systemd/system").is_dir()
 
     def hidden_part(self, path: Path) -> Path | None:
-        """Return the directory around this path that the unit's sandbox hides from the node, or None."""
+        """Return the parent directory of this path that the unit's sandbox hides from the node, or None."""
         hidden = (self.root / name for name in _HIDDEN)
         ways = (path, Path(os.path.realpath(path)))
         return next((place for place in hidden if any(way.is_relative_to(place) for way in ways)), None)
 
     @contextmanager
     def changing(self, command: str, *, dry_run: bool) -> Iterator[None]:
-        """Raise InstallError unless this process may change the machine, and keep other such commands out meanwhile."""
+        """Raise InstallError unless this process may change the machine, and lock out other such commands."""
         if not self.has_systemd:
             raise InstallError(
-                f"systemd does not run on this machine, and `raftstore {command}` needs it. The manual's page "
+                f"systemd is not running on this machine, and `raftstore {command}` needs it. The manual's page "
                 '"Deployment" shows how to run a node by hand.'
             )
         if dry_run:
             yield
             return
         if os.geteuid() != self.owner:
-            raise InstallError(f"`raftstore {command}` needs root rights. Use sudo, or look first with --dry-run.")
-        with locked(self.unit_path.parent, "Another `raftstore install` or `uninstall` runs. Wait until it has ended."):
+            raise InstallError(f"`raftstore {command}` needs root privileges. Use sudo, or preview with --dry-run.")
+        with locked(
+            self.unit_path.parent, "Another `raftstore install` or `uninstall` is running. Wait for it to finish."
+        ):
             yield
 
 
 def no_node_running(node: NodeConfig) -> AbstractContextManager[None]:
-    """Raise InstallError if a process uses the node's data directory. Meanwhile none can begin to."""
+    """Raise InstallError if a process uses the node's data directory. Otherwise hold its lock."""
     lock = node.data_dir / "lock"
-    return locked(lock, f"{node.id} runs outside of its service. Stop that process first. {lock} has its id.")
+    return locked(lock, f"{node.id} is running outside its service. Stop that process first. Its PID is in {lock}.")
 
 
 @contextmanager

@@ -28,24 +28,26 @@ def check_names(
     if record is not None and (record.cluster, record.node_id) != (bundle.cluster, bundle.node_id):
         raise _taken(bundle, machine, f"This machine is {record.node_id} of the cluster {record.cluster}")
     if installed is not None and installed.cluster != bundle.cluster:
-        raise _taken(bundle, machine, f"{installed.source} is that of the cluster {installed.cluster}")
+        raise _taken(bundle, machine, f"{installed.source} belongs to the cluster {installed.cluster}")
     for link in machine.unit_path.parent.glob("*.wants/raftstore@*.service"):
         if link.stem != f"raftstore@{bundle.node_id}":
             raise _taken(bundle, machine, f"This machine has the service {link.stem}")
 
 
 def check_files(bundle: Bundle, machine: Machine, config: ClusterConfig) -> None:
-    """Raise InstallError if the authority, the certificate or some data on the machine belongs to somebody else."""
+    """Raise InstallError if the CA, the certificate or any data on the machine belongs to another cluster or node."""
     node = config.node(bundle.node_id)
     if config.ca_path.exists() and not _keys(certificates_in(config.ca_path)) & _keys(_in(bundle, AUTHORITY)):
         raise InstallError(
-            f"{config.ca_path} and the bundle have no authority in common, so they belong to two clusters of the name "
+            f"{config.ca_path} and the bundle have no CA in common, so they belong to two clusters named "
             f"{bundle.cluster}, or the bundle is from before `raftstore cert rotate-ca`. If this machine has missed a "
-            f"whole rotation, delete {config.ca_path}, and type this again."
+            f"whole rotation, delete {config.ca_path}, and run this again."
         )
     if node.cert.exists():
         if (uris := uris_in(own_certificates(node.cert)[0])) != [node_uri(bundle.cluster, node.id)]:
-            raise _taken(bundle, machine, f"{node.cert} is the certificate of {', '.join(uris) or 'somebody else'}")
+            raise _taken(
+                bundle, machine, f"{node.cert} is the certificate of {', '.join(uris) or 'an unknown subject'}"
+            )
     elif other := next((each for each in config.nodes if each.key != node.key and os.path.exists(each.key)), None):
         raise _taken(bundle, machine, f"This machine has {other.key}, the key of {other.id}")
     beside = (path.parent for path in (config.base_dir / config.storage.data_dir).glob(f"*/{FILE_NAME}"))
@@ -59,7 +61,7 @@ def share_authority(one: ClusterConfig, other: ClusterConfig) -> bool:
 
 
 def _check_data(bundle: Bundle, directory: Path) -> None:
-    with suppress(PermissionError, StorageError):  # The checks of `doctor` tell of these.
+    with suppress(PermissionError, StorageError):  # The checks of `doctor` report these.
         found = read_identity(OsDisk(), str(directory))
         if found is not None and (found.cluster, found.node_id) != (bundle.cluster, bundle.node_id):
             raise InstallError(
@@ -69,28 +71,28 @@ def _check_data(bundle: Bundle, directory: Path) -> None:
 
 
 def check_data_stays(installed: NodeConfig, wanted: NodeConfig) -> None:
-    """Raise InstallError if the node would leave its data behind, and begin again with an empty directory."""
+    """Raise InstallError if the node would leave its data behind, and start over with an empty directory."""
     if os.path.exists(installed.data_dir / FILE_NAME) and not os.path.exists(wanted.data_dir / FILE_NAME):
         raise InstallError(
             f"The bundle puts data_dir at {wanted.data_dir}, but the data of {installed.id} is in "
-            f"{installed.data_dir}. Stop the node, move that directory, and type this again."
+            f"{installed.data_dir}. Stop the node, move that directory, and run this again."
         )
 
 
 def _taken(bundle: Bundle, machine: Machine, finding: str) -> InstallError:
     return InstallError(
         f"{finding}, and the bundle is for {bundle.node_id} of {bundle.cluster}. To give the machine to that node, "
-        f"type `raftstore uninstall`, and move {machine.directory} and the data in {machine.state_directory} away."
+        f"run `raftstore uninstall`, and move {machine.directory} and the data in {machine.state_directory} away."
     )
 
 
 def why_older(bundle: Bundle, config: ClusterConfig, record: InstallRecord) -> str | None:
-    """Return in what the bundle is older than the machine's files, or None.
+    """Return in what respect the bundle is older than the machine's files, or None.
 
-    The certificates count too, because somebody may have copied newer ones by hand, or packed old ones anew.
+    The certificates count too, because newer ones may have been copied by hand, or old ones bundled again.
     """
     if bundle.made_ms < record.made_ms:
-        return f"it was made on {_time(bundle.made_ms)}, and the installed one on {_time(record.made_ms)}"
+        return f"it was built on {_time(bundle.made_ms)}, and the installed one on {_time(record.made_ms)}"
     path = config.node(bundle.node_id).cert
     if path.exists() and _is_older(_in(bundle, CERTIFICATE)[0], own_certificates(path)[0]):
         return f"{path} is newer than its certificate"
@@ -98,14 +100,14 @@ def why_older(bundle: Bundle, config: ClusterConfig, record: InstallRecord) -> s
         trusted = certificates_in(config.ca_path)
         bundled = _in(bundle, AUTHORITY)
         if any(all(_is_older(ca, dropped) for ca in bundled) for dropped in trusted if dropped not in bundled):
-            return f"it lacks the newest authority of {config.ca_path}"
+            return f"it lacks the newest CA in {config.ca_path}"
         if any(all(_is_older(added, ca) for ca in trusted) for added in bundled if added not in trusted):
-            return f"it would bring a former authority back into {config.ca_path}"
+            return f"it would bring an old CA back into {config.ca_path}"
     return None
 
 
 def _is_older(one: x509.Certificate, other: x509.Certificate) -> bool:
-    """Issuers differ in how far they date back and in how long their certificates last, so both ends must agree."""
+    """Issuers differ in how far they backdate and in how long their certificates last, so both ends must agree."""
     begins_no_later = one.not_valid_before_utc <= other.not_valid_before_utc
     return begins_no_later and one.not_valid_after_utc < other.not_valid_after_utc
 
@@ -115,7 +117,7 @@ def _in(bundle: Bundle, member: str) -> list[x509.Certificate]:
 
 
 def _keys(certificates: list[x509.Certificate]) -> set[bytes]:
-    """An authority stays the same if its certificate is issued anew for the same key."""
+    """A CA is still the same one if its certificate is reissued for the same key."""
     return {x509.SubjectKeyIdentifier.from_public_key(cert.public_key()).digest for cert in certificates}
 
 

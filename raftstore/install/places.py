@@ -1,4 +1,4 @@
-"""Checks the paths in a cluster.conf. The node runs as root, so a bundle must not send it to any place it likes."""
+"""Checks the paths in a cluster.conf. The node runs as root, so a bundle must not point it at arbitrary paths."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftstore.members import WITNESS
 from raftstore.store.transport.revocations import revoked_path
 from raftstore.system.shell import quoted
 
-_OURS = ("var/lib/raftstore", "var/log/raftstore", "run/raftstore")  # beside /etc/raftstore
+_OURS = ("var/lib/raftstore", "var/log/raftstore", "run/raftstore")  # besides /etc/raftstore
 
 
 def file_places(config: ClusterConfig, node: NodeConfig) -> dict[str, Path]:
@@ -32,12 +32,12 @@ def written_directories(config: ClusterConfig, node: NodeConfig) -> dict[str, Pa
 
 
 def paths_of(config: ClusterConfig, node: NodeConfig) -> dict[str, Path]:
-    """Return all paths that the node uses, by what messages call them."""
+    """Return all paths that the node uses, keyed by their names in messages."""
     return file_places(config, node) | written_directories(config, node)
 
 
 def check_allowed(config: ClusterConfig, node: NodeConfig, machine: Machine, allowed: Iterable[Path]) -> None:
-    """Raise InstallError if a path leads out of raftstore's own directories and those that the operator allows."""
+    """Raise InstallError if a path is outside raftstore's own directories and those that the operator allows."""
     ours = [machine.directory, *(machine.root / name for name in _OURS)]
     homes = [*ours, *allowed]
     for what, path in paths_of(config, node).items():
@@ -46,13 +46,13 @@ def check_allowed(config: ClusterConfig, node: NodeConfig, machine: Machine, all
         if not any(map(path.is_relative_to, homes)):
             directory = path.parent if what in file_places(config, node) else path
             raise InstallError(
-                f"{config.source} puts {what} at {path}, which is outside of {', '.join(map(str, ours))}. If you mean "
-                f"that, add --allow-path {quoted(directory)}"
+                f"{config.source} puts {what} at {path}, which is outside {', '.join(map(str, ours))}. If that is "
+                f"intended, add --allow-path {quoted(directory)}"
             )
 
 
 def check_usable(config: ClusterConfig, node: NodeConfig, machine: Machine) -> None:
-    """Raise InstallError if the service would not see a path, or if one file would take the place of another."""
+    """Raise InstallError if the service would not see a path, or if one file would overwrite another."""
     for what, path in paths_of(config, node).items():
         if hidden := machine.hidden_part(path):
             raise InstallError(
@@ -76,12 +76,12 @@ def check_usable(config: ClusterConfig, node: NodeConfig, machine: Machine) -> N
 
 
 def offered_path(machine: Machine) -> Path:
-    """Return where the cluster.conf of a bundle is left if the operator has edited that of the machine."""
+    """Return where a bundle's cluster.conf is saved if the operator has edited the installed one."""
     return machine.config_path.with_name("cluster.conf.new")
 
 
 def directories_outside(config: ClusterConfig, node: NodeConfig, machine: Machine) -> list[Path]:
-    """Return the directories that the unit must open for writing beside /etc/raftstore, without those in another."""
+    """Return the directories that the unit must make writable besides /etc/raftstore, omitting nested ones."""
     real = {Path(os.path.realpath(path)) for path in written_directories(config, node).values()}
     home = Path(os.path.realpath(machine.directory))
     return sorted(path for path in real - {home} if not {home, *real}.intersection(path.parents))

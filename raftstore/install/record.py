@@ -1,4 +1,4 @@
-"""The file `installed.json`, in which `install` notes what it has put on the machine."""
+"""The file `installed.json`, in which `install` records what it has put on the machine."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ RECORD_BYTES_MAX = 1024 * 1024  # With a larger `installed.json`, the commands c
 
 @dataclass(frozen=True)
 class InstallRecord:
-    """What is installed. It is written before the other files, so that an interrupted `install` knows its own."""
+    """What is installed. It is written before the other files, so that an interrupted `install` recognizes them."""
 
     cluster: str
     node_id: str
     made_ms: int = 0  # of the last bundle
-    # For cluster.conf and server.key, the checksums of what bundles have brought. Any other content is the operator's.
+    # For cluster.conf and server.key, the checksums of the bundles' versions. Any other content is the operator's.
     checksums: dict[str, list[str]] = field(default_factory=dict)
     options: RunOptions = field(default_factory=RunOptions)
     allowed: tuple[str, ...] = ()  # the directories of --allow-path
-    outdated_run: str = ""  # systemd's id of the run of the node that began before its settings were changed
+    outdated_run: str = ""  # systemd's invocation id of a node that started before its settings changed
     sysctls: dict[str, int] = field(default_factory=dict)  # as they were before the gateway started
 
     def is_from_bundle(self, name: str, data: bytes) -> bool:
-        """Return whether a bundle has brought this content for this member."""
+        """Return whether this content of the named file came from a bundle."""
         return checksum(data) in self.checksums.get(name, ())
 
     def as_bytes(self) -> bytes:
@@ -41,7 +41,7 @@ class InstallRecord:
 
 
 def checksum(data: bytes) -> str:
-    """Return what stands for the content of a file."""
+    """Return the SHA-256 of a file's content, in hexadecimal."""
     return hashlib.sha256(data).hexdigest()
 
 
@@ -51,7 +51,7 @@ def record_path(machine: Machine) -> Path:
 
 
 def read_record(machine: Machine) -> InstallRecord | None:
-    """Return the record, or None if nothing was installed. Raises InstallError if it cannot be understood."""
+    """Return the record, or None if nothing was installed. Raises InstallError if it cannot be parsed."""
     path = record_path(machine)
     try:
         values = json.loads(read_file(path, RECORD_BYTES_MAX))
@@ -74,7 +74,7 @@ def read_record(machine: Machine) -> InstallRecord | None:
         } if NODE_ID.match(node_id) and all(map(_is_string_list, (allowed, *checksums.values()))):
             if (known := _options(options)) is not None and all(type(value) is int for value in sysctls.values()):
                 return InstallRecord(cluster, node_id, made_ms, checksums, known, tuple(allowed), outdated_run, sysctls)
-    raise InstallError(f"{path} is damaged. Delete it, and type `raftstore install` again, with all its options.")
+    raise InstallError(f"{path} is damaged. Delete it, and run `raftstore install` again, with all its options.")
 
 
 def _is_string_list(value: object) -> bool:

@@ -35,7 +35,7 @@ def config_in(bundle: Bundle, machine: Machine) -> ClusterConfig:
     is_gateway = config.wireguard is not None and config.node(bundle.node_id).role != WITNESS
     if is_gateway != (SERVER_KEY in bundle.files):
         problem = "lacks the gateways' key" if is_gateway else f"has a key that {bundle.node_id} must not have"
-        raise BundleError(f"The bundle {problem}, {SERVER_KEY}. Make it anew with `raftstore bundle`.")
+        raise BundleError(f"The bundle {problem}, {SERVER_KEY}. Rebuild it with `raftstore bundle`.")
     return config
 
 
@@ -66,11 +66,11 @@ def _check(bundle: Bundle, stage: Path) -> None:
         pure[SERVER_KEY] = f"{read_key(stage / SERVER_KEY)}\n".encode()
     for name, data in pure.items():
         if data != bundle.files[name]:
-            raise BundleError(f"The bundle's {name} holds more than it should. Make it anew with `raftstore bundle`.")
+            raise BundleError(f"The bundle's {name} contains unexpected data. Rebuild it with `raftstore bundle`.")
 
 
 def examine_staged(config: ClusterConfig, node_id: str, options: RunOptions, stage: Path) -> Report:
-    """Run the checks of `raftstore doctor` as if the staged files were in their places."""
+    """Run the checks of `raftstore doctor` as if the staged files were installed."""
     node = config.node(node_id)
     staged_node = replace(node, cert=stage / CERTIFICATE, key=stage / KEY)
     gateways = config.wireguard

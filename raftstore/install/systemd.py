@@ -1,6 +1,7 @@
 """The systemd service of a node: its state, its start and stop, and the text of its unit.
 
-Nothing here waits for ever. The unit is made for one Python, and bears a checksum by which a later call knows it.
+Every wait here is bounded. The unit is generated for one Python, and has a checksum so that a later call can detect
+edits.
 """
 
 from __future__ import annotations
@@ -18,9 +19,10 @@ from raftstore.install.record import checksum
 from raftstore.service.options import RunOptions
 from raftstore.system.programs import CommandError
 
-# Until the API answers, which needs no other node. Then `install` fails, and the service goes on trying.
+# How long `install` waits for the API, which needs no other node. It then fails, and the service keeps trying.
 SERVICE_START_S = 90.0
-# Then `uninstall` fails, and leaves the kernel as it is. The unit kills a node that has not stopped after 90 s.
+# How long `uninstall` waits for the node to stop. It then fails, leaving the kernel state as is. The unit kills the
+# node after 90 s.
 SERVICE_STOP_S = 120.0
 _POLL_S = 0.25
 _PROPERTIES = "ActiveState,SubState,UnitFileState,Job,NRestarts,InvocationID,NeedDaemonReload"
@@ -34,11 +36,11 @@ class ServiceState(NamedTuple):
     """What systemd says about the service."""
 
     active: str  # such as "active", "activating", "inactive" or "failed"
-    is_restarting: bool  # whether it has ended, and systemd is about to start it again
+    is_restarting: bool  # whether it has exited, and systemd is about to start it again
     is_enabled: bool
     has_job: bool  # whether a start or a stop is queued or under way
     restarts: str
-    run_id: str  # Each start has another one.
+    run_id: str  # changes with each start
     needs_reload: bool
 
     @property
@@ -60,7 +62,7 @@ class Service:
         self._run = machine.run
 
     def state(self) -> ServiceState:
-        """Ask systemd. This needs no rights, and no unit."""
+        """Ask systemd. This works without privileges, and without a unit."""
         output = self._run("systemctl", "show", f"--property={_PROPERTIES}", self.name)
         values = {name: value for name, _, value in (line.partition("=") for line in output.splitlines())}
         return ServiceState(
@@ -74,46 +76,46 @@ class Service:
         )
 
     def reload(self) -> None:
-        """Let systemd read its units again."""
+        """Reload systemd's units."""
         self._run("systemctl", "daemon-reload")
 
     def enable(self) -> None:
-        """Let the node start at boot."""
+        """Start the node at boot."""
         self._run("systemctl", "enable", self.name)
 
     def disable(self) -> None:
-        """Let the node start at boot no more."""
+        """Stop starting the node at boot."""
         self._run("systemctl", "disable", self.name)
 
     def start(self) -> None:
-        """Begin to start the node. `systemctl` itself would wait until the cluster is bootstrapped."""
-        self.stop()  # An earlier failure would look like one of this start.
+        """Start the node without waiting. By default `systemctl` would wait until the cluster is bootstrapped."""
+        self.stop()  # An earlier failure would look like a failure of this start.
         self._run("systemctl", "start", "--no-block", self.name)
 
     def wait_until_started(self, answers: Callable[[], bool]) -> None:
-        """Return when the node is ready or `answers`. Raises InstallError with its last words if it ends before."""
+        """Return when the node is ready or `answers`. Raises InstallError with its last error if it exits first."""
         end_s = time.monotonic() + SERVICE_START_S
         first = self.state()
         while (state := self.state()).active != "active":
             if state.is_down or state.is_restarting or (first.is_running and state.restarts != first.restarts):
-                raise InstallError(f"{self.name} has ended{self._last_error()} Mend that, and type this again.")
+                raise InstallError(f"{self.name} exited{self._last_error()} Fix that, and run this again.")
             if state.is_running and answers():
                 return
             if time.monotonic() > end_s:
                 raise InstallError(
-                    f"{self.name} is installed, but the node has not answered within {SERVICE_START_S:.0f} s. It goes "
-                    f"on trying. See what it waits for: journalctl -u {self.name}"
+                    f"{self.name} is installed, but the node has not answered within {SERVICE_START_S:.0f} s. It keeps "
+                    f"trying. To see what it is waiting for, run: journalctl -u {self.name}"
                 )
             time.sleep(_POLL_S)
 
     def stop(self) -> None:
-        """Shut the node down gracefully, and return when its process has ended."""
+        """Shut the node down gracefully, and return when its process has exited."""
         end_s = time.monotonic() + SERVICE_STOP_S
         if not self.state().is_down:
             self._run("systemctl", "stop", "--no-block", self.name)
         while not (state := self.state()).is_down:
             if time.monotonic() > end_s:
-                raise InstallError(f"{self.name} has not stopped within {SERVICE_STOP_S:.0f} s. Type this again later.")
+                raise InstallError(f"{self.name} has not stopped within {SERVICE_STOP_S:.0f} s. Run this again later.")
             time.sleep(_POLL_S)
         if state.active == "failed":
             self._run("systemctl", "reset-failed", self.name)
@@ -151,12 +153,12 @@ def unit_text(machine: Machine, options: RunOptions, writable: Iterable[Path], n
 
 
 def is_written_by_install(text: bytes) -> bool:
-    """Return whether `install` has written this unit, even if somebody has edited it since."""
+    """Return whether `install` has written this unit, even if it has been edited since."""
     return text.startswith(_HEADER.encode())
 
 
 def is_replaceable(text: bytes) -> bool:
-    """Return whether nobody's work is lost with this unit: it is as `install` wrote it, or as the package has it."""
+    """Return whether replacing this unit loses no edits: it is exactly as `install` wrote it, or as packaged."""
     return text in (_signed(text.split(b"\n", 2)[-1]), deploy.text(deploy.UNIT).encode())
 
 
@@ -166,7 +168,7 @@ def _signed(body: bytes) -> bytes:
 
 def _quoted(word: str) -> str:
     if not word.isprintable():
-        raise InstallError(f"{word!r} has a character that no systemd unit can hold. Choose another name.")
+        raise InstallError(f"{word!r} has a character that is not allowed in a systemd unit. Choose another name.")
     if _PLAIN_WORD.fullmatch(word):
         return word
     return '"' + word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%") + '"'

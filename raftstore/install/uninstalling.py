@@ -1,4 +1,4 @@
-"""`uninstall` stops the node, and takes it out of the kernel and out of systemd. Its files and its data stay."""
+"""`uninstall` stops the node, and removes its kernel state and its systemd unit. Its files and data are kept."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from raftstore.system.shell import shell_command
 from raftstore.system.steps import PlannedStep, take_steps
 from raftstore.wireguard.kernel.removal import removal_steps
 
-# `wireguard-go` closes its port a moment after its device has gone. If it stays open, `uninstall` fails, and the gate
-# stays shut.
+# `wireguard-go` closes its port a moment after its device is deleted. If it stays open for longer than this,
+# `uninstall` fails, and the gate stays closed.
 PORT_CLOSES_S = 3.0
 _POLL_S = 0.1
 
@@ -35,16 +35,16 @@ class Uninstalled:
     node_id: str | None
     """The node of this machine, or None if none was ever installed."""
     steps: tuple[str, ...] = ()
-    """The changes, for people. There are none if the node was removed already."""
+    """Human-readable descriptions of the changes. Empty if the node was already uninstalled."""
     notes: tuple[str, ...] = ()
-    """What stays on the machine, for people."""
+    """Human-readable notes on what remains on the machine."""
 
 
 def uninstall(machine: Machine | None = None, *, dry_run: bool = False, progress: Progress = silent) -> Uninstalled:
-    """Shut the installed node down gracefully, and remove what it has put into the kernel and into systemd.
+    """Shut the installed node down gracefully, and remove its kernel state and its systemd unit.
 
     It stays a member of its cluster, and `install` brings it back. Raises InstallError if its gate has to stay, because
-    a VPN still runs behind it. All else is removed by then.
+    a VPN still runs behind it. Everything else has been removed by then.
     """
     machine = machine or Machine()
     with machine.changing("uninstall", dry_run=dry_run):
@@ -52,17 +52,17 @@ def uninstall(machine: Machine | None = None, *, dry_run: bool = False, progress
         if record is None:
             return Uninstalled(None)
         taken = take_steps(_service_steps(machine, Service(machine, record.node_id)), progress, dry_run=dry_run)
-        config = _config_with_node(machine, record)  # The node stops even if somebody has broken this file.
+        config = _config_with_node(machine, record)  # The node stops even if this file is broken.
         node = config.node(record.node_id)
         with nullcontext() if dry_run else no_node_running(node):
             taken += clear_kernel(config, node, machine.bpffs, record.sysctls, progress, dry_run=dry_run)
-        if record.sysctls and not dry_run:  # What they have from now on is the operator's.
+        if record.sysctls and not dry_run:  # From now on their values are the operator's.
             WantedFile(record_path(machine), replace(record, sysctls={}).as_bytes()).write()
         return Uninstalled(node.id, tuple(taken), tuple(_notes(machine, config, node)))
 
 
 def _config_with_node(machine: Machine, record: InstallRecord) -> ClusterConfig:
-    """Return the machine's cluster.conf. If `member remove` has deleted the node's table there, it gets a plain one."""
+    """Return the machine's cluster.conf. If `member remove` has deleted the node's table there, add a placeholder."""
     config = ClusterConfig.load(machine.config_path)
     if record.node_id in config.node_ids:
         return config
@@ -75,7 +75,7 @@ def _config_with_node(machine: Machine, record: InstallRecord) -> ClusterConfig:
 
 
 def _service_steps(machine: Machine, service: Service) -> Iterator[PlannedStep]:
-    """The service is disabled first, so that it stays down if the machine boots in the middle."""
+    """The service is disabled first, so that it stays down if the machine reboots halfway through."""
     state = service.state()
     text = content_of(machine.unit_path)
     is_ours = text is not None and is_replaceable(text)
@@ -86,7 +86,7 @@ def _service_steps(machine: Machine, service: Service) -> Iterator[PlannedStep]:
     if is_ours:
         yield PlannedStep(f"remove {machine.unit_path}", machine.unit_path.unlink)
     if is_ours or state.needs_reload:
-        yield PlannedStep("let systemd read its units again", service.reload)
+        yield PlannedStep("reload the systemd units", service.reload)
 
 
 def clear_kernel(
@@ -98,9 +98,10 @@ def clear_kernel(
     *,
     dry_run: bool = False,
 ) -> list[str]:
-    """Remove what a node that has ended has left in the kernel, and return the steps.
+    """Remove what a stopped node has left in the kernel, and return the steps.
 
-    The gate is shut first and removed last. gate_remains.py says why no client can pass in between, or afterwards.
+    The gate is closed first and removed last. gate_remains.py explains why no client can pass in between, or
+    afterwards.
     """
     gate = GateRemains(node.id, bpffs)
     if not dry_run:
@@ -111,7 +112,7 @@ def clear_kernel(
     if not dry_run:
         _wait_until_unneeded(gate, PORT_CLOSES_S if taken else 0)
     elif gateways is None and (why := gate.why_needed()):
-        progress(f"would leave the gate shut, because {why}")
+        progress(f"would leave the gate closed, because {why}")
         return taken
     return taken + take_steps(gate.steps(), progress, dry_run=dry_run)
 
@@ -122,7 +123,7 @@ def _wait_until_unneeded(gate: GateRemains, wait_s: float) -> None:
         if time.monotonic() >= end_s:
             raise InstallError(
                 f"The node is stopped, but its gate stays and drops the VPN's packets, because {why}. Other gateways "
-                "may serve those clients by now. Stop the VPN, and type this again."
+                "may serve those clients by now. Stop the VPN, and run this again."
             )
         time.sleep(_POLL_S)
 
@@ -134,8 +135,8 @@ def _notes(machine: Machine, config: ClusterConfig, node: NodeConfig) -> Iterato
     yield f"The data stays in {data}{also}. cluster.conf and the private keys stay in {machine.directory}."
     text = content_of(machine.unit_path)
     if text is not None and not is_replaceable(text):
-        yield f"{machine.unit_path} stays, because it was edited on this machine."
+        yield f"{machine.unit_path} is kept, because it was edited on this machine."
     for directory in sorted(machine.unit_path.parent.glob("raftstore@*.service.d")):
         yield f"Your own settings stay in {directory}."
     removal = shell_command("raftstore member remove", node.id, options="--lost")
-    yield f"If {node.id} is gone for good and still a member, type: {removal}"
+    yield f"If {node.id} is gone for good and still a member, run: {removal}"

@@ -30,33 +30,33 @@ from raftstore.wireguard.server_files.model import Server
 
 CONFIG_NAME = "cluster.conf"
 CA_NAME = "ca"
-API_PORT_OFFSET = 100  # on several hosts, how far the port of a node's API is above the one for other nodes
+API_PORT_OFFSET = 100  # on several hosts, the offset of a node's API port from its peer port
 
 _GATEWAY_KEYS = {  # in their order in the file, each with its comment
     "mode": "how packets reach the gateways: shared, floating or balanced",
-    "address": "the virtual IP, to which clients send",
-    "port": "the UDP port, to which clients send",
-    "endpoint": "the host and port that clients know",
-    "health_port": "for GET /readyz of load balancers",
+    "address": "the virtual IP that clients connect to",
+    "port": "the UDP port that clients connect to",
+    "endpoint": "the public host and port, for clients' files",
+    "health_port": "serves GET /readyz for load balancers",
     "health_address": "an inner host that a healthy gateway can ping",
-    "device": "the WireGuard device that the gateway makes. Its name must be free.",
-    "outer": "the network device that clients can reach",
-    "inner": "the network device to the inside",
+    "device": "the WireGuard device that the gateway creates. The name must be unused.",
+    "outer": "the interface that clients reach",
+    "inner": "the interface to the inside",
     "mtu": "of the WireGuard device",
     "clients": "the ranges from which clients get their addresses",
     "tunnel_addresses": "the gateways' own addresses in the tunnel",
     "networks": "what clients reach besides each other",
     "dns": "for the configurations of new clients",
-    "masquerade": "NAT for what comes out of the tunnel",
+    "masquerade": "NAT for traffic from the tunnel",
 }
-_ALWAYS_WRITTEN = ("outer", "inner", "networks")  # also with their defaults, because people must look at them
+_ALWAYS_WRITTEN = ("outer", "inner", "networks")  # even at their defaults, because operators must review them
 
 
 class NewCluster(NamedTuple):
     """What `create_cluster` has written."""
 
     config: ClusterConfig
-    is_marked: bool  # whether the data directories have marks, by which the cluster bootstraps itself
+    is_marked: bool  # whether the data directories have start marks, so the cluster bootstraps itself
 
 
 def create_cluster(
@@ -73,9 +73,9 @@ def create_cluster(
 ) -> NewCluster:
     """Check everything, and then write the files into the directory. No file is overwritten.
 
-    `nodes` are the [[node]] tables. `wireguard` has keys of [wireguard], and `private_key` is the gateways' key. What
-    these two leave open comes from `old_server`, if the gateways replace one. Without `timing`, gateways get their
-    default timing, and other nodes the defaults of the keys.
+    `nodes` are the [[node]] tables. `wireguard` has keys of [wireguard], and `private_key` is the gateways' key.
+    Anything that these two omit comes from `old_server`, if the gateways replace one. Without `timing`, gateways get
+    their default timing, and other nodes get each key's default.
     """
     plan: dict[str, Any] = {"cluster": cluster, "strategy": strategy, "node": list(nodes)}
     config = _config_of(plan, directory)
@@ -93,7 +93,7 @@ def create_cluster(
     for existing in (
         path for ending in (CONFIG_NAME, "*.pem", "*.key", f"*{ENDING}") for path in directory.glob(ending)
     ):
-        raise ProcedureError(f"{existing}: exists already. Choose another directory, or move the file away.")
+        raise ProcedureError(f"{existing} already exists. Choose another directory, or move the file away.")
     _write(directory, config, timing, private_key)
     for node_id in config.node_ids:
         if has_own_machine(config, node_id):
@@ -102,10 +102,10 @@ def create_cluster(
 
 
 def node_tables(serving: int, hosts: Sequence[str], witness: str | None, base_port: int) -> list[dict[str, Any]]:
-    """Return the [[node]] table of each node. `hosts` has one host for all that serve, or one for each.
+    """Return the [[node]] table of each node. `hosts` has one host for all serving nodes, or one for each.
 
-    Nodes on one host have different ports. On several hosts each node has a TCP port for its API too, because nobody
-    could reach a Unix socket from another host.
+    Nodes on one host have different ports. On several hosts each node has a TCP port for its API too, because a Unix
+    socket is not reachable from another host.
     """
     spread = list(hosts) if len(hosts) > 1 else list(hosts) * serving
     tables: list[dict[str, Any]] = [{"id": f"vpn-{i}"} for i in range(1, serving + 1)]
@@ -135,13 +135,13 @@ def _config_of(plan: Mapping[str, Any], directory: Path) -> ClusterConfig:
 
 def _key_for(server: Server, given: str | None) -> str | None:
     if given and server.private_key and public_key(given) != public_key(server.private_key):
-        raise ConfigError(f"{server.source} has another private key than --key. Its clients know the one in the file.")
+        raise ConfigError(f"{server.source} has a different private key than --key. Its clients expect the file's key.")
     return server.private_key or given
 
 
 def _addresses_in_use(config: ClusterConfig, given: Mapping[str, Any]) -> set[Host]:
     used = {ip for node in config.nodes if (ip := node.peer.ip)}
-    with suppress(ValueError):  # The check of the whole table names a wrong address.
+    with suppress(ValueError):  # An invalid address is reported when the whole table is checked.
         used.add(ip_address(given.get("address", "")))
     return used
 
@@ -179,18 +179,18 @@ def _leave_marks(config: ClusterConfig, progress: Progress) -> bool:
 
 def _text_of(config: ClusterConfig, timing: Timing | None) -> str:
     lines = [
-        "# This file says how to bootstrap the cluster. Later `raftstore member` and `raftstore config set` change it.",
+        "# The cluster is bootstrapped from this file. Change it later with `raftstore member` and `config set`.",
         "# All other keys have defaults. `raftstore example cluster.conf.example` explains every key.",
         "# After each change, run: raftstore config check",
         "",
         f'cluster = "{config.cluster}"',
         "",
         "# Who decides which node owns a session. Choose before the first start.",
-        '# "shared": all nodes together. "sticky": the node that made the session.',
+        '# "shared": all nodes together. "sticky": the node that created the session.',
         f'strategy = "{config.strategy}"',
     ]
     if config.wireguard is not None:
-        lines += ["", "# The other gateways take the clients of a lost one over by themselves.", 'takeover = "auto"']
+        lines += ["", "# If a gateway fails, the others take over its clients automatically.", 'takeover = "auto"']
     if timing is not None:
         lines += ["", *_timing_lines(timing)]
     if config.wireguard is not None:
@@ -203,7 +203,7 @@ def _text_of(config: ClusterConfig, timing: Timing | None) -> str:
 def _timing_lines(timing: Timing) -> list[str]:
     return [
         f'# The timing "{timing.name}", for {timing.purpose}.',
-        "# If a node loses its power, its clients wait for one short lease. A new client waits for lease_ttl_ms.",
+        "# If a node loses power, its clients wait for one short lease. A new client waits for lease_ttl_ms.",
         f"# To change it in a running cluster: raftstore config set timing {'|'.join(TIMINGS)}",
         "[timing]",
         *(f"{key} = {value}" for key, value in timing.keys.items()),

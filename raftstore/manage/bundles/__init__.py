@@ -1,4 +1,4 @@
-"""Bundles. Each is one file with all that one node needs. Begin at `file_format.py`."""
+"""A bundle is a single file with everything that one node needs. Start reading at `file_format.py`."""
 
 from raftstore.manage.bundles.writing import write_bundle
 

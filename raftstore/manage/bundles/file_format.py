@@ -1,14 +1,14 @@
-"""The format of a bundle, which is one file with all that one node needs.
+"""The format of a bundle, which is a single file with everything that one node needs.
 
-It is a compressed tar archive in base64, between lines that carry the number of the format and a checksum:
+It is a compressed tar archive in base64, between lines that carry the format version and a checksum:
 
     -----BEGIN RAFTSTORE BUNDLE FORMAT 1-----
     H4sIAAAAAAAC...
     -----SHA256 9f86d081...-----
     -----END RAFTSTORE BUNDLE-----
 
-White space and the text around these lines mean nothing. So a bundle survives a terminal, an editor of Windows and a
-secret store that joins its lines. The checksum finds damage. It is no signature, so the channel must be trusted.
+Whitespace and any text around these lines are ignored, so a bundle survives a terminal, a Windows editor and a secret
+store that joins its lines. The checksum detects corruption. It is not a signature, so the channel must be trusted.
 
 The archive has fixed names, and none of them is ever used as a path. cluster.conf says where each file belongs.
 """
@@ -35,7 +35,7 @@ from raftstore.system.text_files import decode, expanded, read_bytes, with_plain
 
 BUNDLE_FORMAT = 1
 BUNDLE_BYTES_MAX = 32 * 1024 * 1024  # of the file, even if it was saved in UTF-16
-ARCHIVE_BYTES_MAX = 8 * 1024 * 1024  # of its archive, when that is unpacked
+ARCHIVE_BYTES_MAX = 8 * 1024 * 1024  # of its archive, after decompression
 
 MANIFEST = "manifest.json"
 CONFIG = "cluster.conf"
@@ -48,13 +48,13 @@ _NEEDED = (MANIFEST, CONFIG, AUTHORITY, CERTIFICATE, KEY)
 _ALLOWED = (*_NEEDED, REVOKED, SERVER_KEY)
 
 _END = "-----END RAFTSTORE BUNDLE-----"
-_BEGINNING = re.compile(r"-----BEGINRAFTSTOREBUNDLEFORMAT([0-9]{1,9})-----")  # These two are without white space.
+_BEGINNING = re.compile(r"-----BEGINRAFTSTOREBUNDLEFORMAT([0-9]{1,9})-----")  # These two match without whitespace.
 _ENDING = re.compile(r"-----SHA256([^-]{0,128})-{10}ENDRAFTSTOREBUNDLE-----")
-_AGAIN = "Copy it again, or make it anew with `raftstore bundle`."
+_AGAIN = "Copy it again, or rebuild it with `raftstore bundle`."
 
 
 class BundleError(ProcedureError):
-    """A file is no bundle, or it is damaged, or it holds something that no bundle may hold."""
+    """A file is not a bundle, is corrupt, or contains something that a bundle must not contain."""
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class Bundle:
 
     cluster: str
     node_id: str
-    made_ms: int = field(compare=False)  # by the wall clock. Of two bundles for a node, the later one has more.
+    made_ms: int = field(compare=False)  # wall clock time. It increases with each new bundle for a node.
     files: Mapping[str, bytes] = field(repr=False)
 
 
@@ -73,8 +73,8 @@ def pack(bundle: Bundle) -> bytes:
     members = {MANIFEST: json.dumps(manifest).encode() + b"\n", **bundle.files}
     archive = b"".join(_member(name, data, bundle.made_ms // 1000) for name, data in members.items())
     comment = (
-        f"# Node {bundle.node_id} of the cluster {bundle.cluster}. This file holds private keys.\n"
-        "# Type on its machine: raftstore install FILE\n"
+        f"# Node {bundle.node_id} of the cluster {bundle.cluster}. This file contains private keys.\n"
+        "# Run on its machine: raftstore install FILE\n"
         "# To look inside: grep -v '^[#-]' FILE | base64 -d | tar tzv\n"
     )
     return (comment + armoured(archive + bytes(2 * tarfile.BLOCKSIZE))).encode()
@@ -104,7 +104,7 @@ def _checksum(packed: bytes) -> str:
 
 
 def read_bundle(file: str | Path | IO[bytes]) -> Bundle:
-    """Read a bundle from a path, or from an open file such as standard input. Raises BundleError if it is none."""
+    """Read a bundle from a path, or from an open file such as standard input. Raises BundleError if it is invalid."""
     if isinstance(file, (str, Path)):
         with expanded(file).open("rb") as opened:
             return _read(opened, str(file))
@@ -124,7 +124,7 @@ def _read(file: IO[bytes], source: str) -> Bundle:
 
 
 def _pasted(terminal: IO[bytes]) -> bytes:
-    """Read up to the last line of the bundle, because a terminal, also that of `ssh -tt`, has no end of file."""
+    """Read up to the last line of the bundle, because a terminal, including that of `ssh -tt`, sends no EOF."""
     data = bytearray()
     while line := terminal.readline(BUNDLE_BYTES_MAX - len(data)):
         data += line
@@ -134,20 +134,20 @@ def _pasted(terminal: IO[bytes]) -> bytes:
 
 
 def _unarmoured(text: str) -> bytes:
-    """Return the tar archive. A secret store that prints JSON has written each line break as two characters."""
+    """Return the tar archive. A secret store that prints JSON writes each line break as two characters."""
     dense = re.sub(r"\s+|\\[rn]", "", with_plain_spaces(text)).replace("\\/", "/")
     if not dense:
         raise BundleError("it is empty. `raftstore init` and `raftstore bundle` write bundles, such as vpn-1.bundle.")
     beginning = _BEGINNING.search(dense)
     if beginning is None:
-        raise BundleError("this is no bundle, or its beginning is missing. Bundles have names such as vpn-1.bundle.")
+        raise BundleError("this is not a bundle, or its beginning is missing. Bundles have names like vpn-1.bundle.")
     if (found := int(beginning[1])) != BUNDLE_FORMAT:
         raise BundleError(f"the bundle has format {found}, and this release reads {BUNDLE_FORMAT}. Upgrade raftstore.")
     if _BEGINNING.search(dense, beginning.end()):
-        raise BundleError("there are several bundles in it. Give only that of this machine's node.")
+        raise BundleError("it contains several bundles. Pass only the one for this machine's node.")
     ending = _ENDING.search(dense, beginning.end())
     if ending is None:
-        raise BundleError(f"the bundle is cut off, because its last lines are missing. {_AGAIN}")
+        raise BundleError(f"the bundle is truncated: its last lines are missing. {_AGAIN}")
     try:
         packed = base64.b64decode(dense[beginning.end() : ending.start()], validate=True)
     except ValueError:
@@ -162,7 +162,7 @@ def _decompressed(packed: bytes) -> bytes:
     try:
         archive = stream.decompress(packed, ARCHIVE_BYTES_MAX + 1)
     except zlib.error:
-        raise _foreign("its archive is not in the format of gzip") from None
+        raise _foreign("its archive is not in gzip format") from None
     if len(archive) > ARCHIVE_BYTES_MAX:
         raise _foreign(f"its archive has more than {ARCHIVE_BYTES_MAX:,} bytes")
     if not stream.eof or stream.unused_data:
@@ -174,11 +174,11 @@ def _members(archive: bytes) -> dict[str, bytes]:
     members: dict[str, bytes] = {}
     for header, data in _entries(archive):
         if header.name not in _ALLOWED:
-            raise _foreign(f"it holds {header.name!r}, which belongs in no bundle")
+            raise _foreign(f"it contains {header.name!r}, which does not belong in a bundle")
         if header.type != tarfile.REGTYPE:
-            raise _foreign(f"its {header.name} is no plain file")
+            raise _foreign(f"its {header.name} is not a regular file")
         if header.name in members:
-            raise _foreign(f"it holds {header.name} twice")
+            raise _foreign(f"it contains {header.name} twice")
         members[header.name] = data
     if missing := [name for name in _NEEDED if name not in members]:
         raise _foreign(f"it lacks {', '.join(missing)}")
@@ -186,7 +186,7 @@ def _members(archive: bytes) -> dict[str, bytes]:
 
 
 def _entries(archive: bytes) -> Iterator[tuple[tarfile.TarInfo, bytes]]:
-    """Yield each header by itself. `TarFile` would obey extended headers, and ignore what follows a damaged one."""
+    """Yield each header separately. `TarFile` would obey extended headers, and ignore what follows a damaged one."""
     at = 0
     end = len(archive.rstrip(b"\0"))
     while at < end:
@@ -194,7 +194,7 @@ def _entries(archive: bytes) -> Iterator[tuple[tarfile.TarInfo, bytes]]:
         try:
             header = tarfile.TarInfo.frombuf(archive[at:start], "ascii", "replace")
         except tarfile.HeaderError:
-            raise _foreign("its archive is not in the format of tar") from None
+            raise _foreign("its archive is not in tar format") from None
         if not 0 <= header.size <= len(archive) - start:
             raise _foreign("its archive does not end where it should")
         yield header, archive[start : start + header.size]
@@ -215,4 +215,4 @@ def _bundle_of(members: dict[str, bytes]) -> Bundle:
 
 
 def _foreign(why: str) -> BundleError:
-    return BundleError(f"raftstore has not made this bundle: {why}. Make it anew with `raftstore bundle`.")
+    return BundleError(f"raftstore did not create this bundle: {why}. Rebuild it with `raftstore bundle`.")

@@ -1,4 +1,4 @@
-"""Writes the bundles of nodes beside cluster.conf, and keeps them in step with the files that they hold."""
+"""Writes the nodes' bundles next to cluster.conf, and keeps them in sync with the files that they contain."""
 
 from __future__ import annotations
 
@@ -43,22 +43,21 @@ def bundle_path(config: ClusterConfig, node_id: str) -> Path:
 
 
 def has_own_machine(config: ClusterConfig, node_id: str) -> bool:
-    """Return whether a node gets a bundle unasked. Nodes on loopback or on one host are a trial, and get none."""
+    """Return whether a node gets a bundle by default. Nodes on loopback or on one host are a test setup, and do not."""
     peer = config.node(node_id).peer
     return not peer.is_loopback() and [node.peer.host for node in config.nodes].count(peer.host) == 1
 
 
 def how_to_install(config: ClusterConfig, node_id: str) -> str:
-    """Return the command that brings a node's bundle to its machine and installs it."""
+    """Return the command that copies a node's bundle to its machine and installs it."""
     path = quoted(bundle_path(config, node_id))
     return f"ssh {quoted(config.node(node_id).peer.host)} sudo raftstore install - < {path}"
 
 
 def write_bundle(config_path: Path, node_id: str) -> Path:
-    """Write the bundle of a node beside cluster.conf, from the files as they are now, and return its path.
+    """Write the bundle of a node next to cluster.conf, from the current files, and return its path.
 
-    It needs the node's certificate and key, but not the key of the authority. A bundle that is up to date stays as
-    it is.
+    It needs the node's certificate and key, but not the CA's key. An up-to-date bundle is left unchanged.
     """
     config = ClusterConfig.load(config_path)
     path = bundle_path(config, node_id)
@@ -84,14 +83,14 @@ def offer_bundle(config_path: Path, node_id: str) -> str | None:
 
 
 def stale_bundles(config: ClusterConfig) -> list[str]:
-    """Return the nodes whose bundles lie beside cluster.conf, and hold something else than the files there."""
+    """Return the nodes whose bundles next to cluster.conf differ from the files there."""
     return [bundle.node_id for bundle in _beside(config) if _is_stale(config, bundle)]
 
 
 def refresh_bundles(config_path: Path) -> str:
-    """Write the stale bundles anew, and delete those of nodes that have left. Returns a sentence on that, or nothing.
+    """Rebuild stale bundles, and delete those of removed nodes. Returns a sentence about it, or an empty string.
 
-    Procedures call this after they have changed a file, when their real work is done. So it raises nothing.
+    Procedures call this after they have changed a file, when their real work is done, so it never raises.
     """
     try:
         config = ClusterConfig.load(config_path)
@@ -102,18 +101,18 @@ def refresh_bundles(config_path: Path) -> str:
             else:
                 expanded(bundle_path(config, node_id)).unlink()
     except (RaftstoreError, OSError) as problem:
-        return f"The bundles here are out of date ({problem}). Mend that, and type: raftstore bundle"
+        return f"The bundles here are out of date ({problem}). Fix that, and run: raftstore bundle"
     names = ", ".join(node_id + ENDING for node_id in stale if node_id in config.node_ids)
-    return names and f"Written anew, for `raftstore install` on their machines: {names}."
+    return names and f"Rebuilt these bundles. Run `raftstore install` with each on its machine: {names}."
 
 
 def _collect(config: ClusterConfig, node_id: str) -> Bundle:
-    """Certificates and keys are taken out of their files, which may also hold others, such as the key of the CA."""
+    """Certificates and keys are extracted from their files, which may also contain others, such as the CA's key."""
     node = config.node(node_id)
     certificates = own_certificates(node.cert)
     if uris_in(certificates[0]) != [node_uri(config.cluster, node_id)]:
         renewal = shell_command("raftstore cert renew", node_id)
-        raise ProcedureError(f"{node.cert} is not the certificate of {node_id}. Type: {renewal}")
+        raise ProcedureError(f"{node.cert} is not the certificate of {node_id}. Run: {renewal}")
     key = key_block_in(node.key, node.cert)
     if not belongs_to(signing_key(key), certificates[0]):
         raise foreign_key(node.key, node.cert)
@@ -137,7 +136,7 @@ def _existing(path: Path) -> Bundle | None:
 
 
 def _beside(config: ClusterConfig) -> Iterator[Bundle]:
-    """Yield the bundles that were written for this cluster.conf. Copies under other names are somebody else's."""
+    """Yield the bundles that were written for this cluster.conf. Copies under other names are ignored."""
     for path in sorted(config.base_dir.glob(f"*{ENDING}")):
         bundle = _existing(path)
         if bundle is not None and (bundle.cluster, bundle.node_id) == (config.cluster, path.stem):

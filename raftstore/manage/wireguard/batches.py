@@ -1,4 +1,4 @@
-"""How many changes of the shared table a command can send at once."""
+"""How many changes to the shared table a command can send in one operation."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """Changes a client of WireGuard gateways in one step.
 
-To the gateways a changed entry is as if the client had been removed and added. Its gateway releases it, and none serves
-it until every lease has ended under which the former entry may be served (`raftstore/gateway/client_table.py`). So an
-address may go from one client to another at once. A label alone and an expiry date are stored beside the entry, and
-interrupt nothing.
+The gateways treat a changed entry as if the client had been removed and added again. Its gateway releases it, and no
+gateway serves it until every lease under which the old entry could be served has expired
+(`raftstore/gateway/client_table.py`). So an address can safely be reassigned to another client immediately. A changed
+label and an expiry date are stored next to the entry, and interrupt nothing.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class ChangedWireguardClient(NamedTuple):
     public_key: str
     """Its public key."""
     configuration: str | None
-    """The file for its WireGuard program, with the private key if that is new. None after only a label or a date."""
+    """Its WireGuard configuration, with the private key if that is new. None if only the label or date changed."""
 
     def __repr__(self) -> str:
         return repr_without(self, "configuration")
@@ -69,15 +69,15 @@ async def set_wireguard_client(
     expires_at: int | None = None,
     progress: Progress = silent,
 ) -> ChangedWireguardClient:
-    """Change a client, with the checks of `add_wireguard_client`. It may be a disabled one, and stays so.
+    """Change a client, with the checks of `add_wireguard_client`. A disabled client stays disabled.
 
-    What is None stays as it is. An empty value takes it away, and so do 0 and `preshared_key=False`.
-    `new_key` makes a key pair, and `preshared_key=True` a preshared key. The preshared key outlasts a new key pair.
+    Arguments that are None are left unchanged. An empty value clears a setting, and so do 0 and `preshared_key=False`.
+    `new_key` generates a key pair, and `preshared_key=True` a preshared key. A new key pair keeps the preshared key.
 
     A client that is disabled only because it has expired is enabled by a new `expires_at`.
 
-    A new label or date does not interrupt the tunnel. Any other change does, for one logged lease at most, and needs
-    the key file of the gateways if the client has a preshared key.
+    A new label or date does not interrupt the tunnel. Any other change does, for up to one logged lease, and needs the
+    gateways' key file if the client has a preshared key.
     """
     gateways = gateways_of(cluster)
     refuse_empty(public_key=public_key)
@@ -138,7 +138,7 @@ async def set_wireguard_client(
     if expires_at is not None:
         progress(about_expiry(name, expires_at))
     if is_interrupted:
-        progress(f"The gateways serve {name} again after timing.lease_ttl_ms at most.")
+        progress(f"The gateways serve {name} again within timing.lease_ttl_ms.")
     entry = all_clients.pop(name)
     if keeps_file:
         return ChangedWireguardClient(name, entry.addresses, entry.key, None)
@@ -147,7 +147,7 @@ async def set_wireguard_client(
 
 
 def _changed_expiry(previous: Expiry | None, entry: ClientEntry, expires_at: int | None) -> Expiry | None:
-    """An expiry names the key of its client, so it follows a new one."""
+    """An expiry refers to its client's key, so it must be updated when the key changes."""
     if expires_at is None:
         return previous and previous._replace(key=entry.key)
     return Expiry(entry.key, expires_at) if expires_at else None
@@ -162,5 +162,5 @@ def _admit(others: Roster, name: str, entry: ClientEntry) -> None:
 
 
 def _sealed(gateways: WireguardTable, secret: str | None, entry: ClientEntry) -> str | None:
-    """A sealed key belongs to one public key of the client, so it is sealed anew for another."""
+    """A sealed key is bound to the client's public key, so it must be sealed again when that changes."""
     return None if secret is None else keys.PresharedKeySeal(keys.read_key(gateways.key)).seal(secret, entry.key)

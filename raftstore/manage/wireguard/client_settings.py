@@ -1,4 +1,4 @@
-"""Shows and changes what stands in the files of all clients."""
+"""Shows and changes the settings that all clients' files share."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from raftstore.wireguard.kernel.state import covers
 
 
 class WireguardClientSettings(NamedTuple):
-    """What stands in the files of all clients."""
+    """The settings that all clients' files share."""
 
     endpoint: str
-    """The "host:port" that they dial."""
+    """The "host:port" that they connect to."""
     dns: tuple[str, ...]
     """Their DNS servers and search domains."""
     networks: tuple[str, ...]
-    """What they send into the tunnel, besides the packets for other clients and for the DNS servers."""
+    """The networks that they route through the tunnel, besides other clients and the DNS servers."""
     mtu: int
-    """The MTU of their tunnels, or 0 if their programs choose it."""
+    """The MTU of their tunnels, or 0 if each client chooses its own."""
     is_shared: bool
-    """Whether the cluster holds these values. Otherwise they are those of cluster.conf on this machine."""
+    """Whether the cluster stores these values. Otherwise they come from cluster.conf on this machine."""
 
 
 async def wireguard_client_settings(
@@ -39,12 +39,12 @@ async def wireguard_client_settings(
     reset: bool = False,
     progress: Progress = silent,
 ) -> WireguardClientSettings:
-    """Change what stands in the files of clients from now on, and return it. Without arguments this only reads.
+    """Change the settings for clients' files, and return them. Without arguments this only reads them.
 
-    What is None stays, and an empty value or 0 takes it away. The first change stores all four values in the cluster,
-    and takes those that are not given from cluster.conf. `reset` first forgets what the cluster holds.
+    Arguments that are None are left unchanged, and an empty value or 0 clears a setting. The first change stores all
+    four values in the cluster, taking the omitted ones from cluster.conf. `reset` first discards the stored values.
 
-    No tunnel is interrupted, and the gateways go on to follow their cluster.conf. `progress` hears where that matters.
+    No tunnel is interrupted, and the gateways keep using their cluster.conf. `progress` is notified where that matters.
     """
     gateways = gateways_of(cluster)
     named = {"endpoint": endpoint, "dns": dns, "networks": networks, "mtu": mtu}
@@ -68,13 +68,13 @@ async def wireguard_client_settings(
 
 
 def _about_gateways(gateways: WireguardTable, settings: WireguardTable) -> Iterator[str]:
-    """Two of the keys in cluster.conf also steer the gateways."""
+    """Two of the keys in cluster.conf also configure the gateways."""
     forwarded = [ip_network(text) for text in gateways.networks]
     further = [text for text in settings.networks if not any(covers(each, ip_network(text)) for each in forwarded)]
     if further:
         yield (
-            f"wireguard.networks in cluster.conf does not cover {', '.join(further)}. If the gateways reach that by "
-            "another card than `outer` or `inner`, add it there too."
+            f"wireguard.networks in cluster.conf does not cover {', '.join(further)}. If the gateways reach that "
+            "through an interface other than `outer` or `inner`, add it there too."
         )
     if settings.mtu != gateways.mtu:
-        yield "The gateways' own MTU stays as wireguard.mtu in cluster.conf sets it."
+        yield "The gateways' own MTU is still set by wireguard.mtu in cluster.conf."

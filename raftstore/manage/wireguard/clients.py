@@ -34,8 +34,8 @@ from raftstore.wireguard.clients.file_settings import for_files
 from raftstore.wireguard.clients.roster import ClashError, Roster, check_endpoint, check_level
 from raftstore.wireguard.resolver import addresses_of
 
-# Each failed attempt means that somebody else has changed the table, or that there was an election. After so many the
-# command ends with the last refusal.
+# An attempt fails if the table was changed concurrently, or if there was an election. After this many attempts the
+# command fails with the last refusal.
 CHANGE_ATTEMPTS_MAX = 100
 POLL_S = 0.1
 SESSION_CHANGED = {Reason.VERSION_MISMATCH, Reason.SESSION_TERMINATED, Reason.SESSION_EXPIRED, Reason.SESSION_NOT_FOUND}
@@ -53,7 +53,7 @@ class NewWireguardClient(NamedTuple):
     public_key: str
     """Its public key."""
     configuration: str
-    """The file for its WireGuard program. The private key in it is stored nowhere else."""
+    """Its WireGuard configuration. The private key in it is not stored anywhere else."""
 
     def __repr__(self) -> str:
         return repr_without(self, "configuration")
@@ -73,17 +73,17 @@ async def add_wireguard_client(
     expires_at: int | None = None,
     progress: Progress = silent,
 ) -> NewWireguardClient:
-    """Add a client to all gateways at once, and return its configuration.
+    """Add a client to all gateways, and return its configuration.
 
-    Without `public_key` this makes a key pair, and without `addresses` it takes the next free ones. `preshared_key` is
-    a key, or True for a new one. `networks` lie behind the client. Its gateway dials `endpoint`, which is "host:port",
-    and sends it a packet every `keepalive` seconds. These four need protocol level 2. The client is disabled at the
-    Unix time `expires_at`, in seconds, which needs level 3.
+    Without `public_key` this generates a key pair, and without `addresses` it assigns the next free ones.
+    `preshared_key` is a key, or True to generate one. `networks` are behind the client. Its gateway connects to
+    `endpoint` ("host:port"), and sends a keepalive every `keepalive` seconds. These four need protocol level 2. The
+    client is disabled at the Unix time `expires_at`, in seconds, which needs level 3.
 
-    The gateways serve the client after one logged lease at most. `progress` hears of that if the wait is noticeable.
+    The gateways serve the client within one logged lease. `progress` is notified if that wait is noticeable.
 
-    The key file of the gateways must be on this machine. Raises RefusedError if they have another key, or if
-    another client has the name or the key.
+    The gateways' key file must be on this machine. Raises RefusedError if they have a different key, or if another
+    client has the same name or key.
     """
     gateways = gateways_of(cluster)
     clients.check_name(name)
@@ -137,9 +137,9 @@ async def add_wireguard_client(
 
 
 async def show_wireguard_client(cluster: Cluster, name: str) -> str:
-    """Return the configuration of a client as it would be written today, without its private key.
+    """Return a client's configuration with the current settings, without its private key.
 
-    It contains the preshared key, if there is one. Then the key file of the gateways must be on this machine.
+    It contains the preshared key, if there is one. In that case the gateways' key file must be on this machine.
     """
     gateways = gateways_of(cluster)
     async with cluster.connect() as client:
@@ -155,15 +155,15 @@ async def show_wireguard_client(cluster: Cluster, name: str) -> str:
 
 
 async def disable_wireguard_client(cluster: Cluster, name: str) -> None:
-    """Let the gateways serve a client no more, and end its session. It keeps its name, its keys and its addresses.
+    """Stop serving a client, and end its session. It keeps its name, keys and addresses.
 
-    This may be repeated. What `remove_wireguard_client` says about a gateway that is cut off holds here too.
+    This is idempotent. As with `remove_wireguard_client`, a partitioned gateway serves it until its lease expires.
     """
 
     def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
         if CLIENTS + name in entries:
             return {CLIENTS + name: None, DISABLED + name: entries[CLIENTS + name]} | _keeping_date(entries, name)
-        if DISABLED + name in entries:  # One that has expired stays disabled now, even if it gets more time.
+        if DISABLED + name in entries:  # From now on an expired client stays disabled, even with a new date.
             return _keeping_date(entries, name)
         raise unknown_client(name)
 
@@ -171,10 +171,10 @@ async def disable_wireguard_client(cluster: Cluster, name: str) -> None:
 
 
 async def enable_wireguard_client(cluster: Cluster, name: str) -> None:
-    """Let the gateways serve a disabled client again. This may be repeated.
+    """Serve a disabled client again. This is idempotent.
 
-    Raises RefusedError if the client has expired, or does not fit cluster.conf, the nodes, the routers or the other
-    clients any more.
+    Raises RefusedError if the client has expired, or now conflicts with cluster.conf, the nodes, the routers or other
+    clients.
     """
     async with cluster.connect() as client:
         applied = await client.cluster_map()
@@ -191,7 +191,7 @@ async def enable_wireguard_client(cluster: Cluster, name: str) -> None:
             if expiry is not None and expiry.at_s <= time.time():
                 command = shell_command("raftstore wireguard set", name, options="--expires")
                 remedy = f"`{command}` gives it more time"
-                raise RefusedError(f"{name} has expired at {format_time(expiry.at_s * 1_000)}. {remedy}.")
+                raise RefusedError(f"{name} expired at {format_time(expiry.at_s * 1_000)}. {remedy}.")
             others = {place: value for place, value in entries.items() if place != DISABLED + name}
             return enabling(entries, name, Roster(others, cluster.config, hosts), applied)
 
@@ -214,12 +214,12 @@ def enabling(
 
 
 async def remove_wireguard_client(cluster: Cluster, name: str, *, progress: Progress = silent) -> None:
-    """Remove a client from all gateways, and end its session. It may be a disabled one.
+    """Remove a client from all gateways, and end its session. The client may be disabled.
 
-    A gateway that is cut off serves it until its lease expires. If the session does not end in time, RefusedError says
-    so. The client is removed nevertheless, and its gateway ends the session when it can.
+    A partitioned gateway keeps serving it until its lease expires. Raises RefusedError if the session does not end in
+    time. The client is still removed, and its gateway ends the session when it can.
 
-    This may be repeated for as long as the cluster remembers the ended session, by which it tells the name from a typo.
+    This is idempotent for as long as the cluster remembers the ended session, which distinguishes the name from a typo.
     """
     async with cluster.connect() as client:
         has_ended = await _has_ended_as_client(client, name)
@@ -228,14 +228,14 @@ async def remove_wireguard_client(cluster: Cluster, name: str, *, progress: Prog
         if CLIENTS + name not in entries and DISABLED + name not in entries:
             if not has_ended:
                 raise unknown_client(name)
-            progress(f"{name} was removed already.")
+            progress(f"{name} was already removed.")
         return removing(entries, name)
 
-    await _withdraw(cluster, name, edit, reason="REMOVED", outcome="no client any more")
+    await _withdraw(cluster, name, edit, reason="REMOVED", outcome="removed")
 
 
 def removing(entries: Mapping[str, bytes], name: str) -> dict[str, bytes | None]:
-    """Return the changes after which the table holds nothing of this client."""
+    """Return the changes that delete all of this client's entries from the table."""
     existing = [prefix + name for prefix in (CLIENTS, DISABLED, LABELS) if prefix + name in entries]
     return dict.fromkeys(existing) | storing(entries, name, None)
 
@@ -263,12 +263,12 @@ def check_expiry(applied: ClusterMap | None, expires_at: int | None) -> None:
 
 
 def about_expiry(name: str, expires_at: int) -> str:
-    """Return the sentence that tells how a date was understood."""
+    """Return a sentence that shows how the date was interpreted."""
     return f"{name} expires at {format_time(expires_at * 1_000)}." if expires_at else f"{name} never expires."
 
 
 async def _has_ended_as_client(client: Client, name: str) -> bool:
-    """Return whether there is a session with this id that has ended because its client is served no more."""
+    """Return whether the session with this id ended because its client was removed, disabled or expired."""
     try:
         session = await client.get(name, consistency="local")
     except (Rejected, InvalidArgument):
@@ -277,7 +277,7 @@ async def _has_ended_as_client(client: Client, name: str) -> bool:
 
 
 async def change_table(client: Client, edit: Edit) -> dict[str, bytes]:
-    """Change the shared table, and return the new entries. If somebody else was faster, decide again."""
+    """Change the shared table, and return the new entries. After a concurrent change, call `edit` again."""
     for left in reversed(range(CHANGE_ATTEMPTS_MAX)):
         table = await client.read_table()
         changes = edit(table.entries)
@@ -296,13 +296,13 @@ async def change_table(client: Client, edit: Edit) -> dict[str, bytes]:
 
 def about_full_table(entries: Mapping[str, bytes]) -> str:
     """Return why nothing more fits into the shared table, and what helps."""
-    return with_expired("the shared table is full; remove clients that nobody needs", entries)
+    return with_expired("the shared table is full; remove clients that you no longer need", entries)
 
 
 def gateways_of(cluster: Cluster) -> WireguardTable:
-    """Return what cluster.conf says about the gateways. Raises ConfigError if the nodes are none."""
+    """Return the [wireguard] table of cluster.conf. Raises ConfigError if there is none."""
     if cluster.config.wireguard is None:
-        problem = "the nodes are no WireGuard gateways. Add a table [wireguard]"
+        problem = "this cluster has no [wireguard] table. Add one"
         guide = 'the page "WireGuard gateways" of the manual'
         raise ConfigError(f"{cluster.config_path}: wireguard: {problem}, as {guide} explains.")
     return cluster.config.wireguard
@@ -310,25 +310,25 @@ def gateways_of(cluster: Cluster) -> WireguardTable:
 
 def unknown_client(name: str) -> RefusedError:
     """Return the refusal for a name that no client has."""
-    return RefusedError(f"there is no client {name}. `raftstore wireguard list` shows all.")
+    return RefusedError(f"there is no client {name}. `raftstore wireguard list` shows all clients.")
 
 
 def stored_preshared_key(gateways: WireguardTable, name: str, entry: ClientEntry) -> str | None:
-    """Return a client's preshared key, if it has one. That needs the key file of the gateways."""
+    """Return a client's preshared key, if it has one. This needs the gateways' key file."""
     if entry.sealed_key is None:
         return None
     try:
         gateways_key = keys.read_key(gateways.key)
     except OSError as error:
         raise RefusedError(
-            f"{name} has a preshared key, which only {gateways.key} decrypts: {error.strerror}. Type this as root on a "
+            f"{name} has a preshared key, which only {gateways.key} decrypts: {error.strerror}. Run this as root on a "
             "gateway."
         ) from None
     return keys.PresharedKeySeal(gateways_key).open(entry.sealed_key, entry.key)
 
 
 def given_preshared_key(wanted: str | bool) -> str | None:
-    """Return the key that somebody has typed, a new one for True, and None for False."""
+    """Return the given key, a new one for True, and None for False."""
     if isinstance(wanted, bool):
         return keys.new_preshared_key() if wanted else None
     try:
@@ -349,7 +349,7 @@ async def living_session(client: Client, name: str) -> Session | None:
 
 
 async def _withdraw(cluster: Cluster, name: str, edit: Edit, *, reason: str, outcome: str) -> None:
-    """Take a client from the gateways, and then end its session. In the other order a gateway would begin it again."""
+    """Withdraw a client, and then end its session. In the opposite order, a gateway would recreate the session."""
     async with cluster.connect() as client:
         deadline = asyncio.get_running_loop().time() + cluster.timeout_s
         await change_table(client, edit)
@@ -357,12 +357,12 @@ async def _withdraw(cluster: Cluster, name: str, edit: Edit, *, reason: str, out
         if problem is not None:
             raise RefusedError(
                 f"{name} is {outcome}, but its session has not ended yet: {problem}. Its gateway ends it when it can. "
-                f"`{shell_command('raftstore session get', name)}` tells whether it has."
+                f"`{shell_command('raftstore session get', name)}` shows its state."
             )
 
 
 async def _end_session(client: Client, name: str, reason: str, deadline: float) -> str | None:
-    """End the client's session before this time of the loop. Returns why that has failed, or None.
+    """End the client's session before `deadline`, in event loop time. Returns why that failed, or None.
 
     Its gateway does the same if it can, so the session may change or end meanwhile.
     """

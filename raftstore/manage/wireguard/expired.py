@@ -19,14 +19,15 @@ from raftstore.wireguard.clients.entry import DISABLED
 from raftstore.wireguard.clients.expiry import expired_in
 from raftstore.wireguard.clients.roster import Roster
 
-Plan = Callable[[Mapping[str, bytes]], Iterable[tuple[str, Changes]]]  # gets the entries, and names what is left to do
+Plan = Callable[[Mapping[str, bytes]], Iterable[tuple[str, Changes]]]  # maps the entries to the remaining changes
 
 
 async def remove_expired_wireguard_clients(cluster: Cluster, *, progress: Progress = silent) -> list[str]:
     """Remove the clients that have expired, and return their names. After an interruption, call this again.
 
-    A client goes only if its gateway has expired it and its date has passed on this machine too, so one wrong clock
-    removes nobody. `progress` hears how many stay for that reason. A client that an operator has disabled stays.
+    A client is removed only if its gateway has expired it and its date has also passed on this machine, so a single
+    wrong clock removes no client. `progress` is told how many are kept for that reason. A client that an operator
+    disabled is kept too.
     """
     gateways_of(cluster)
     early: list[str] = []
@@ -39,15 +40,16 @@ async def remove_expired_wireguard_clients(cluster: Cluster, *, progress: Progre
     async with cluster.connect() as client:
         removed = await _change_clients(cluster, client, plan)
     if early:
-        stay = counted(len(early), "expired client stays", "expired clients stay")
+        stay = counted(len(early), "expired client was kept", "expired clients were kept")
         progress(
-            f"{stay}, because the date lies ahead. Check the clocks: `raftstore wireguard enable --expired-early`."
+            f"{stay}, because the date is in the future. Check the clocks, then run "
+            "`raftstore wireguard enable --expired-early`."
         )
     return removed
 
 
 async def enable_wireguard_clients_expired_early(cluster: Cluster) -> list[str]:
-    """Enable the clients that have expired although their dates lie ahead on this machine, and return their names.
+    """Enable the clients that expired before their dates by this machine's clock, and return their names.
 
     Correct the gateways' clocks first, or the clients expire again. If a client fails the checks of
     `enable_wireguard_client`, the others are enabled, and then RefusedError names it.
@@ -77,7 +79,7 @@ async def enable_wireguard_clients_expired_early(cluster: Cluster) -> list[str]:
 
 
 async def _change_clients(cluster: Cluster, client: Client, plan: Plan) -> list[str]:
-    """Follow the plan, and return the changed clients. If somebody else changes the table meanwhile, plan anew."""
+    """Follow the plan, and return the changed clients. After a concurrent change, plan again."""
     bounds = batch_bounds(cluster.config, await client.cluster_map())
     changed: list[str] = []
     failures = 0  # in a row

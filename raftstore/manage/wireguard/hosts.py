@@ -1,6 +1,7 @@
-"""Keeps clients apart from nodes and routers, whichever of them is added last.
+"""Prevents address conflicts between clients and nodes or routers, whichever is added last.
 
-Only a gateway knows its routers, and a host name may lead elsewhere there. So the gateways check each client again.
+Only a gateway knows its routers, and a host name may resolve differently there, so the gateways check each client
+again.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ async def statuses_in_reach(cluster: Cluster) -> dict[str, Status]:
 async def hosts_in_use(
     cluster: Cluster, gateways: WireguardTable, cluster_map: ClusterMap | None, statuses: Mapping[str, Status]
 ) -> HostsInUse:
-    """Return the nodes as this machine's resolver knows them, and the routers that these statuses name."""
+    """Return the nodes' addresses as this machine resolves them, and the routers reported in these statuses."""
     routers: defaultdict[Host, list[Network]] = defaultdict(list)
     for status in statuses.values():
         for router, destinations in status.get("routers", {}).items():

@@ -2,9 +2,10 @@
 
 | file | holds |
 |---|---|
-| `server.key` | the present key |
+| `server.key` | the current key |
 | `server.key.new` | the next key, until the clients' entries, `server.key` and the bundles have it |
-| `server.key.former-DIGEST` | a replaced key. It stays, because backups hold preshared keys that were sealed with it. |
+| `server.key.former-DIGEST` | a replaced key. It is kept, because backups hold preshared keys that were sealed with it.
+|
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from raftstore.wireguard.shared_settings import digest
 
 
 class KeyFiles:
-    """`server.key` at this path, and the files beside it."""
+    """`server.key` at this path, and the files next to it."""
 
     def __init__(self, path: Path) -> None:
         self.current = path
@@ -32,13 +33,13 @@ class KeyFiles:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Keep a second rotation out, which could replace a new key with which clients are sealed already."""
+        """Lock out a second rotation, which could replace a new key that has already been used for sealing."""
         descriptor = os.open(self.current.parent, os.O_RDONLY)
         try:
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                raise RefusedError(f"another command is rotating {self.current}. Wait until it has ended.") from None
+                raise RefusedError(f"another command is rotating {self.current}. Wait for it to finish.") from None
             yield
         finally:
             os.close(descriptor)
@@ -54,18 +55,18 @@ class KeyFiles:
         _write(self.new, key)
 
     def replace_current(self, key: str) -> None:
-        """Let `server.key` hold this key, after the one that it has is stored as a former one."""
+        """Save the current key in its own file, and then write this key to `server.key`."""
         previous = read_key(self.current)
         if previous != key:
             _write(self.path_of_previous(previous), previous)
-            _write(self.current.resolve(), key)  # A link stays one.
+            _write(self.current.resolve(), key)  # Keep a symlink intact.
 
     def path_of_previous(self, key: str) -> Path:
         """Return the file that keeps this private key once it has been replaced."""
         return self.current.with_name(self._previous_prefix + digest(public_key(key)))
 
     def forget_new(self) -> None:
-        """End the rotation, when `server.key` and the bundles hold the new key."""
+        """Finish the rotation, once `server.key` and the bundles hold the new key."""
         self.new.unlink(missing_ok=True)
 
 

@@ -1,14 +1,14 @@
-"""Replaces the private key of the gateways, and loses no key if it is interrupted.
+"""Replaces the gateways' private key, without losing any key if it is interrupted.
 
 1. The new key goes into `server.key.new`.
 2. Each client's entry gets its public key, and each preshared key is sealed with it. That may take many operations.
-3. The present key gets a file of its own, and `server.key` gets the new one.
+3. The current key is saved in its own file, and `server.key` gets the new one.
 4. The bundles are written, and `server.key.new` is deleted.
 
-So each key with which something is sealed lies in a file (`key_files.py`) at all times. Each step can be repeated.
+So every key that has sealed something is in a file (`key_files.py`) at all times. Each step is idempotent.
 
-The rotation grants nothing. To a gateway each client is a changed one, which it releases and which nobody serves until
-all former leases have ended. A gateway with the former key refuses it and reports itself unable, and keeps its vote.
+The rotation grants no ownership. A gateway sees every client as changed and releases it, and no gateway serves it until
+all earlier leases have expired. A gateway with the old key refuses it and reports itself unhealthy, but keeps its vote.
 """
 
 from __future__ import annotations
@@ -60,11 +60,11 @@ class RotatedWireguardKey(NamedTuple):
     public_key: str
     """The new public key, which each client's file needs as `PublicKey`."""
     clients: int
-    """How many clients there are, with the disabled ones."""
+    """The number of clients, including disabled ones."""
     gateways: dict[str, str | None]
     """The gateways that are not known to run with the new key, each with the command that installs its bundle.
 
-    That is None if no bundle can be written here. Then copy the key file. Restart each gateway afterwards.
+    The command is None if no bundle can be written here. Copy the key file instead. Restart each gateway afterwards.
     """
 
 
@@ -73,12 +73,12 @@ async def rotate_wireguard_key(
 ) -> RotatedWireguardKey:
     """Give the gateways a new private key, seal all preshared keys with it, and write the bundles.
 
-    **This cuts all clients off,** until a gateway has restarted with the new key and their files have its public key.
-    The key file of the gateways must be on this machine. The former key stays in a file beside it.
+    **This disconnects all clients** until a gateway has restarted with the new key and their files have its public key.
+    The gateways' key file must be on this machine. The old key is kept in a file next to it.
 
-    After an interruption, call this again on the same machine. It makes no further key while the last rotation is
-    unfinished, a client expects a former key, or a running gateway lacks the new one. `confirm` is called before a
-    rotation begins, and stops it by raising.
+    After an interruption, call this again on the same machine. It does not generate another key while the last rotation
+    is unfinished, a client expects an old key, or a running gateway lacks the new one. `confirm` is called before a
+    rotation starts, and can abort it by raising.
 
     Raises RefusedError if the key file is not that of the gateways, or if a preshared key cannot be decrypted.
     """
@@ -90,23 +90,23 @@ async def rotate_wireguard_key(
         rotation = _KeyRotation(cluster, files, await statuses_in_reach(cluster))
         unfinished = rotation.unfinished_key(table)
         key = unfinished or new_key()
-        rotation.changes(table, key)  # for its refusals, before anything is changed
+        rotation.changes(table, key)  # only to raise its errors before anything is changed
         if unfinished is not None:
             source = files.new if files.new.exists() else files.current
-            progress(f"This makes no further key, and goes on with that in {source}.")
+            progress(f"Resuming the rotation with the key in {source}. No new key is generated.")
         if confirm is not None and rotated_key(table) != public_key(key):
             confirm()
         files.keep_new(key)
         try:
-            async with cluster.connect() as client, reporting(progress, "Sealing the preshared keys anew."):
+            async with cluster.connect() as client, reporting(progress, "Re-encrypting the preshared keys."):
                 table = await rotation.change_clients(client, key)
             files.replace_current(key)
             lagging = rotation.write_bundles(table, key)
             files.forget_new()
         except BaseException as problem:  # also Ctrl-C
-            progress("The rotation is not finished, and clients may be cut off. Type the same command here again.")
+            progress("The rotation is not finished, and clients may be disconnected. Run the same command here again.")
             if isinstance(problem, Unavailable):
-                problem.add_note("What was done stays")
+                problem.add_note("The completed steps are kept")
             raise
     return RotatedWireguardKey(public_key(key), len(all_clients_in(table.entries)), lagging)
 
@@ -127,9 +127,9 @@ class _KeyRotation:
         self._statuses = statuses
 
     def unfinished_key(self, table: Table) -> str | None:
-        """Return the private key of a rotation that has not reached everybody yet, or None.
+        """Return the private key of a rotation that has not reached all clients and gateways yet, or None.
 
-        A client also expects a former key if a backup from before the rotation has been restored.
+        A client also expects an old key if a backup from before the rotation has been restored.
         """
         if self._files.new.exists():
             return read_key(self._files.new)
@@ -143,7 +143,7 @@ class _KeyRotation:
     def changes(self, table: Table, key: str) -> dict[str, bytes]:
         """Return the entries that have to change for this private key. Raises RefusedError if that would lose one.
 
-        The entry that names the key comes first. So of two machines that rotate at once, the second one is refused.
+        The entry that names the key comes first. So if two machines rotate concurrently, the second one is refused.
         """
         known = self._files.all_keys()
         if rotated_key(table) not in known:
@@ -176,7 +176,7 @@ class _KeyRotation:
     async def change_clients(self, client: Client, key: str) -> Table:
         """Return a table in which all clients expect this key.
 
-        Each operation names the version that the one before has made, so it undoes nobody's change of a client.
+        Each operation expects the version that the previous one produced, so it cannot undo a concurrent change.
         """
         bounds = batch_bounds(self._cluster.config, await client.cluster_map())
         for _ in range(CHANGE_ATTEMPTS_MAX):
@@ -190,7 +190,7 @@ class _KeyRotation:
             except Rejected as refusal:
                 if refusal.reason is not Reason.VERSION_MISMATCH:
                     raise
-        raise RefusedError("somebody else changes the shared table all the time. Wait until that has ended.")
+        raise RefusedError("the shared table keeps changing. Wait for the other changes to finish, and try again.")
 
     def write_bundles(self, table: Table, key: str) -> dict[str, str | None]:
         """Write the bundles of all gateways, and return `RotatedWireguardKey.gateways`."""
@@ -198,7 +198,7 @@ class _KeyRotation:
         commands = {}
         for node in (node for node in self._cluster.config.nodes if node.role != WITNESS):
             if expanded(bundle_path(self._cluster.config, node.id)).exists():
-                write_bundle(config_path, node.id)  # This raises if a bundle with the former key would stay.
+                write_bundle(config_path, node.id)  # This raises rather than leave a bundle with the old key.
             commands[node.id] = offer_bundle(config_path, node.id)
         reported = key_digests(self._statuses, table)
         wanted = digest(public_key(key))
@@ -206,5 +206,5 @@ class _KeyRotation:
 
 
 def _with_fields(value: bytes, fields: Mapping[str, str]) -> bytes:
-    """The fields of a newer release stay."""
+    """Fields added by a newer release are preserved."""
     return with_new_nonce(orjson.dumps(orjson.loads(value) | fields))

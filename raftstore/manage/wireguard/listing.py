@@ -24,7 +24,7 @@ ClientState = Literal["connected", "idle", "never_seen", "refused", "waiting", "
 
 
 class WireguardClient(NamedTuple):
-    """What the shared table, the session and the gateway say about a client. None means that nobody knows it."""
+    """What the shared table, the session and the gateway say about a client. None means unknown."""
 
     client: str
     """Its name, which is also the id of its session."""
@@ -37,42 +37,43 @@ class WireguardClient(NamedTuple):
     epoch: int | None
     """The epoch of its session."""
     endpoint: str | None
-    """From where its packets come."""
+    """The source address of its packets."""
     last_handshake: int | None
     """Its last handshake, as Unix time in seconds."""
     arrived_at: int | None
-    """When it came to this gateway, as Unix time in seconds."""
+    """When it moved to this gateway, as Unix time in seconds."""
     silent_s: int | None
-    """For how many whole seconds its tunnel was silent at that move."""
+    """How long its tunnel was silent during that move, in whole seconds."""
     problem: str | None
     """Why the gateway cannot serve it."""
     received_bytes: int | None
-    """What the gateway has received from it since it came there."""
+    """Bytes that the gateway has received from it since that move."""
     sent_bytes: int | None
-    """What the gateway has sent to it since then."""
+    """Bytes that the gateway has sent to it since that move."""
     state: ClientState
     """It is "connected" if it had a handshake in the last three minutes, and otherwise "idle" or "never_seen". It is
-    "refused" if there is a `problem`, "waiting" while it has no gateway, and "unknown" if its gateway does not tell.
+    "refused" if there is a `problem`, "waiting" while it has no gateway, and "unknown" if its gateway does not report
+    it.
     No gateway serves one that is "disabled" or "expired"."""
     label: str | None
-    """Free text for people. It may hold control characters."""
+    """Free text for people. It may contain control characters."""
     networks: tuple[str, ...]
     """The networks behind it."""
     has_preshared_key: bool
     """Whether it has a preshared key."""
     dialled_endpoint: str | None
-    """The "host:port" that its gateway dials."""
+    """The "host:port" that its gateway connects to."""
     keepalive: int | None
-    """Every so many seconds its gateway sends it a packet."""
+    """The interval of its gateway's keepalives, in seconds."""
 
     @property
     def expires_at(self) -> int | None:
-        """When it expires or has expired, as Unix time in seconds. It is no field, so `_asdict` lacks it."""
+        """When it expires or expired, as Unix time in seconds. It is not a field, so `_asdict` omits it."""
         return None
 
 
 class _ExpiringClient(WireguardClient):
-    """A client with an expiry date. As a tuple it is like any other, because programs unpack it."""
+    """A client with an expiry date. It has no extra tuple field, because programs unpack it."""
 
     _expires_at: int
 
@@ -94,7 +95,7 @@ async def list_wireguard_clients(cluster: Cluster, *, expired: bool = False) -> 
     """Return all clients, disabled ones included, sorted by name. With `expired`, return only those in that state.
 
     Only its gateway knows the times, the bytes and the problem of a client. They are None if that gateway does not
-    answer. A gateway with more than 1,000 clients tells them of those that have come last.
+    answer. A gateway with more than 1,000 clients reports them only for the most recent ones.
     """
     gateways_of(cluster)
     async with cluster.connect() as client:

@@ -19,57 +19,57 @@ from raftstore.system.shell import shell_command
 from raftstore.types import Reason, Session
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 
-# `wireguard move --address` waits so much longer than a gateway lets one announcement take. Then it tells the problem,
-# and the gateway goes on trying.
+# How much longer than the announce timeout `wireguard move` waits for the virtual IP. It then reports the problem, and
+# the gateway keeps trying.
 ADDRESS_GRACE_S = 10.0
-ORDER_ATTEMPTS_MAX = 3  # A gateway may renew or update a session just when the order arrives.
+ORDER_ATTEMPTS_MAX = 3  # A gateway may renew or update a session just as the request arrives.
 
 _WHY_CLIENTS_STAY = {
     FLOATING: "the gateway with the virtual IP serves all clients. Move them together with "
-    "`raftstore wireguard move --address --to NODE`",
-    BALANCED: "a client belongs to the gateway that its packets reach, which would fetch it back. Change the route or "
+    "`raftstore wireguard move --to NODE`",
+    BALANCED: "a client belongs to the gateway that its packets reach, which would take it back. Change the route or "
     "the balancer, or empty a gateway with `raftstore drain --node NODE`",
 }
 
 
 async def move_wireguard_client(cluster: Cluster, name: str, to: str, *, progress: Progress = silent) -> Session:
-    """Let the gateway `to` serve a client, whose connections go on. Returns its session after the move.
+    """Move a client to the gateway `to`, keeping its connections. Returns its session after the move.
 
     Raises RefusedError if the mode is not "shared", if no gateway serves the client now, or if `to` is a witness. If
-    `to` serves the client already, this only tells `progress` so.
+    `to` already serves the client, this only notifies `progress`.
     """
     cluster.config.node(to)  # This raises ConfigError if there is no such node.
     gateways = cluster.config.wireguard
     if gateways is not None and gateways.mode in _WHY_CLIENTS_STAY:
         why = _WHY_CLIENTS_STAY[gateways.mode]
-        raise RefusedError(f'no single client can be moved in the mode "{gateways.mode}": {why}.')
+        raise RefusedError(f'individual clients cannot be moved in the mode "{gateways.mode}": {why}.')
     async with cluster.connect() as client:
         entries = (await client.read_table()).entries
         if CLIENTS + name not in entries:
             if DISABLED + name in entries:
                 remedy = shell_command("raftstore wireguard enable", name)
-                raise RefusedError(f"{name} is disabled. Type `{remedy}` first.")
+                raise RefusedError(f"{name} is disabled. Run `{remedy}` first.")
             raise unknown_client(name)
         session = await living_session(client, name)
         if session is None:
-            raise RefusedError(f"no gateway serves {name} now. `raftstore status` shows which nodes run.")
+            raise RefusedError(f"no gateway serves {name} now. `raftstore status` shows which nodes are running.")
         if session.owner == to:
-            progress(f"{to} serves {name} already, so nothing was moved.")
+            progress(f"{to} already serves {name}, so nothing was moved.")
             return session
         return await _migrate(cluster, client, session, to)
 
 
 async def move_wireguard_address(cluster: Cluster, to: str, *, progress: Progress = silent) -> Session:
-    """Let the gateway `to` hold the virtual IP, in the mode "floating". The clients follow by themselves.
+    """Move the virtual IP to the gateway `to`, in the mode "floating". The clients follow automatically.
 
-    Returns the session of the address when `to` has announced it. From then on `to` is the home of the address, also
-    if it held it already. RefusedError says why it was not announced in time, and who holds it then.
+    Returns the address's session once `to` has announced it. From then on `to` is the address's home, even if it
+    already held it. If it is not announced in time, RefusedError gives the reason and the current holder.
     """
     cluster.config.node(to)  # This raises ConfigError if there is no such node.
     if (mode := gateways_of(cluster).mode) != FLOATING:
         raise RefusedError(
             f'only in the mode "{FLOATING}" does one gateway hold the virtual IP, and this is "{mode}". To empty a '
-            "gateway, type `raftstore drain --node NODE`."
+            "gateway, run `raftstore drain --node NODE`."
         )
     async with cluster.connect() as client:
         session = await living_session(client, ADDRESS)
@@ -92,7 +92,7 @@ async def _migrate(cluster: Cluster, client: Client, session: Session, to: str) 
 
 
 async def _make_home(cluster: Cluster, address: Session) -> None:
-    """Keep the virtual IP from returning to another gateway. A holder that finds no memory makes itself the home."""
+    """Keep the virtual IP from returning to another gateway. A holder that finds no stored home becomes the home."""
     holder = cluster.config.node(address.owner)
     status = await cluster.status_of(holder)
     held = None if isinstance(status, Unanswered) else status.get("address")
@@ -102,7 +102,7 @@ async def _make_home(cluster: Cluster, address: Session) -> None:
 
 
 async def _order(owner: Client, session: Session, operation: Callable[..., Awaitable[Session]]) -> Session:
-    """Run an operation on a session, again if its version has changed while it stayed with its owner."""
+    """Run an operation on a session. Retry if its version has changed but its owner has not."""
     version = session.state_version
     for _ in range(ORDER_ATTEMPTS_MAX - 1):
         try:
@@ -116,7 +116,7 @@ async def _order(owner: Client, session: Session, operation: Callable[..., Await
 
 
 async def _announced(cluster: Cluster, client: Client, holder: str) -> Session:
-    """Wait until the holder says that it has announced the address. One failure is not the end, as it tries again."""
+    """Wait until the holder reports that it has announced the address. A failure is not final, because it retries."""
     loop = asyncio.get_running_loop()
     wait_s = gateways_of(cluster).announce_timeout_ms / 1_000 + ADDRESS_GRACE_S
     deadline = loop.time() + wait_s
@@ -131,13 +131,13 @@ async def _announced(cluster: Cluster, client: Client, holder: str) -> Session:
         why = f": {problem.rstrip('.')}" if problem else ""
         session = await living_session(client, ADDRESS)
         if session is None or session.owner != holder:
-            now = "nobody" if session is None else session.owner
-            raise RefusedError(f"{holder} has not kept the virtual IP{why}. Now {now} has it; see `raftstore status`.")
+            now = "no gateway" if session is None else session.owner
+            raise RefusedError(f"{holder} did not keep the virtual IP{why}. Now {now} has it; see `raftstore status`.")
         if address is not None and address["state"] == "announced" and address["epoch"] == session.epoch:
             return session
         if loop.time() >= deadline:
             raise RefusedError(
-                f"{holder} holds the virtual IP, but has not announced it within {wait_s:g} s{why}. It goes on "
+                f"{holder} holds the virtual IP, but has not announced it within {wait_s:g} s{why}. It keeps "
                 "trying; see `raftstore status`."
             )
         await asyncio.sleep(POLL_S)

@@ -1,4 +1,4 @@
-"""Chooses the table [wireguard] for gateways that take the place of a plain WireGuard server."""
+"""Derives the [wireguard] table for gateways that replace a plain WireGuard server."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from raftstore.wireguard.server_files.rules import changes_for_packets, newly_tr
 
 Host = IPv4Address | IPv6Address
 
-GROUP_HOST_BITS = {4: 8, 6: 16}  # Clients whose addresses differ only in so many last bits get one range.
+GROUP_HOST_BITS = {4: 8, 6: 16}  # Clients whose addresses differ only in this many low bits share a range.
 
 _DEFAULTS = WireguardTable()
 
 
 def check_is_enough(server: Server, given: Mapping[str, Any], *, has_key: bool) -> None:
-    """Raise ConfigError, which names all at once, if the gateways need what neither the file nor `given` says."""
+    """Raise one ConfigError that lists every required setting missing from both the file and `given`."""
     missing = []
     is_behind_balancer = given.get("mode") == BALANCED and (given.get("endpoint") or server.endpoint)
     if "address" not in given and not is_behind_balancer:
-        known = f" The file says that they dial {server.endpoint}." if server.endpoint else ""
+        known = f" The file says that they connect to {server.endpoint}." if server.endpoint else ""
         missing.append(
             "Give --address IP, the address at which clients reach the old server. The gateways take it over. Behind "
             f"a router with NAT, it is the one to which the router forwards the port.{known}"
@@ -37,11 +37,11 @@ def check_is_enough(server: Server, given: Mapping[str, Any], *, has_key: bool) 
     if "clients" not in given and not _client_ranges(server, ()):
         missing.append("Give --clients RANGE, from which clients get their addresses.")
     if missing:
-        raise ConfigError(f"{server.source} does not tell all that the gateways need. {' '.join(missing)}")
+        raise ConfigError(f"{server.source} lacks settings that the gateways need. {' '.join(missing)}")
 
 
 def table_for(server: Server, given: Mapping[str, Any], used: Collection[Host], progress: Progress) -> dict[str, Any]:
-    """Return the keys of [wireguard]. What is `given` wins over the file. `used` are the cluster's own addresses."""
+    """Return the keys of [wireguard]. `given` overrides the file. `used` are the cluster's own addresses."""
     outer = given.get("outer", server.nat_device or _DEFAULTS.outer)
     table: dict[str, Any] = {
         "mode": FLOATING,
@@ -68,35 +68,35 @@ def table_for(server: Server, given: Mapping[str, Any], used: Collection[Host], 
 
 
 def _remarks(server: Server, table: Mapping[str, Any], used: Collection[Host]) -> Iterator[tuple[str, str]]:
-    """Yield what had to be guessed, each with the key that it is about."""
+    """Yield a note for each value that had to be guessed, with its key."""
     yield from server.guesses.items()
     if server.port is None:
         yield "port", f"the file names no port, so it is {table['port']}. If clients use another one, give --port."
     if server.nat_device:
-        advice = "If clients come in by another card, give that as --outer, and the card to the inside as --inner."
-        yield "outer", f"its NAT rule names {server.nat_device}, so that is taken for the outer card. {advice}"
+        advice = "If clients arrive on another interface, give that as --outer, and the inside one as --inner."
+        yield "outer", f"its NAT rule names {server.nat_device}, so that is used as the outer interface. {advice}"
     else:
-        yield "outer", f"the file names no network card, so it is {table['outer']}. If that is wrong, give --outer."
-    yield "inner", f"{table['inner']} is taken for the card to the inside. If that is another one, give --inner."
+        yield "outer", f"the file names no interface, so it is {table['outer']}. If that is wrong, give --outer."
+    yield "inner", f"{table['inner']} is used as the inner interface. If that is wrong, give --inner."
     if not server.endpoint:
         advice = "If they reach it through a router with NAT, or by a name, give --endpoint."
-        yield "endpoint", f"the file does not say what clients dial, so new ones dial the virtual IP. {advice}"
+        yield "endpoint", f"the file has no endpoint, so new clients connect to the virtual IP. {advice}"
     if not server.addresses:
         advice = "If clients use it, as for DNS, give --tunnel-address."
         yield "tunnel_addresses", f"the file does not name the server's address in the tunnel. {advice}"
     for address in _own_addresses(server):
         if address in used:
-            yield "tunnel_addresses", f"{address} belongs to the cluster's machines, so it is no address in the tunnel."
+            yield "tunnel_addresses", f"{address} is in use by the cluster, so it is not used as a tunnel address."
     named = {str(address.network) for address in server.addresses}
     if guessed := " and ".join(text for text in table["clients"] if text not in named):
         advice = "New clients get its other addresses. If those are in use or too few, give --clients."
         yield (
             "clients",
-            f"the file names no free range, so it is guessed around the clients: {guessed}. {advice}",
+            f"the file names no free range, so it is guessed from the clients' addresses: {guessed}. {advice}",
         )
     if not server.has_nat:
         advice = "If the server's firewall has such a rule, give --masquerade."
-        yield "masquerade", f"the file shows no NAT, so the inner network needs a way back to the clients. {advice}"
+        yield "masquerade", f"the file shows no NAT, so the inner network needs a return path to the clients. {advice}"
 
 
 def _own_addresses(server: Server) -> list[Host]:
@@ -106,8 +106,8 @@ def _own_addresses(server: Server) -> list[Host]:
 def _client_ranges(server: Server, used: Collection[Host]) -> list[Network]:
     """Return the networks of the server's addresses, and for an IP version without one, ranges around the clients.
 
-    A network that holds a machine of the cluster is a LAN. Its other addresses are not ours to give away. An IP version
-    that the server does not use gets no range, so such addresses count as networks behind their clients.
+    A network that contains a machine of the cluster is a LAN. Its other addresses are not ours to give away. An IP
+    version that the server does not use gets no range, so such addresses count as networks behind their clients.
     """
     networks = dict.fromkeys(address.network for address in server.addresses if not address.is_link_local)
     ranges = [each for each in networks if each.num_addresses > 1 and not any(host in each for host in used)]
@@ -123,14 +123,14 @@ def _client_ranges(server: Server, used: Collection[Host]) -> list[Network]:
 
 
 def _with_room(server: Server, client: Host, used: Collection[Host]) -> list[Network]:
-    """Return the client's whole group, if the server's address lies there without a prefix length, and no machine."""
+    """Return the client's whole group, if it contains the server's address without a prefix length, and no machine."""
     group = ip_network((client, client.max_prefixlen - GROUP_HOST_BITS[client.version]), strict=False)
     has_server = any(each.network.num_addresses == 1 and each.ip in group for each in server.addresses)
     return [group] if has_server and not any(host in group for host in used) else []
 
 
 def _first_addresses(server: Server, version: int) -> Iterator[Host]:
-    """Yield one address of each peer. Further ones are more likely those of hosts behind it."""
+    """Yield one address of each peer. Any others more likely belong to hosts behind it."""
     for peer in server.peers:
         singles = (each for each in peer.allowed_ips if each.version == version and each.num_addresses == 1)
         if first := next((each for each in singles if not each.is_link_local), None):
@@ -138,7 +138,7 @@ def _first_addresses(server: Server, version: int) -> Iterator[Host]:
 
 
 def _around(addresses: list[Host], used: Iterable[Host]) -> list[Network]:
-    """Return the smallest network that holds the addresses, or several if that would hold one of `used`."""
+    """Return the smallest network that contains the addresses, or several if that would contain one of `used`."""
     network = ip_network(addresses[0])
     while not all(address in network for address in addresses):
         network = network.supernet()

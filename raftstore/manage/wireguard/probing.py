@@ -1,4 +1,4 @@
-"""Tries a gateway as one of its clients, from any machine. It needs neither root rights nor the cluster's files."""
+"""Tests a gateway as one of its clients, from any machine. It needs neither root privileges nor the cluster's files."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from raftstore.wireguard.probe.protocol import CookieReceived, Established, Even
 from raftstore.wireguard.resolver import BackgroundResolver
 from raftstore.wireguard.server_files.of_client import ClientFile
 
-# Tries for each step of `wireguard probe`. Then the step fails. If 5 % of the packets get lost in each direction, that
-# happens less than once in a million times.
+# A step of `wireguard probe` fails after this many attempts. With 5 % packet loss in each direction, that happens less
+# than once in a million runs.
 PROBE_TRIES = 8
 PROBE_TIMEOUT_S = 10.0  # The default time over which `wireguard probe` spreads the tries of a step.
 PROBE_TIMEOUT_MAX_S = 60  # The longest --timeout of `wireguard probe`, so that no session expires during the pings.
-PROBE_PINGS_MAX = 64  # Addresses that one `wireguard probe` pings. It refuses more.
+PROBE_PINGS_MAX = 64  # The most addresses that one `wireguard probe` pings.
 
-_TRIES_IN_ONE_SESSION = 2  # After so many unanswered pings, the probe makes a new handshake.
+_TRIES_IN_ONE_SESSION = 2  # After this many unanswered pings, the probe initiates a new handshake.
 _TOKEN_BYTES = 16
-_DATAGRAM_BYTES_MAX = 2_048  # No answer to a probe is longer. A longer datagram is cut, and so ignored.
-_LOOKUP_POLL_S = 0.005  # How often the probe looks whether the lookup of the endpoint has ended.
+_DATAGRAM_BYTES_MAX = 2_048  # No answer to a probe is longer. A longer one is truncated and ignored.
+_LOOKUP_POLL_S = 0.005  # How often the probe polls the DNS lookup of the endpoint.
 
 StepName = Literal["handshake", "tunnel", "forwarding"]
 
@@ -68,12 +68,12 @@ def probe_gateway(
     inside: Sequence[packets.Address] = (),
     timeout_s: float = PROBE_TIMEOUT_S,
 ) -> ProbeReport:
-    """Make a handshake as this client. Then ping the gateway's addresses in the `tunnel`, and the `inside` hosts.
+    """Perform a handshake as this client. Then ping the gateway's addresses in the `tunnel`, and the `inside` hosts.
 
     A gateway keeps one session for each key, so this interrupts whoever else uses the client's file.
 
-    The lookup of the endpoint, the handshake and all pings together may each take `timeout_s`. What the network or the
-    gateway does wrong is in the report. ConfigError says that the file does not allow the probe.
+    The lookup of the endpoint, the handshake and all pings together may each take `timeout_s`. Failures of the network
+    or the gateway are in the report. Raises ConfigError if the file is unsuitable for the probe.
     """
     endpoint = endpoint or client.endpoint
     if endpoint is None:
@@ -81,7 +81,7 @@ def probe_gateway(
     pings = [_plan_ping(client, "tunnel", target) for target in dict.fromkeys(tunnel)]
     pings += [_plan_ping(client, "forwarding", target) for target in dict.fromkeys(inside)]
     if len(pings) > PROBE_PINGS_MAX:
-        raise ConfigError(f"one probe pings at most {PROBE_PINGS_MAX} addresses, and you have named {len(pings)}.")
+        raise ConfigError(f"one probe pings at most {PROBE_PINGS_MAX} addresses, and you gave {len(pings)}.")
     initiator = _initiator_of(client)
     skipped = [ProbeStep(ping.step, str(ping.target), "skipped") for ping in pings]
     try:
@@ -100,7 +100,7 @@ def _plan_ping(client: ClientFile, step: StepName, target: packets.Address) -> _
     """Refuse a ping that a WireGuard program with this file would not send through the tunnel."""
     own = [address.ip for address in client.addresses if address.version == target.version]
     if not own:
-        raise ConfigError(f"{client.source}: Address has no IPv{target.version} address, from which to ping {target}.")
+        raise ConfigError(f"{client.source}: Address has no IPv{target.version} address from which to ping {target}.")
     if target in own:
         raise ConfigError(f"{client.source}: {target} is the client's own address. Ping another one.")
     if not any(target in network for network in client.allowed_ips):
@@ -123,15 +123,15 @@ def _looked_up(endpoint: Address, timeout_s: float) -> Address:
     deadline_s = time.monotonic() + timeout_s
     while not (addresses := names.addresses(endpoint)):
         if problem := names.problem(endpoint):
-            raise ProcedureError(f"The lookup of {endpoint.host} has failed: {problem}.")
+            raise ProcedureError(f"The lookup of {endpoint.host} failed: {problem}.")
         if time.monotonic() >= deadline_s:
-            raise ProcedureError(f"The lookup of {endpoint.host} has not ended in time.")
+            raise ProcedureError(f"The lookup of {endpoint.host} timed out.")
         time.sleep(_LOOKUP_POLL_S)
     return Address(str(addresses[0]), endpoint.port)
 
 
 def _connect(endpoint: Address) -> socket.socket:
-    """Return a socket that hears only this endpoint, as a client behind NAT does."""
+    """Return a socket that receives only from this endpoint, as a client behind NAT does."""
     with contextlib.ExitStack() as on_failure:
         try:
             family, kind, _, _, place = socket.getaddrinfo(*endpoint, type=socket.SOCK_DGRAM)[0]
@@ -145,7 +145,7 @@ def _connect(endpoint: Address) -> socket.socket:
 
 
 class _PingReplies:
-    """What has come back for some pings. A late answer to an earlier try counts too."""
+    """The replies to a set of pings. A late reply to an earlier attempt counts too."""
 
     def __init__(self, pings: Sequence[_Ping]) -> None:
         self._pings = pings
@@ -190,10 +190,10 @@ class _ClientProbe:
         return ProbeStep("handshake", str(endpoint), "failed", PROBE_TRIES, problem=self._why_no_handshake())
 
     def ping(self, pings: Sequence[_Ping]) -> list[ProbeStep]:
-        """Ping all targets at once.
+        """Ping all targets concurrently.
 
         The session ends if the client moves to another gateway, and in the mode `balanced` the probe itself can cause
-        that. An `Initiator` does not answer the new gateway's initiations, so it begins a new session by itself.
+        that. An `Initiator` does not answer the new gateway's initiations, so it starts a new session itself.
         """
         answers = _PingReplies(pings)
         for tries in self._tries():
@@ -209,7 +209,7 @@ class _ClientProbe:
         return answers.steps()
 
     def _tries(self) -> Iterator[int]:
-        """Yield the number of each try, and give it its time."""
+        """Yield the number of each attempt, and set its deadline."""
         for number in range(1, PROBE_TRIES + 1):
             self._try_ends_s = time.monotonic() + self._try_s
             yield number
@@ -239,7 +239,7 @@ class _ClientProbe:
 
     def _why_no_handshake(self) -> str:
         if self._initiator.has_other_preshared_key:
-            return "The gateway knows this client, but with another preshared key. Compare PresharedKey."
+            return "The gateway knows this client, but with a different preshared key. Compare PresharedKey."
         if self.under_load:
             return "The gateway is under load and sends cookies, but no response. It may not know this client."
         if self._socket_error:
@@ -250,7 +250,7 @@ class _ClientProbe:
         )
 
     def _send_initiation(self) -> float:
-        """Begin a handshake, and return when it was sent."""
+        """Initiate a handshake, and return when it was sent."""
         initiation = self._initiator.initiation(time.time_ns())
         sent_s = time.monotonic()
         self._send(initiation)
@@ -267,7 +267,7 @@ class _ClientProbe:
             self._socket_error = problem.strerror
 
     def _events(self) -> Iterator[Event]:
-        """Yield what arrives until the present try ends."""
+        """Yield what arrives until the current attempt times out."""
         poll = select.poll()
         poll.register(self._udp, select.POLLIN)
         while (rest_s := self._try_ends_s - time.monotonic()) > 0 and poll.poll(1_000 * rest_s):
@@ -275,7 +275,7 @@ class _ClientProbe:
                 datagram = self._udp.recv(_DATAGRAM_BYTES_MAX)
             except BlockingIOError:  # The datagram had a wrong checksum.
                 continue
-            except OSError as problem:  # An ICMP error has come.
+            except OSError as problem:  # An ICMP error arrived.
                 self._socket_error = problem.strerror
                 continue
             if event := self._initiator.receive(datagram, time.time_ns()):

@@ -1,4 +1,4 @@
-"""Moves the peers of a plain WireGuard server into a cluster, and writes the file with which they move out again."""
+"""Imports the peers of a plain WireGuard server into a cluster, and exports them again."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class WireguardPeer(NamedTuple):
     name: str
     """The name that it gets as a client."""
     label: str | None
-    """Its name as the file wrote it."""
+    """Its name as written in the file."""
     public_key: str
     """Its public key."""
     allowed_ips: tuple[str, ...]
@@ -73,11 +73,11 @@ class WireguardPeer(NamedTuple):
     has_preshared_key: bool
     """Whether it has a preshared key."""
     endpoint: str | None
-    """The "host:port" that the server dials."""
+    """The "host:port" that the server connects to."""
     keepalive: int | None
-    """Every so many seconds the server sends it a packet."""
+    """The interval of the server's keepalives, in seconds."""
     disabled: bool
-    """Whether the file has it switched off."""
+    """Whether it is disabled in the file."""
 
 
 class WireguardImport(NamedTuple):
@@ -86,13 +86,13 @@ class WireguardImport(NamedTuple):
     peers: tuple[WireguardPeer, ...]
     """All peers, in the order of the file."""
     added: tuple[str, ...]
-    """The names of those that became clients. In a dry run, of those that nothing in the file speaks against."""
+    """The names of those that became clients. In a dry run, of those that would, judging by the file alone."""
     present: tuple[str, ...]
-    """The names of those that were clients already, with the same settings."""
+    """The names of those that were already clients, with the same settings."""
     left_out: dict[str, str]
     """Why a peer cannot be served or clashes with a client, by its name."""
     warnings: tuple[str, ...]
-    """What is not taken over, and how duplicates were resolved."""
+    """What was not imported, and how duplicates were resolved."""
 
     @property
     def parts_left_out(self) -> Mapping[str, tuple[str, ...]]:
@@ -101,13 +101,13 @@ class WireguardImport(NamedTuple):
 
 
 class _ImportWithParts(WireguardImport):
-    """`parts_left_out` is no field of the tuple, because programs unpack that."""
+    """`parts_left_out` is not a tuple field, because programs unpack the tuple."""
 
     parts_left_out: Mapping[str, tuple[str, ...]] = MappingProxyType({})
 
 
 def preview_wireguard_import(file: Path | IO[bytes]) -> WireguardImport:
-    """Tell what `import_wireguard_clients` would do, as far as the file alone tells. This needs no cluster.
+    """Return what `import_wireguard_clients` would do, judging by the file alone. This needs no cluster.
 
     Raises ConfigError if the file has an error.
     """
@@ -124,17 +124,17 @@ async def import_wireguard_clients(
 
     Expiry dates of wg-easy and of `export_wireguard_server` are kept. A peer whose date has passed is added as expired.
 
-    No client that exists is changed, so a second call adds only what an interrupted one has not. The key file of the
-    gateways must be on this machine. Nothing is changed if the file has an error (ConfigError), if it or that key
-    file has another key than the gateways (RefusedError), or if the protocol level is too low for a peer (Unavailable).
+    Existing clients are never changed, so a second call adds only what an interrupted one missed. The gateways' key
+    file must be on this machine. Nothing is changed if the file has an error (ConfigError), if its key or the key file
+    differs from the gateways' key (RefusedError), or if the protocol level is too low for a peer (Unavailable).
     """
     server = read_server_file(file)
     gateways = gateways_of(cluster)
     private_key = read_key(gateways.key)
     if server.private_key and public_key(server.private_key) != public_key(private_key):
         raise RefusedError(
-            f"{server.source} has another private key than {gateways.key}, so its clients would not accept the "
-            "gateways. Nothing was changed. Make the cluster with `raftstore init --from`. If you will give the "
+            f"{server.source} has a different private key than {gateways.key}, so its clients would not accept the "
+            "gateways. Nothing was changed. Create the cluster with `raftstore init --from`. To give the "
             "clients the gateways' public key instead, remove the private key from a copy of the file."
         )
     async with cluster.connect() as client:
@@ -147,18 +147,18 @@ async def import_wireguard_clients(
 
 
 async def export_wireguard_server(cluster: Cluster, *, local: bool = False, progress: Progress = silent) -> str:
-    """Return a file for `wg-quick` with which one plain server serves all clients. Disabled ones are commented out.
+    """Return a `wg-quick` configuration that lets a single plain server serve all clients.
 
-    So are those that have expired. A plain server knows no expiry dates, so `progress` hears of each that is to come.
-    The dates stand in comments, from which an import gets them back.
+    Disabled and expired clients are commented out. A plain server has no expiry dates, so `progress` is notified of
+    each upcoming one. The dates are kept in comments, from which an import restores them.
 
-    A stored value that would stop `wg-quick` is left out, and so is a client that cannot be served at all. `progress`
-    and a comment at the top of the file name each.
+    A stored value that `wg-quick` would reject is left out, and so is a client that cannot be served at all. Each is
+    reported to `progress` and in a comment at the top of the file.
 
-    It holds the gateways' private key and all preshared keys. The key file of the gateways must be on this machine.
+    The result contains the gateways' private key and all preshared keys. Their key file must be on this machine.
 
-    With `local` the clients come from the data directory of a node on this machine, which needs no majority and no
-    running node. That copy may be old, and `progress` hears from when it is.
+    With `local`, the clients come from the data directory of a node on this machine, which needs neither a majority nor
+    a running node. That copy may be out of date, so its date is reported to `progress`.
     """
     gateways = gateways_of(cluster)
     private_key = read_key(gateways.key)
@@ -174,13 +174,13 @@ async def export_wireguard_server(cluster: Cluster, *, local: bool = False, prog
             remarks.append(f'Replace "{AUTO}" in the PostUp and PostDown lines with the LAN interface of the server.')
     for remark in remarks:
         progress(remark)
-    with suppress(CommandError):  # The endpoint stands only in a comment, which must not prevent moving out.
+    with suppress(CommandError):  # The endpoint appears only in a comment, which must not prevent moving out.
         gateways = replace(gateways, endpoint=for_files(gateways, entries).endpoint)
     return wg_quick_file(gateways, private_key, sorted(peers, key=lambda peer: peer.name), remarks)
 
 
 def _as_of_now(entries: Mapping[str, bytes], progress: Progress) -> Iterator[_Stored]:
-    """A cluster without a majority has disabled nobody whose time has come since."""
+    """Apply expiry dates, because a cluster without a majority cannot disable the clients that have expired."""
     for stored in _stored_in(entries):
         expiry = stored.expiry
         if expiry is None or stored.is_disabled:
@@ -188,7 +188,7 @@ def _as_of_now(entries: Mapping[str, bytes], progress: Progress) -> Iterator[_St
         elif expiry.at_s <= time.time():
             yield stored._replace(is_disabled=True, expiry=expiry._replace(has_disabled=True))
         else:
-            progress(f"{about_expiry(clients.printable(stored.name), expiry.at_s)} A plain server goes on serving it.")
+            progress(f"{about_expiry(clients.printable(stored.name), expiry.at_s)} A plain server keeps serving it.")
             yield stored
 
 
@@ -207,14 +207,14 @@ def _own_entries(cluster: Cluster, progress: Progress) -> Mapping[str, bytes]:
     node, saved = own_copy(cluster)
     ends = f"{datetime.fromtimestamp(saved.machine.last_wall_ms // 1_000, UTC):%Y-%m-%d at %H:%M:%S} UTC"
     progress(
-        f"This is the copy of {node.id}, which ends on {ends}. It may be old: a client that was added since then is "
-        "missing, and one that was disabled or removed gets in again."
+        f"This is the copy of {node.id}, last updated on {ends}. It may be old: clients added since then are "
+        "missing, and those disabled or removed since then have access again."
     )
     return saved.machine.table.entries
 
 
 class _Stored(NamedTuple):
-    """A client as it stands in the table, or will."""
+    """A client as it is, or will be, stored in the table."""
 
     name: str
     entry: ClientEntry
@@ -242,11 +242,11 @@ class _ImportPlan:
 
 
 class _Planner:
-    """Sorts the peers of a file by what is to be done with them. A client is recognised by its key, not its name."""
+    """Sorts the peers of a file by what is to be done with them. A client is identified by its key, not its name."""
 
     def __init__(self, roster: Roster, private_key: str, entries: Mapping[str, bytes], room: int) -> None:
         self._roster = roster
-        self._room = room  # for so many more entries in the table
+        self._room = room  # how many more entries fit into the table
         self._why_full = about_full_table(entries)
         self._server_key = public_key(private_key)
         self._seal = PresharedKeySeal(private_key)
@@ -282,7 +282,7 @@ class _Planner:
             plan.new[peer.name] = self._admit(peer, entry)
             entry = plan.new[peer.name].entry
             for address in (text for text in entry.addresses if ip_network(text) not in peer.allowed_ips):
-                plan.guesses.append(Note(peer.line, f"{address} is taken for the own address of {peer.name}."))
+                plan.guesses.append(Note(peer.line, f"{address} is used as the tunnel address of {peer.name}."))
         if lost:
             plan.parts_left_out[peer.name] = lost
 
@@ -296,9 +296,9 @@ class _Planner:
         return _Stored(peer.name, entry, peer.is_disabled, expiry)
 
     def _without_refused_parts(self, peer: ServerPeer, own: Iterable[Network]) -> ServerPeer:
-        """Leave out the AllowedIPs and the endpoint that no client can have. It has those in `own` already.
+        """Leave out the AllowedIPs and the endpoint that no client can have. It already has those in `own`.
 
-        Without them the peer may send and get less, and never more. Its keys are never left out.
+        Leaving them out can only reduce the peer's access, never widen it. Its keys are never left out.
         """
         refused = self._roster.objections(map(str, peer.allowed_ips))
         for network in own:
@@ -344,14 +344,14 @@ class _Planner:
             raise InvalidArgument("peer", _about_other_date(client.name, peer.expires_at))
         if client.is_disabled != peer.is_disabled:
             state, command = ("disabled", "enable") if client.is_disabled else ("enabled", "disable")
-            problem = f"the client {client.name} is {state} in the cluster, and stays so"
+            problem = f"the client {client.name} is {state} in the cluster, and was not changed"
             remedy = shell_command(f"raftstore wireguard {command}", client.name)
             raise InvalidArgument("peer", f"{problem}; `{remedy}` changes that")
 
 
 def _about_other_date(name: str, at_s: int) -> str:
     """An earlier release imported a client without its date."""
-    problem = f"the client {name} does not have this expiry date in the cluster, and stays so"
+    problem = f"the client {name} does not have this expiry date in the cluster, and was not changed"
     if at_s <= time.time():
         return problem
     remedy = shell_command("raftstore wireguard set", name, options=f"--expires {written_date(at_s)}")
@@ -359,10 +359,10 @@ def _about_other_date(name: str, at_s: int) -> str:
 
 
 class _Writer:
-    """Adds the new clients of a plan in many operations, and plans anew only if the table has left that plan.
+    """Adds the new clients of a plan in many operations, and replans only if the table no longer matches the plan.
 
-    Each operation names the version that the one before has made, or that of a table which fits the plan. So none is
-    applied to a table that the plan did not foresee, and no two clients get one address.
+    Each operation expects the version that the previous one produced, or that of a table which matches the plan. So
+    none is applied to a table that the plan did not expect, and no two clients get the same address.
     """
 
     def __init__(self, client: Client, hosts: HostsInUse, progress: Progress) -> None:
@@ -375,21 +375,21 @@ class _Writer:
         self.added: list[str] = []
 
     async def write(self, server: Server, config: ClusterConfig, private_key: str) -> _ImportPlan:
-        """Return the last plan, all of which is done."""
+        """Return the final plan, once it has been carried out."""
         try:
             async with reporting(self._progress, self._progress_line):
                 return await self._write_all(server, config, private_key)
         except Unavailable as refusal:
             if self.added:
-                refusal.add_note("The clients that were added stay")
+                refusal.add_note("The clients added so far are kept")
             raise
         finally:
             if len(self.added) < self._total:
                 self._progress(f"{await self._progress_line()} To add the rest, import the same file again.")
 
     async def _write_all(self, server: Server, config: ClusterConfig, private_key: str) -> _ImportPlan:
-        """Go on after somebody else's change. Once clients have been added, also wait for the end of an election."""
-        attempts = 0  # in a row that have added nobody
+        """Retry after a concurrent change. Once clients have been added, also wait out an election."""
+        attempts = 0  # consecutive attempts that added no client
         while True:
             before = len(self.added)
             try:
@@ -420,7 +420,7 @@ class _Writer:
         return self._plan
 
     def _fits_plan(self, entries: Mapping[str, bytes]) -> bool:
-        """What gateways report decides nothing about a client, and they report most while an import keeps them busy."""
+        """Ignore the gateways' reports. They do not affect clients, and change most often during an import."""
         if entries.keys() != self._expected.keys():  # A new report takes room, too.
             return False
         return all(value == self._expected[place] or place.startswith(GATEWAYS) for place, value in entries.items())
@@ -441,7 +441,7 @@ class _Writer:
                 self._progress(await self._progress_line())
 
     async def _progress_line(self) -> str:
-        return f"{len(self.added)} of {self._total} clients are added." if self._total else "Reading the clients."
+        return f"{len(self.added)} of {self._total} clients were added." if self._total else "Reading the clients."
 
 
 def _stored_in(entries: Mapping[str, bytes]) -> Iterator[_Stored]:
@@ -476,18 +476,18 @@ def _as_peer(stored: _Stored, seal: PresharedKeySeal) -> ServerPeer:
 def _differences(server: Server, gateways: WireguardTable, plan: _ImportPlan) -> Iterator[str]:
     """Yield what the clients of this server will miss at these gateways."""
     if server.private_key is None:
-        yield f"the file has no private key. Make sure that {gateways.key} is the one that its clients know."
+        yield f"the file has no private key. Make sure that {gateways.key} is the one that its clients expect."
     if server.port and server.port != gateways.port and not gateways.endpoint.endswith(f":{server.port}"):
         yield f"its clients send to port {server.port}, but wireguard.port is {gateways.port}."
     own = {ip_address(text) for text in (*gateways.tunnel_addresses, gateways.address) if text}
     for address in (each.ip for each in server.addresses if not each.is_link_local and each.ip not in own):
         yield f"the server's address {address} is not in wireguard.tunnel_addresses, so it will not answer."
     if server.has_nat and not gateways.masquerade:
-        yield "the server uses NAT, but wireguard.masquerade is false. So the inner network needs a way to the clients."
+        yield "the server uses NAT, but wireguard.masquerade is false. Inside hosts need a route to the clients."
     if gateways.masquerade:
         yield from map(str, newly_translated_interfaces(server, (gateways.outer, gateways.inner)))
     if outside := [new.name for new in plan.new.values() if not new.entry.addresses]:
-        yield f"{', '.join(outside)}: no address lies in wireguard.clients, so the inner network needs a route for it."
+        yield f"{', '.join(outside)}: no address is in wireguard.clients, so the inner network needs a route for it."
 
 
 def _result(server: Server, plan: _ImportPlan, added: list[str], warnings: tuple[str, ...] = ()) -> WireguardImport:

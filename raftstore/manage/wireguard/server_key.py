@@ -1,4 +1,4 @@
-"""Keeps commands from making clients for a key that the gateways do not have, or that `rotate-key` has replaced."""
+"""Refuses to create clients for a key that the gateways do not have, or that `rotate-key` has replaced."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from raftstore.wireguard.shared_settings import PUBLIC_KEY, ExpectedKeys, digest
 def check_server_key(gateways: WireguardTable, public_key: str, statuses: Mapping[str, Status], table: Table) -> None:
     """Raise RefusedError if the key file on this machine, which has this public key, is not that of the gateways.
 
-    A rotation decides, as long as a client expects its key. Otherwise, if the gateways differ, those are right whose
-    key most clients expect. If none tells its key, any will do.
+    The key of the last rotation wins as long as a client expects it. Otherwise, if the gateways differ, the key that
+    most clients expect wins. If no gateway reports its key, any key is accepted.
     """
     counts = ExpectedKeys().count(entry for name, entry in table.entries.items() if name.startswith(CLIENTS))
     digests = key_digests(statuses, table)
@@ -26,8 +26,8 @@ def check_server_key(gateways: WireguardTable, public_key: str, statuses: Mappin
         return
     if rotated in counts:
         raise RefusedError(
-            f"{gateways.key} is not the key that `raftstore wireguard rotate-key` has made, whose public key is "
-            f"{rotated}. Nothing was changed. If that command was interrupted, type it again in the same place. "
+            f"{gateways.key} is not the key that `raftstore wireguard rotate-key` generated, whose public key is "
+            f"{rotated}. Nothing was changed. If that command was interrupted, run it again in the same place. "
             "Otherwise copy the file from there."
         )
     clients = {digest(key): count for key, count in counts.items()}
@@ -36,19 +36,19 @@ def check_server_key(gateways: WireguardTable, public_key: str, statuses: Mappin
     if right and digest(public_key) not in right.values():
         raise RefusedError(
             f"{gateways.key} is not the key that the gateways have, so they would not serve the client. Nothing was "
-            f"changed. Copy the file from {' or '.join(sorted(right))}. If the key is to change, then type: "
+            f"changed. Copy the file from {' or '.join(sorted(right))}. To change the key, then run: "
             "raftstore wireguard rotate-key"
         )
 
 
 def rotated_key(table: Table) -> str | None:
-    """Return the public key that the last rotation has made, or None if there was none."""
+    """Return the public key that the last rotation generated, or None if there was none."""
     value = table.entries.get(ROTATED_KEY)
     return None if value is None else value.decode(errors="replace")
 
 
 def key_digests(statuses: Mapping[str, Status], table: Table) -> dict[str, str]:
-    """Return the digest of each running gateway's key. Its report stands in for an API that is out of reach."""
+    """Return the digest of each running gateway's key. If its API is unreachable, use its report in the table."""
     live = {lease["node"] for status in statuses.values() for lease in status.get("nodes", []) if lease["live"]}
     reported = {node_id: unpack(GatewayReport.read(table, node_id).terms) for node_id in live - statuses.keys()}
     digests = {node_id: terms[PUBLIC_KEY] for node_id, terms in reported.items() if PUBLIC_KEY in terms}
