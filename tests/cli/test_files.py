@@ -100,8 +100,7 @@ def test_init_spreads_nodes_over_hosts(tmp_path: Path) -> None:
     hosts = [part for host in ("10.0.0.1", "vpn.example", "::1") for part in ("--host", host)]
     result = cli("init", str(tmp_path), *hosts)
     assert (
-        "copy cluster.conf, ca.pem and the node's own two files to each machine. Where you want to type"
-        in result.stdout
+        "copy cluster.conf, ca.pem and the node's own two files to each machine. Where you want to run" in result.stdout
     )
     tables = tomllib.loads((tmp_path / "cluster.conf").read_text())["node"]
     assert [t["peer"] for t in tables] == ["10.0.0.1:7400", "vpn.example:7400", "[::1]:7400"]
@@ -156,20 +155,20 @@ def test_init_overwrites_nothing(tmp_path: Path) -> None:
     (tmp_path / "vpn-2.key").write_text("precious")
     result = cli("init", str(tmp_path))
     assert (result.exit_code, os.listdir(tmp_path)) == (1, ["vpn-2.key"])
-    assert "vpn-2.key: exists already" in result.stderr
+    assert "vpn-2.key already exists" in result.stderr
 
 
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        (["--nodes", "2"], "2 nodes with a vote survive no more failures than 1"),
+        (["--nodes", "2"], "2 voting nodes survive no more failures than 1"),
         (["--nodes", "0"], "is not in the range"),
-        (["--nodes", "4", "--strategy", "shared"], "4 nodes with a vote survive no more failures than 3"),
+        (["--nodes", "4", "--strategy", "shared"], "4 voting nodes survive no more failures than 3"),
         (["--nodes", "65", "--strategy", "sticky"], "65 nodes are too many. Use at most 64."),
         (["--strategy", "other"], "'other' is not one of 'shared', 'sticky'"),
         (["--cluster", "a b"], "cluster: the value 'a b' is not allowed"),
-        (["--host", "a+b"], "is no host name"),
-        (["--host", "a", "--host", "b"], "2 nodes with a vote survive no more failures than 1"),
+        (["--host", "a+b"], "is not a host name"),
+        (["--host", "a", "--host", "b"], "2 voting nodes survive no more failures than 1"),
         (["--nodes", "3", "--host", "a", "--host", "b"], "2 hosts for 3 nodes"),
         (["--host", "10.0.0.256"], "an IPv4 address has four numbers from 0 to 255"),
         (["--witness", "10.0.0.256"], "an IPv4 address has four numbers from 0 to 255"),

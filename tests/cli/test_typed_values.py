@@ -124,7 +124,7 @@ def test_a_word_for_nothing_is_not_stored_as_a_name(gateways, tmp_path, option, 
     refused = gateways.run("wireguard", "client-settings", option, word)
     assert refused.exit_code == 2 and 'Give ""' in refused.stderr and table(gateways) == {}
     refused = cli("init", str(tmp_path / "new"), *GATEWAYS, option, word)
-    assert refused.exit_code == 2 and "would be taken for a name" in refused.stderr
+    assert refused.exit_code == 2 and "would be treated as a name" in refused.stderr
 
 
 # ---- networks and lists

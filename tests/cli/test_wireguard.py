@@ -124,10 +124,10 @@ def test_a_table_that_changes_all_the_time_ends_the_command(
         (["add", "bob", "--address", "10.0.0.1"], "address: 10.0.0.1 is outside 10.0.0.8/29"),
         (["add", "bob", "--address", "10.0.0.9"], "address: 10.0.0.9 is taken"),
         (["add", "bob", "--qr", "--public-key", OTHER_KEY], "use either --qr or --public-key"),
-        (["move", "bob", "--to", "vpn-2"], "there is no client bob. `raftstore wireguard list` shows all."),
+        (["move", "bob", "--to", "vpn-2"], "there is no client bob. `raftstore wireguard list` shows all clients."),
         (["move", "alice", "--to", "vpn-2"], "no gateway serves alice now"),
         (["move", "alice", "--to", "vpn-9"], "there is no node 'vpn-9'. Use one of: vpn-1, vpn-2, vpn-3"),
-        (["remove", "bob"], "there is no client bob. `raftstore wireguard list` shows all."),
+        (["remove", "bob"], "there is no client bob. `raftstore wireguard list` shows all clients."),
     ],
 )
 def test_a_bad_request_is_refused_in_one_line(gateways: FakeCluster, arguments: list[str], problem: str) -> None:
@@ -153,7 +153,7 @@ def test_a_missing_part_is_named(cluster: FakeCluster, gateways: FakeCluster, tm
     with_table = cluster.path.read_text()
     cluster.path.write_text(with_table.partition("[wireguard]")[0])
     result = cluster.run("wireguard", "list")
-    assert (result.exit_code, "Add a table [wireguard]" in result.stderr) == (2, True)
+    assert (result.exit_code, "has no [wireguard] table" in result.stderr) == (2, True)
     cluster.path.write_text(with_table)
     (tmp_path / "server.key").write_text("secret")
     result = cluster.run("wireguard", "add", "alice")
@@ -209,7 +209,7 @@ def test_a_client_moves_from_its_present_gateway(gateways: FakeCluster) -> None:
     assert gateways.run("wireguard", "move", "alice", "--to", "vpn-2").stdout == "vpn-2 serves alice from now on.\n"
     assert [call[0] for call in gateways.nodes["vpn-3"].calls][-1] == "migrate"
     result = gateways.run("wireguard", "move", "alice", "--to", "vpn-3")
-    assert (result.exit_code, "vpn-3 serves alice already" in result.stderr) == (0, True)
+    assert (result.exit_code, "vpn-3 already serves alice" in result.stderr) == (0, True)
 
 
 def test_a_client_is_not_moved_to_a_witness(gateways: FakeCluster) -> None:
@@ -265,7 +265,7 @@ def test_a_removed_client_is_served_no_more(gateways: FakeCluster, monkeypatch: 
     assert (clients_then, list(entries(gateways))) == (["bob"], ["bob"])
     assert node.sessions["bob"].state is SessionState.ATTACHED
     again = gateways.run("wireguard", "remove", "alice")
-    assert (again.exit_code, again.stderr) == (0, "alice was removed already.\n")
+    assert (again.exit_code, again.stderr) == (0, "alice was already removed.\n")
     gateways.run("wireguard", "add", "new")
     assert gateways.json("wireguard", "remove", "new") == {"removed": "new"}
 
@@ -314,7 +314,7 @@ def test_a_witness_needs_no_wireguard(tmp_path: Path) -> None:
         (["--wireguard", "--address", "x", "--clients", "10.0.0.0/24"], "wireguard.address: 'x' cannot be used"),
         (
             ["--host", "a", "--host", "b", "--host", "c", "--witness", "d", "--nodes", "3"],
-            "3 hosts for 2 nodes beside the witness",
+            "3 hosts for 2 nodes besides the witness",
         ),
         (["--strategy", "sticky", "--witness", "d"], 'it is "witness", but with the strategy "sticky"'),
     ],
@@ -337,7 +337,7 @@ def test_a_removal_ends_when_the_session_cannot_be_ended(gateways, monkeypatch, 
     monkeypatch.setattr(gateways.nodes["vpn-1"], "terminate", refuse)
     result = gateways.run("wireguard", "remove", "alice", "--timeout", "2")
     assert result.exit_code == 1
-    assert "alice is no client any more, but its session has not ended yet" in result.stderr
+    assert "alice is removed, but its session has not ended yet" in result.stderr
     assert reason.name in result.stderr
     assert entries(gateways) == {}
 
@@ -495,7 +495,7 @@ def test_a_configuration_that_no_qr_code_holds_is_not_lost(gateways):
 @pytest.mark.parametrize(
     ("mode", "what", "advice"),
     [
-        ("floating", ["alice"], "move --address --to NODE"),
+        ("floating", ["alice"], "move --to NODE"),
         ("balanced", ["alice"], "raftstore drain"),
         ("balanced", ["--address"], 'only in the mode "floating"'),
         ("shared", ["--address"], 'only in the mode "floating"'),

@@ -57,7 +57,7 @@ def test_values_stay_until_they_are_taken_away_or_reset(gateways, first_file):
 def test_it_says_what_the_gateways_do_not_follow(gateways):
     assert gateways.run("wireguard", "client-settings", "--network", "10.0.0.0/25").stderr == ""
     told = gateways.run("wireguard", "client-settings", "--network", "10.0.0.0/25,10.7.0.0/16", "--mtu", "1300").stderr
-    assert "does not cover 10.7.0.0/16." in told and "own MTU stays" in told
+    assert "does not cover 10.7.0.0/16." in told and "own MTU is still set" in told
 
 
 @pytest.mark.parametrize(
@@ -66,9 +66,9 @@ def test_it_says_what_the_gateways_do_not_follow(gateways):
         (("--mtu", "14200"), "Use at most 9216"),
         (("--mtu", "-1"), "too small"),
         (("--endpoint", "203.0.113.256"), "an IPv4 address has four numbers"),
-        (("--endpoint", "10.0.0.9"), "lies inside the tunnel"),
+        (("--endpoint", "10.0.0.9"), "is inside the tunnel"),
         (("--dns", "10.0.0.533"), "write it like 10.0.0.53"),
-        (("--network", "10.0.0.0/33"), "is no network"),
+        (("--network", "10.0.0.0/33"), "is not a network"),
         (("--network", ",".join(f"10.{n}.0.0/16" for n in range(99))), "the limit is 1024"),
     ],
 )
@@ -99,6 +99,6 @@ def test_what_another_program_has_stored_reaches_no_file(gateways, first_file, s
 
 def test_a_huge_mtu_in_cluster_conf_stays_valid_and_is_named(gateways):
     gateways.path.write_text(gateways.path.read_text() + "mtu = 14200\n")
-    assert "wireguard.mtu: 14200 is more than usual networks carry" in gateways.run("config", "check").stderr
+    assert "wireguard.mtu: 14200 is more than most networks carry" in gateways.run("config", "check").stderr
     assert gateways.run("wireguard", "client-settings", "--dns", "10.0.0.53").exit_code == 0
     assert "MTU = 14200" in gateways.run("wireguard", "add", "alice").stdout

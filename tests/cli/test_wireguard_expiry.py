@@ -49,7 +49,7 @@ def test_the_date_outlasts_a_new_key_and_goes_with_the_client(gateways, guest):
 
 def test_only_more_time_brings_an_expired_client_back(gateways, guest):
     let_expire(gateways)
-    assert "alice has expired at 2023-11-1" in gateways.run("wireguard", "enable", "alice").stderr
+    assert "alice expired at 2023-11-1" in gateways.run("wireguard", "enable", "alice").stderr
     change(gateways, "--label", "gone", "--new-key")
     assert (listed(gateways)["state"], listed(gateways)["expires_at"]) == ("expired", LONG_AGO)
     before = alice(gateways)
@@ -77,7 +77,7 @@ def test_a_date_that_an_earlier_release_has_left_behind_concerns_no_new_client(g
 def test_export_names_a_date_that_gets_lost_and_lets_nobody_in_whose_time_has_come(gateways, guest):
     peer = f"\nPublicKey = {alice(gateways).key}"
     exported = gateways.run("wireguard", "export")
-    assert peer in exported.stdout and "A plain server goes on serving it" in exported.stderr
+    assert peer in exported.stdout and "A plain server keeps serving it" in exported.stderr
     node = gateways.nodes["vpn-1"]
     overdue = storing(table(gateways), "alice", Expiry(alice(gateways).key, LONG_AGO))
     gateways.on_loop(node.change_table(node.shared_table.version, overdue))

@@ -194,7 +194,7 @@ def test_the_dates_of_wg_easy_are_imported(site):
         "off": ("disabled", FUTURE),
         "staff": ("waiting", None),
     }
-    assert "5 there already" in site.import_(text).stdout
+    assert "5 already present" in site.import_(text).stdout
 
     site.run("wireguard", "set", "guest", "--expires", "never")  # as after an import by an earlier release
     again = site.import_(text)
@@ -221,7 +221,7 @@ def test_an_import_leaves_out_a_client_for_whose_date_there_is_no_room(site):
 
 def test_dates_and_states_survive_export_and_import(mixed):
     before, text = mixed.states(), mixed.run("wireguard", "export").stdout
-    assert "6 there already" not in mixed.import_(text).stdout  # No gateway has disabled the overdue client yet.
+    assert "6 already present" not in mixed.import_(text).stdout  # No gateway has disabled the overdue client yet.
     mixed.write(dict.fromkeys(mixed.entries))
     assert mixed.import_(text).exit_code == 0
     assert mixed.states() == before | {"overdue": ("expired", PAST)}

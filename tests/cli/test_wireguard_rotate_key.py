@@ -119,7 +119,7 @@ def test_it_asks_first(office):
     before = office.files(), office.entries
     arguments = ["wireguard", "rotate-key", "--config", str(office.cluster.path)]
     refused = CliRunner().invoke(main, arguments, input="n\n")
-    assert refused.exit_code == 1 and "cuts ALL clients off" in refused.stderr
+    assert refused.exit_code == 1 and "disconnects ALL clients" in refused.stderr
     assert (office.files(), office.entries) == before
     assert CliRunner().invoke(main, arguments, input="y\n").exit_code == 0
     assert office.check_is_rotated() != SERVER
@@ -171,7 +171,7 @@ def test_it_can_be_typed_again_after_an_interruption_at_each_step(office):
         places.append(interruption.place)
         has_begun = ROTATED_KEY in office.entries
         assert first.exit_code != 0 and "Nothing was changed" not in first.stderr
-        assert not has_begun or "Type the same command here again" in first.stderr
+        assert not has_begun or "Run the same command here again" in first.stderr
         office.check_nothing_is_lost()
         assert office.rotate(*(() if has_begun else ("--yes",))).exit_code == 0, places
         assert office.check_is_rotated() != SERVER and len(KeyFiles(office.key_file).all_keys()) == 2
@@ -198,7 +198,10 @@ def test_a_machine_with_the_former_key_changes_nothing_while_the_gateways_still_
     entries = office.entries
     for command in (("add", "bob"), ("set", "plain", "--preshared-key"), ("rotate-key", "--yes")):
         refused = cli("wireguard", *command, *other)
-        assert refused.exit_code == 1 and "is not the key that `raftstore wireguard rotate-key` has" in refused.stderr
+        assert (
+            refused.exit_code == 1
+            and "is not the key that `raftstore wireguard rotate-key` generated" in refused.stderr
+        )
     assert office.entries == entries
     assert f"PublicKey = {office.check_is_rotated()}" in office.cluster.run("wireguard", "add", "bob").stdout
 

@@ -65,8 +65,8 @@ def test_the_same_values_again_interrupt_nothing(gateways, first_file):
         (("--network", "0.0.0.0/0"), "is a default route"),
         (("--public-key", OTHER_KEY), "bob already has this key"),
         (("--label", "x" * 201), "the limit is 200"),
-        (("--qr",), "add --new-key"),
-        ((), "Name what shall change"),
+        (("--qr",), "Add --new-key"),
+        ((), "Specify what to change"),
     ],
 )
 def test_a_refusal_changes_nothing(gateways, first_file, options, said):

@@ -139,7 +139,7 @@ BAD_WIREGUARD: list[tuple[dict[str, Any], str]] = [
     ({"endpoint": "203.0.113.1."}, "an IPv4 address has four numbers"),
     ({"endpoint": "203.0.113.l"}, "is neither an IP address nor a host name"),
     ({"endpoint": "vpn..example"}, "1 to 63 characters between its dots"),
-    ({"endpoint": "10.0.0.129"}, "endpoint: 10.0.0.129 lies inside the tunnel"),
+    ({"endpoint": "10.0.0.129"}, "endpoint: 10.0.0.129 is inside the tunnel"),
     ({"address": "0.0.0.0"}, "no host can have this address"),
     ({"health_address": "255.255.255.255"}, "no host can have this address"),
     ({"tunnel_addresses": ["0.0.0.0/0"]}, "no gateway can have this address in the tunnel"),
@@ -160,7 +160,7 @@ def test_a_key_in_place_of_its_file_is_not_repeated() -> None:
     """Messages end up in logs and in bug reports."""
     key = "A" * 43 + "="
     text = problem_of(three_nodes() | {"wireguard": GATEWAYS | {"key": key}})
-    assert "wireguard.key: this is a key, and not the name of a file" in text and key not in text
+    assert "wireguard.key: this is a key, not a file name" in text and key not in text
 
 
 def test_sticky_nodes_are_no_wireguard_gateways() -> None:
@@ -229,7 +229,7 @@ BAD = [
     ({"lease_ttl_ms": 9}, "lease_ttl_ms: this key is unknown here. It belongs in [timing]."),
     ({"timing": {"lease_tll_ms": 9}}, "timing.lease_tll_ms: this key is unknown here. Did you mean 'lease_ttl_ms'?"),
     ({"timing": {"ttl_max_ms": 9}}, "timing.ttl_max_ms: this key is unknown here. It belongs in [sessions]."),
-    ({"timing": 3}, "timing: this must be a table. Write [timing] on a line of its own."),
+    ({"timing": 3}, "timing: this must be a table. Write [timing] on its own line."),
     ({"storage": {"data_dir": ""}}, "storage.data_dir: the value '' is not allowed"),
     ({"storage": {"data_dir": "a\nb"}}, "storage.data_dir: the value 'a\\nb' is not allowed"),
     ({"tls": {"ca": 1}}, "tls.ca: the value 1 is not allowed"),
@@ -262,10 +262,10 @@ BAD_NODE = [
     ({"id": "VPN"}, "node[2].id: the value 'VPN' is not allowed. Use 1 to 32 of the characters a-z, 0-9 and '-'."),
     ({"id": "a" * 33}, "node[2].id: the value"),
     ({"id": None}, "node[2].id: this key is missing"),
-    ({"id": "vpn-1"}, "node vpn-1.id: node vpn-1 has vpn-1 already"),
+    ({"id": "vpn-1"}, "node vpn-1.id: node vpn-1 already has vpn-1"),
     ({"peer": None}, 'node vpn-2.peer: this key is missing. Write "host:port"'),
     ({"peer": 7400}, "node vpn-2.peer: the value 7400 is not allowed"),
-    ({"peer": "127.0.0.1:7401"}, "node vpn-2.peer: node vpn-1 has 127.0.0.1:7401 already. Give each node its own."),
+    ({"peer": "127.0.0.1:7401"}, "node vpn-2.peer: node vpn-1 already has 127.0.0.1:7401. Give each node its own."),
     ({"peer": "host"}, "node vpn-2.peer: 'host' cannot be used, because the host or the port is missing"),
     ({"peer": "host:0"}, "node vpn-2.peer: 'host:0' cannot be used, because the port is '0'"),
     ({"peer": "host:65536"}, "the port is '65536', but must be a number from 1 to 65535"),
@@ -275,13 +275,13 @@ BAD_NODE = [
     ({"peer": "::1:7400"}, "an IPv6 address needs brackets"),
     ({"peer": "[::g]:7400"}, "'[::g]:7400' cannot be used"),
     ({"peer": "[1.2.3.4]:7400"}, "brackets are for IPv6 addresses only"),
-    ({"peer": "a b:7400"}, "'a b' is no host name"),
+    ({"peer": "a b:7400"}, "'a b' is not a host name"),
     ({"bind": "x"}, "node vpn-2.bind: 'x' cannot be used"),
     ({"api": "http://x"}, "node vpn-2.api: 'http://x' cannot be used, because it has none of the known forms"),
     ({"api": "unix:"}, "node vpn-2.api: 'unix:' cannot be used"),
     ({"api": "unix:" + "x" * 101}, "is longer than 100 bytes"),
-    ({"api": "unix:run/vpn-1.sock"}, "node vpn-2.api: node vpn-1 has unix:/etc/raftstore/run/vpn-1.sock already"),
-    ({"data_dir": "data/vpn-1"}, "node vpn-2.data_dir: node vpn-1 has /etc/raftstore/data/vpn-1 already"),
+    ({"api": "unix:run/vpn-1.sock"}, "node vpn-2.api: node vpn-1 already has unix:/etc/raftstore/run/vpn-1.sock"),
+    ({"data_dir": "data/vpn-1"}, "node vpn-2.data_dir: node vpn-1 already has /etc/raftstore/data/vpn-1"),
     ({"weight": 1001}, "node vpn-2.weight: the value 1001 is not allowed. Use a whole number from 0 to 1000."),
     ({"weight": -1}, "node vpn-2.weight: the value -1 is not allowed"),
     ({"weight": True}, "node vpn-2.weight: the value True is not allowed"),
@@ -315,9 +315,9 @@ def founding_problem_of(data: dict[str, Any]) -> str:
 @pytest.mark.parametrize(
     ("count", "reason"),
     [
-        (2, "2 nodes with a vote survive no more failures than 1 would, and one of them fails more often. Use 1, 3, 5"),
+        (2, "2 voting nodes survive no more failures than 1 would, and have a failure more often. Use 1, 3, 5"),
         (8, "than 7 would"),
-        (9, "9 nodes with a vote are too many"),
+        (9, "9 voting nodes are too many"),
     ],
 )
 def test_other_counts_are_refused_with_the_reason(count: int, reason: str) -> None:
@@ -452,8 +452,8 @@ def test_learners_do_not_count_as_votes() -> None:
     assert len(found.nodes) == 64
     assert "node: 65 nodes are too many. Use at most 64." in problem_of(with_roles("voter", *["learner"] * 64))
     text = founding_problem_of(with_roles("voter", "witness", "learner"))
-    assert "node: 2 nodes with a vote survive no more failures than 1 would" in text
-    assert "node: 9 nodes with a vote are too many" in founding_problem_of(with_roles(*["voter"] * 9, "learner"))
+    assert "node: 2 voting nodes survive no more failures than 1 would" in text
+    assert "node: 9 voting nodes are too many" in founding_problem_of(with_roles(*["voter"] * 9, "learner"))
     assert "node: no node has a vote. Remove the role" in problem_of(with_roles("learner", "learner"))
 
 
@@ -479,9 +479,9 @@ def test_an_unknown_node_is_refused_with_the_known_ones() -> None:
 @pytest.mark.parametrize(
     ("content", "expected"),
     [
-        (None, "there is no such file. To make one, use: raftstore init DIR"),
-        (b"cluster = \n", "line 1: this is not valid TOML: Invalid value (column 11). Write text in quotes"),
-        (b'a = 1\nb = "\xff"\n', "line 2: a text in quotes is not UTF-8"),
+        (None, "there is no such file. To create one, run: raftstore init DIR"),
+        (b"cluster = \n", "line 1: this is not valid TOML: Invalid value (column 11). Put strings in quotes"),
+        (b'a = 1\nb = "\xff"\n', "line 2: a string is not UTF-8"),
         (b"#" * (1 << 20) + b"\n", "the file has more than 1,048,576 bytes"),
         (b"a = " + b"[" * 100_000, "line 1: more than 16 brackets are open"),
         (b"", "cluster: this key is missing"),

@@ -133,27 +133,27 @@ def test_valid_toml_keeps_its_meaning(quote):
 @pytest.mark.parametrize(
     ("added", "problem"),
     [
-        ('takeover = "auto"', "node vpn-2.takeover: .* at the top of the file, above the first table in line 2"),
-        ('cluster = "other"', "at the top of the file, where line 1 has it already"),
-        ("lease_ttl_ms = 900", r"belongs in \[timing\], which begins in line 2"),
-        ('dns = ["10.0.0.53"]', r"belongs in \[wireguard\], which begins in line 4"),
-        ("sessions.ttl_max_ms = 9", r"Write \[sessions\] on a line of its own"),
+        ('takeover = "auto"', "node vpn-2.takeover: .* at the top of the file, above the first table on line 2"),
+        ('cluster = "other"', "at the top of the file, where line 1 already sets it"),
+        ("lease_ttl_ms = 900", r"belongs in \[timing\], which starts on line 2"),
+        ('dns = ["10.0.0.53"]', r"belongs in \[wireguard\], which starts on line 4"),
+        ("sessions.ttl_max_ms = 9", r"Write \[sessions\] on its own line"),
         ("Weight = 2", "Did you mean 'weight'"),
         ('"a\\nb" = 1', "this key is unknown"),
         ("weight = -1", "node vpn-2.weight: the value -1"),
         ('weight = "2"', "Write it without quotes"),
         ("[[node]]", r"node\[3\].id: this key is missing"),
-        ("[timing]", "The table stands twice"),
-        ('id = "vpn-3"', "The key stands twice"),
-        ("role = witness", "Write text in quotes"),
+        ("[timing]", "duplicate table"),
+        ('id = "vpn-3"', "duplicate key"),
+        ("role = witness", "Put strings in quotes"),
         ("weight = 1,000", "numbers without a unit or commas"),
-        ("; remark", 'A comment begins with "#"'),
+        ("; remark", 'A comment starts with "#"'),
         ("weight \uff1d 1", r"U\+FF1D \(fullwidth equals sign\)"),
         ('role = "witness\xa0"', r"invisible character U\+00A0 \(no-break space\)"),
         ('data_dir = "/srv/\u200bdata"', r"invisible character U\+200B"),
-        ('data_dir = "~no-such-user/data"', "knows no home directory for '~no-such-user'"),
+        ('data_dir = "~no-such-user/data"', "has no home directory for '~no-such-user'"),
         ('role = "witness', "a quote is not closed"),
-        ('role = ""\u200b"a"', "two texts in quotes follow each other"),
+        ('role = ""\u200b"a"', "two strings follow each other"),
         ("[audit\n\n", "a bracket is not closed"),
         ("# one\rweight = 2", "invalid character"),
     ],
@@ -163,7 +163,7 @@ def test_a_mistake_is_named_with_its_line(file, added, problem):
 
 
 def test_a_path_in_an_unknown_encoding_is_not_guessed(file):
-    assert "line 17: a text in quotes is not UTF-8" in problem_of(file, CLEAN.encode() + b'data_dir = "caf\xe9"')
+    assert "line 17: a string is not UTF-8" in problem_of(file, CLEAN.encode() + b'data_dir = "caf\xe9"')
     both = CLEAN.encode("cp1252") + 'data_dir = "/\u201ccaf\xe9\u201d"'.encode()
     assert load(file, both).nodes[1].data_dir == Path("/\u201ccaf\xe9\u201d")
 
@@ -175,8 +175,8 @@ def test_a_path_in_an_unknown_encoding_is_not_guessed(file):
         ('"a".' * 20_000 + "a = 1", "a key has more than 16 parts"),
         ("a = " + "9" * 5_000, "a key or a number has more than 200 characters"),
         ("a = " + "{a = " * 5_000, "more than 16 brackets are open"),
-        ("a = [" + "1," * 30_000 + "]", "the file has more than 50,000 words and signs"),
-        (f'a = "{"x" * 5_000}"', "a text has more than 4,096 characters"),
+        ("a = [" + "1," * 30_000 + "]", "the file has more than 50,000 tokens"),
+        (f'a = "{"x" * 5_000}"', "a string has more than 4,096 characters"),
     ],
     ids=len,
 )

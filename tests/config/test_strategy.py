@@ -34,7 +34,7 @@ def test_two_nodes_whose_ids_have_the_same_tag_are_refused(strategy: str) -> Non
     data = three_nodes() | {"strategy": strategy}
     data["node"][0]["id"], data["node"][2]["id"] = SAME_TAG
     text = problem_of(data)
-    assert text.startswith(f"cluster.conf: node {SAME_TAG[1]}.id: node {SAME_TAG[0]} has the tag ")
+    assert text.startswith(f"cluster.conf: node {SAME_TAG[1]}.id: node {SAME_TAG[0]} already has the tag ")
 
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])
@@ -44,8 +44,8 @@ def test_a_cluster_without_any_weight_is_refused(strategy: str) -> None:
     for node in data["node"]:
         node["weight"] = 0
     assert problem_of(data) == (
-        "cluster.conf: node.weight: it is 0 for every node, so no session could begin anywhere. "
-        "Give one node another weight."
+        "cluster.conf: node.weight: it is 0 for every node, so no session could start anywhere. "
+        "Give at least one node a positive weight."
     )
     data["node"][2]["weight"] = 1
     assert ClusterConfig.from_dict(data).weights == {"vpn-1": 0, "vpn-2": 0, "vpn-3": 1}

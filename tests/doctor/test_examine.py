@@ -85,7 +85,7 @@ def test_running_nodes_are_not_disturbed(directory: Path, caplog: pytest.LogCapt
     caplog.set_level(logging.INFO)
     report = asyncio.run(work())
     assert saying(report, "peer of vpn-2").verdict is Verdict.OK
-    assert ("who answers was not checked" in saying(report, "peer of vpn-2").detail) != has_key
+    assert ("its identity was not checked" in saying(report, "peer of vpn-2").detail) != has_key
     about_doctor = [record for record in caplog.records if "connection from" in record.message]
     assert {record.levelno for record in about_doctor} <= (set() if has_key else {logging.INFO})
 
@@ -181,7 +181,7 @@ def test_wrong_certificate_files_are_named(directory: Path) -> None:
     report = examine(config)
     assert saying(report, "vpn-1.pem is revoked").verdict is Verdict.PROBLEM
     assert saying(report, "vpn-2.key: this file must hold the private key").verdict is Verdict.PROBLEM
-    assert saying(report, "other users may read").verdict is Verdict.WARNING
+    assert saying(report, "other users can read").verdict is Verdict.WARNING
 
 
 def test_a_full_disk_and_the_data_of_another_node_are_problems(directory: Path, monkeypatch) -> None:
@@ -217,7 +217,7 @@ def test_what_hangs_is_left_unchecked(directory: Path, monkeypatch) -> None:
     finally:
         over.set()
     [check] = [check for check in report.checks if check.name == "disk"]
-    assert check.verdict is Verdict.UNCHECKED and "did not end within 2 s" in check.detail
+    assert check.verdict is Verdict.UNCHECKED and "did not finish within 2 s" in check.detail
     assert "no answer in time" in saying(report, "peer of vpn-2").detail
 
 

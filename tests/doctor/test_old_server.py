@@ -160,7 +160,7 @@ def test_a_rule_that_the_next_boot_takes_away_is_a_problem_until_the_advice_is_f
 def test_a_command_that_cannot_be_followed_is_named(machine, command):
     machine.write("true", command)
     [check] = machine.forecast()
-    assert check.verdict is Verdict.UNCHECKED and f"line 6: it is not known what `{command}` does" in check.detail
+    assert check.verdict is Verdict.UNCHECKED and f"line 6: cannot determine what `{command}` does" in check.detail
 
 
 def test_a_port_without_the_servers_device_may_be_that_of_its_container(machine):

@@ -17,11 +17,11 @@ from raftstore.testing.waiting import wait_until
 
 # A running gateway leaves these jobs out. Each has a test that shows how the status tells of its fault instead.
 SHOWN_BY = {
-    "the gateway's look at its gate": "tests/gateway/test_gate_bypass.py",
+    "the gateway's gate check": "tests/gateway/test_gate_bypass.py",
     "the gateway's own listener": "tests/wireguard/modes/test_balanced.py",
-    "the gateway's look at its links": "tests/wireguard/kernel/test_rivals.py",
+    "the gateway's link check": "tests/wireguard/kernel/test_rivals.py",
     "the gateway that answers for the virtual IP": "tests/wireguard/kernel/test_rivals.py",
-    "the gateway's look at the firewall": "tests/wireguard/kernel/test_firewalls.py",
+    "the gateway's firewall check": "tests/wireguard/kernel/test_firewalls.py",
     "the stalls of the node's loop": "tests/manage/test_remarks.py",
     OWN_PORT: "tests/wireguard/test_health_port.py",
     OTHER_PORT: "tests/doctor/test_watch.py",

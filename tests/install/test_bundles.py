@@ -94,14 +94,14 @@ def swap_two_lines(text):
     ("damage", "cause"),
     [
         (lambda text: "", "it is empty"),
-        (lambda text: text[: len(text) // 2], "is cut off"),
+        (lambda text: text[: len(text) // 2], "is truncated"),
         (lambda text: text[len(text) // 2 :], "its beginning is missing"),
         (lambda text: text[:500] + "\xe4" + text[500:], "characters were lost or changed"),
         (swap_two_lines, "its checksum is wrong"),
         (lambda text: text + text, "several bundles"),
         (lambda text: text.replace("FORMAT 1", "FORMAT 2"), "has format 2, and this release reads 1"),
         (lambda text: "\x1f\x8b\0\0", "NUL byte"),
-        (lambda text: armoured(b"no tar" * 100), "not in the format of tar"),
+        (lambda text: armoured(b"no tar" * 100), "not in tar format"),
         (lambda text: armoured(bytes(ARCHIVE_BYTES_MAX + 1)), "has more than"),
     ],
 )
@@ -113,13 +113,13 @@ def test_damage_is_named(desk, damage, cause):
 @pytest.mark.parametrize(
     ("name", "kind", "cause"),
     [
-        ("../../etc/passwd", tarfile.REGTYPE, "belongs in no bundle"),
-        ("/etc/raftstore/ca.pem", tarfile.REGTYPE, "belongs in no bundle"),
-        ("ca.key", tarfile.REGTYPE, "belongs in no bundle"),
+        ("../../etc/passwd", tarfile.REGTYPE, "does not belong in a bundle"),
+        ("/etc/raftstore/ca.pem", tarfile.REGTYPE, "does not belong in a bundle"),
+        ("ca.key", tarfile.REGTYPE, "does not belong in a bundle"),
         ("ca.pem", tarfile.REGTYPE, "ca.pem twice"),
-        ("revoked", tarfile.SYMTYPE, "no plain file"),
-        ("revoked", tarfile.LNKTYPE, "no plain file"),
-        ("revoked", tarfile.XHDTYPE, "no plain file"),
+        ("revoked", tarfile.SYMTYPE, "not a regular file"),
+        ("revoked", tarfile.LNKTYPE, "not a regular file"),
+        ("revoked", tarfile.XHDTYPE, "not a regular file"),
     ],
 )
 def test_a_foreign_member_is_refused(desk, name, kind, cause):

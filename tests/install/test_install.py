@@ -98,14 +98,14 @@ def test_a_dry_run_shows_the_same_steps_and_needs_no_root(desk, host):
     *planned, enable, start = host.install(desk.bundle(), start=True, dry_run=True).steps
     assert (enable, start) == ("enable raftstore@vpn-2", "start raftstore@vpn-2")
     assert host.everything() == before
-    refused(host, desk.bundle(), "needs root rights")
+    refused(host, desk.bundle(), "needs root privileges")
     host.change(owner=os.geteuid())
     assert host.install(desk.bundle()).steps == tuple(planned)
 
 
 def test_a_machine_without_systemd_is_told_so(desk, host):
     (host.root / "run/systemd/system").rmdir()
-    refused(host, desk.bundle(), "systemd does not run")
+    refused(host, desk.bundle(), "systemd is not running")
 
 
 def test_a_problem_stops_it_before_any_change_but_absent_nodes_do_not(desk, host):
@@ -127,7 +127,7 @@ def test_a_renewed_certificate_is_not_undone(desk, host):
     installed = host.install(desk.renew())
     assert (host.etc / "vpn-2.key").read_bytes() == (desk.directory / "vpn-2.key").read_bytes()
     assert installed.notes == ()
-    refused(host, old, "older than what is installed: it was made on")
+    refused(host, old, "older than what is installed: it was built on")
     host.install(old, allow_older=True)
     assert (host.etc / "vpn-2.key").read_bytes() == old.files["node.key"]
 
@@ -139,10 +139,10 @@ def test_old_certificates_in_a_new_bundle_are_noticed(desk, host):
     old = issue_node(read_ca(ClusterConfig.load(desk.path)), "vpn", "vpn-2", now=yesterday)
     refused(host, with_files(bundle, {"node.pem": old.cert_pem, "node.key": old.key_pem}), "vpn-2.pem is newer")
     with_former = bundle.files["ca.pem"] + create_ca("vpn", now=yesterday).cert_pem
-    refused(host, with_files(bundle, {"ca.pem": with_former}), "a former authority back")
+    refused(host, with_files(bundle, {"ca.pem": with_former}), "an old CA back")
     with_next = bundle.files["ca.pem"] + create_ca("vpn", now=yesterday + timedelta(days=2)).cert_pem
     host.install(with_files(bundle, {"ca.pem": with_next}))
-    refused(host, bundle, "lacks the newest authority")
+    refused(host, bundle, "lacks the newest CA")
 
 
 def test_each_step_of_a_rotation_can_be_installed_but_not_undone(desk, host, monkeypatch):
@@ -156,7 +156,7 @@ def test_each_step_of_a_rotation_can_be_installed_but_not_undone(desk, host, mon
         for name in ("ca.pem", "vpn-2.key"):
             assert (host.etc / name).read_bytes() == (desk.directory / name).read_bytes()
     for former in bundles[:-1]:
-        refused(host, former, "older than what is installed|no authority in common")
+        refused(host, former, "older than what is installed|no CA in common")
 
 
 def test_the_operators_edits_stay(desk, host):
@@ -184,7 +184,7 @@ def test_another_cluster_or_node_is_refused(tmp_path, desk, host, has_record):
         (host.etc / "installed.json").unlink()
     refused(host, desk.bundle("vpn-1"), "vpn-2.*, and the bundle is for vpn-1 of vpn")
     refused(host, Desk(tmp_path / "other", "other").bundle(), "cluster vpn, and the bundle is for vpn-2 of other")
-    refused(host, Desk(tmp_path / "namesake").bundle(), "no authority in common")
+    refused(host, Desk(tmp_path / "namesake").bundle(), "no CA in common")
 
 
 @pytest.mark.parametrize(("name", "cluster", "node_id"), [("vpn-2", "old", "vpn-2"), ("gone", "vpn", "gone")])
@@ -227,13 +227,13 @@ def test_a_node_does_not_leave_its_data_behind(desk, host):
 @pytest.mark.parametrize(
     ("path", "why"),
     [
-        ("etc/systemd/system/raftstore@.service", "is not as `raftstore install` writes it"),
-        ("etc/systemd/system/raftstore@vpn-2.service", "is not as `raftstore install` writes it"),
+        ("etc/systemd/system/raftstore@.service", "differs from what `raftstore install` writes"),
+        ("etc/systemd/system/raftstore@vpn-2.service", "differs from what `raftstore install` writes"),
         ("etc/systemd/system/multi-user.target.wants/raftstore@vpn-1.service", "has the service raftstore@vpn-1"),
         ("etc/raftstore/vpn-2.key", "nothing shows"),
-        ("etc/raftstore/server.key", "is another key"),
+        ("etc/raftstore/server.key", "differs from the bundle's key"),
         ("etc/raftstore/installed.json", "is damaged"),
-        ("etc/raftstore/revoked/file", "is no file"),
+        ("etc/raftstore/revoked/file", "is not a regular file"),
     ],
 )
 def test_files_of_others_are_not_overwritten(tmp_path, host, path, why):
@@ -271,13 +271,13 @@ def test_a_node_that_was_set_up_by_hand_is_taken_over(desk, host):
     [
         ('data_dir = "{root}/usr/lib"', "data_dir at .* add --allow-path {root}/usr/lib"),
         ('data_dir = "../cron.d"', 'without ".."'),
-        ('key = "{root}/etc/shadow"', "node.key at .* outside of"),
+        ('key = "{root}/etc/shadow"', "node.key at .* outside /"),
         ('cert = "cluster.conf"', "Give each its own path"),
         ('cert = "data"', "Give each its own path"),
         ('[tls]\nca = "../ssl/ca.pem"', 'without ".."'),
-        ('[audit]\narchive = "{root}/boot"', "audit.archive at .* outside of"),
-        ('[audit]\ndir = "{root}/boot"', "audit.dir at .* outside of"),
-        ('[[node]]\nid = "x"\npeer = "127.0.0.1:1"\n[audit]\ndir = "~"', "audit.dir at .* outside of"),
+        ('[audit]\narchive = "{root}/boot"', "audit.archive at .* outside /"),
+        ('[audit]\ndir = "{root}/boot"', "audit.dir at .* outside /"),
+        ('[[node]]\nid = "x"\npeer = "127.0.0.1:1"\n[audit]\ndir = "~"', "audit.dir at .* outside /"),
     ],
 )
 def test_foreign_paths_in_cluster_conf_change_nothing(desk, host, line, why):
@@ -292,7 +292,7 @@ def test_a_bundle_with_wrong_keys_changes_nothing(desk, host):
     for files, why in [
         ({"node.key": other["node.key"]}, "the bundle's node.key"),
         ({name: other[name] for name in ("node.key", "node.pem")}, "names raftstore://vpn/vpn-1"),
-        ({"ca.pem": with_ca_key}, "holds more than it should"),
+        ({"ca.pem": with_ca_key}, "contains unexpected data"),
         ({"server.key": f"{new_key()}\n".encode()}, "must not have"),
     ]:
         refused(host, with_files(bundle, files), why, BundleError)
@@ -386,8 +386,8 @@ def test_a_node_that_runs_outside_of_its_service_is_left_alone(desk, host):
     leave_data(host.etc / "data/vpn-2", "vpn", "vpn-2")
     with (host.etc / "data/vpn-2/lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        refused(host, desk.bundle(), "runs outside of its service", start=True)
-        with pytest.raises(InstallError, match="runs outside of its service"):
+        refused(host, desk.bundle(), "is running outside its service", start=True)
+        with pytest.raises(InstallError, match="is running outside its service"):
             host.uninstall()
 
 
@@ -397,8 +397,8 @@ def test_the_commands_take_standard_input_and_say_what_they_do(desk, host, monke
     typed = partial(CliRunner().invoke, main, input=pack(desk.bundle()), catch_exceptions=False)
     assert f"would write {host.etc}/vpn-2.key" in typed("install - --dry-run").stdout
     assert "vpn-2 of the cluster vpn is installed.\n" in typed("install - --no-start --drain").stdout
-    assert "is installed already" in typed("install - --no-start").stdout and "--drain" in host.unit()
+    assert "is already installed" in typed("install - --no-start").stdout and "--drain" in host.unit()
     assert typed("install - --no-start --no-options").exit_code == 0 and " json\n" in host.unit()
     assert "vpn-2 is uninstalled.\n" in typed("uninstall").stdout
     result = typed(f"install {desk.path}")
-    assert result.exit_code == 1 and "this is no bundle" in result.stderr
+    assert result.exit_code == 1 and "this is a cluster.conf, not a raftstore bundle" in result.stderr

@@ -74,7 +74,7 @@ def adding(name, version):
 def exported(desk):
     result = cli(*EXPORT, "-c", str(desk.path))
     assert result.exit_code == 0, result.output
-    assert "the copy of vpn-2, which ends on 2023-11-14 at 22:13:20 UTC. It may be old" in result.stderr
+    assert "the copy of vpn-2, last updated on 2023-11-14 at 22:13:20 UTC. It may be old" in result.stderr
     assert result.stdout.count("[Interface]") == 1 and "may be old" not in result.stdout
     return [name for name, key in KEYS.items() if key in result.stdout]
 

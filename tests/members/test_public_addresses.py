@@ -63,7 +63,7 @@ def test_each_spelling_gives_the_usual_form(written, read):
         ("a:1 b:2", "needs brackets"),
         (f"{'x' * 60}.{'y' * 60}.com:443", f"at most {PUBLIC_ADDRESS_CHARS_MAX} characters"),
         ("", "not empty"),
-        (443, "Use a text in quotes"),
+        (443, "Use a string in quotes"),
     ],
 )
 def test_a_wrong_address_is_refused_with_its_key(written, told):
@@ -73,7 +73,7 @@ def test_a_wrong_address_is_refused_with_its_key(written, told):
 
 
 def test_two_nodes_cannot_have_the_same():
-    with pytest.raises(ConfigError, match=r"node b\.public_address: node a has x:1 already"):
+    with pytest.raises(ConfigError, match=r"node b\.public_address: node a already has x:1"):
         config_with({"a": "x:1", "b": "X:1"})
 
 

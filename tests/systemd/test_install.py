@@ -143,7 +143,7 @@ def test_uninstall_leaves_only_the_data_and_the_node_serves_after_another_instal
 def test_install_typed_again_changes_nothing(site):
     machine = site.serving()
     pid, files = machine.of_unit("MainPID"), machine.type(INSTALLED_FILES)
-    assert "is installed already" in site.install(machine)
+    assert "is already installed" in site.install(machine)
     assert (machine.of_unit("MainPID"), machine.type(INSTALLED_FILES)) == (pid, files)
 
 
@@ -169,7 +169,7 @@ def test_new_settings_wait_for_the_operators_restart(site):
     assert machine.of_unit("MainPID") == pid
     machine.type(restart)
     printed = site.install(machine)
-    assert "is installed already" in printed and restart not in printed
+    assert "is already installed" in printed and restart not in printed
 
 
 @pytest.mark.parametrize("status", [1, 75], ids=["for good", "until its restart"])
@@ -182,9 +182,9 @@ def test_a_service_that_ends_at_once_is_noticed(site, status):
     try:
         machine.type(f"systemctl daemon-reload; systemctl stop {machine.unit}")
         done = machine.attempt("raftstore install -", given=site.bundle(machine))
-        assert done.returncode == 1 and f"{machine.unit} has ended" in done.stdout
+        assert done.returncode == 1 and f"{machine.unit} exited" in done.stdout
         if status == 1:  # Otherwise the journal may already be at the next start.
-            assert "has ended: this is fault 1." in done.stdout
+            assert "exited: this is fault 1." in done.stdout
     finally:
         machine.type(f"rm -r {drop_in}; systemctl daemon-reload; systemctl stop {machine.unit}")
         assert f"start {machine.unit}" in site.install(machine)

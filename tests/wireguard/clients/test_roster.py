@@ -47,7 +47,7 @@ def roster():
         ({"networks": ("2000::/3",)}, "would override the default route"),
         ({"networks": ("10.0.0.0/16",)}, "contains 10.0.0.1, the address of node vpn-1"),
         ({"networks": ("198.51.100.0/24",)}, "the address of all gateways"),
-        ({"networks": ("fd00::%eth0/64",)}, "is no network"),
+        ({"networks": ("fd00::%eth0/64",)}, "is not a network"),
         ({"networks": tuple(f"172.16.{number}.0/24" for number in range(60))}, "the limit is 1024"),
         ({"label": "x" * 201}, "the limit is 200"),
         ({"label": "caf\udce9"}, "not valid UTF-8"),

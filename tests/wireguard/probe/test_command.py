@@ -53,7 +53,7 @@ def test_a_handshake_alone_says_what_it_has_not_tried(server):
     client = server.add_client()
     done = run(server.host, client.file(f"localhost:{PORT}"))
     assert done.exit_code == 0
-    assert "Forwarding was not tried" in done.stdout
+    assert "Forwarding was not tested" in done.stdout
     wait_until(lambda: server.last_handshake(client) > 0)
 
 
@@ -75,7 +75,7 @@ def test_another_preshared_key_is_named(server):
     client = replace(server.add_client(new_preshared_key()), preshared_key=None)
     status, report = probe(server, client.file(), *SOON)
     assert status == 1
-    assert "another preshared key" in report["steps"][0]["problem"]
+    assert "a different preshared key" in report["steps"][0]["problem"]
 
 
 @pytest.mark.parametrize(
@@ -109,13 +109,13 @@ def test_lost_packets_raise_no_alarm(server):
 def test_a_session_that_ends_after_the_handshake_is_replaced(server, monkeypatch):
     """That is what happens when a gateway of the mode `balanced` fetches the client."""
     client = server.add_client()
-    ping = probing._Probe.ping
+    ping = probing._ClientProbe.ping
 
     def ping_without_session(self, pings):
         server.set_peer(client)
         return ping(self, pings)
 
-    monkeypatch.setattr(probing._Probe, "ping", ping_without_session)
+    monkeypatch.setattr(probing._ClientProbe, "ping", ping_without_session)
     status, report = probe(server, client.file(), "--ping", INSIDE[0], *SOON)
     assert status == 0
     assert report["steps"][1]["tries"] > 1

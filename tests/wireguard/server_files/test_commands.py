@@ -123,7 +123,7 @@ def test_an_import_stores_the_clients_and_no_secret(gateways):
     right = result_of(sample)
     gateways.key_file.write_text(right["interface"]["private_key"])
     result = gateways.run("wireguard", "import", str(sample))
-    assert (result.exit_code, result.stdout) == (0, "2 peers: 2 added, 0 there already, 0 left out.\n")
+    assert (result.exit_code, result.stdout) == (0, "2 peers: 2 added, 0 already present, 0 left out.\n")
     maple = gateways.clients()["maple"]
     assert maple.addresses == ("192.0.2.2",)
     preshared_key = PresharedKeySeal(right["interface"]["private_key"]).open(maple.sealed_key, maple.key)
@@ -144,7 +144,7 @@ def test_no_line_of_the_file_is_run(gateways, tmp_path):
     ("text", "status", "problem"),
     [
         (INTERFACE + peer(2) + peer(3, "Colour = red"), 2, "wg0.conf: line 9: "),
-        (INTERFACE.replace(PRIVATE, SECRET) + peer(2), 1, "has another private key"),
+        (INTERFACE.replace(PRIVATE, SECRET) + peer(2), 1, "has a different private key"),
         (many(50) + peer(99, f"PresharedKey = {SECRET}"), 1, "level 2"),
     ],
     ids=["error", "key", "level"],
@@ -212,7 +212,7 @@ def test_a_part_that_cannot_be_taken_costs_only_that_part(gateways, line, reason
 
 def test_an_address_that_is_guessed_from_a_network_is_named(gateways):
     result = gateways.import_(INTERFACE + peer(2, "# oak").replace("/32", "/24"))
-    assert result.exit_code == 0 and "line 5: 192.0.2.2 is taken for the own address of oak" in result.stderr
+    assert result.exit_code == 0 and "line 5: 192.0.2.2 is used as the tunnel address of oak" in result.stderr
 
 
 def test_a_client_with_a_damaged_preshared_key_stops_no_other(gateways):
@@ -236,9 +236,9 @@ def test_an_interrupted_import_can_be_typed_again(gateways, monkeypatch):
         patch.setattr("raftstore.manage.wireguard.server_files.CHANGE_ATTEMPTS_MAX", 2)
         result = gateways.import_(many(60))
     begun = dict(gateways.node.shared_table.entries)
-    assert result.exit_code == 3 and f"{len(begun)} of 60 clients are added. To add the rest" in result.stderr
-    assert "Nothing was changed" not in result.stderr and "The clients that were added stay." in result.stderr
-    assert f"{60 - len(begun)} added, {len(begun)} there already" in gateways.import_(many(60)).stdout
+    assert result.exit_code == 3 and f"{len(begun)} of 60 clients were added. To add the rest" in result.stderr
+    assert "Nothing was changed" not in result.stderr and "The clients added so far are kept." in result.stderr
+    assert f"{60 - len(begun)} added, {len(begun)} already present" in gateways.import_(many(60)).stdout
     assert begun.items() < gateways.node.shared_table.entries.items() and len(gateways.clients()) == 60
 
 
@@ -254,7 +254,11 @@ def test_an_import_outlasts_an_election(gateways, monkeypatch, plans):
 
     monkeypatch.setattr(gateways.node, "change_table", refuse_for_a_while)
     result = gateways.import_(many(60))
-    assert (result.exit_code, result.stdout, refusals) == (0, "60 peers: 60 added, 0 there already, 0 left out.\n", [])
+    assert (result.exit_code, result.stdout, refusals) == (
+        0,
+        "60 peers: 60 added, 0 already present, 0 left out.\n",
+        [],
+    )
     assert (len(gateways.clients()), len(plans)) == (60, 1)
 
 
@@ -271,7 +275,7 @@ def test_reports_of_gateways_cost_an_import_no_new_plan(gateways, monkeypatch, p
 
     monkeypatch.setattr(gateways.node, "change_table", overtaken)
     result = gateways.import_(many(60))
-    assert (result.exit_code, result.stdout) == (0, "60 peers: 60 added, 0 there already, 0 left out.\n")
+    assert (result.exit_code, result.stdout) == (0, "60 peers: 60 added, 0 already present, 0 left out.\n")
     assert (len(gateways.clients()), len(plans)) == (60, 1)
 
 
@@ -287,14 +291,14 @@ def test_room_that_is_taken_meanwhile_leaves_peers_out(gateways, monkeypatch):
     monkeypatch.setattr(gateways.node, "change_table", overtaken)
     monkeypatch.setattr("raftstore.store.ownership.table_room.TABLE_ENTRIES_MAX", 30 + ops.TABLE_RESERVE)
     result = gateways.import_(many(30))
-    assert (result.exit_code, result.stdout) == (6, "30 peers: 29 added, 0 there already, 1 left out.\n")
+    assert (result.exit_code, result.stdout) == (6, "30 peers: 29 added, 0 already present, 1 left out.\n")
     assert "the shared table is full" in result.stderr
 
 
 def test_a_long_import_shows_progress_and_plans_once(gateways, plans):
     result = gateways.import_(many(600))
     assert (result.exit_code, len(gateways.clients()), len(plans)) == (0, 600, 1)
-    assert result.stderr.count(" of 600 clients are added.") >= 2
+    assert result.stderr.count(" of 600 clients were added.") >= 2
     assert gateways.node.shared_table.version < 10
 
 
@@ -309,7 +313,7 @@ def test_an_address_that_is_given_away_meanwhile_is_not_given_twice(gateways, mo
 
     monkeypatch.setattr(gateways.node, "change_table", overtaken)
     result = gateways.import_(many(30))
-    assert (result.exit_code, result.stdout) == (6, "30 peers: 29 added, 0 there already, 1 left out.\n")
+    assert (result.exit_code, result.stdout) == (6, "30 peers: 29 added, 0 already present, 1 left out.\n")
     assert "10.8.0.30 is taken by bob" in result.stderr
 
 
@@ -510,7 +514,7 @@ def test_init_sees_nat_and_the_endpoint_and_tells_the_next_steps(tmp_path):
     made = config.wireguard
     assert (made.masquerade, made.outer, made.inner, made.endpoint) == (True, "ens3", "ens3", "vpn.example.org:51820")
     assert made.clients == ("192.0.2.0/24",)
-    assert "its NAT rule names ens3, so that is taken for the outer card" in result.stderr
+    assert "its NAT rule names ens3, so that is used as the outer interface" in result.stderr
     assert "disable --now wg-quick@vpn\n" in result.stdout
     assert result.stdout.endswith(f"raftstore wireguard import {tmp_path}/vpn.conf --config {config.source}\n")
 
@@ -522,7 +526,7 @@ def test_init_gives_away_as_little_of_a_lan_as_it_can(tmp_path, witness, ranges)
     machines = ("--host", "gw1", "--host", "gw2", "--witness", witness, "--address", "192.0.2.10")
     config, result = init(tmp_path, "--from", str(FOLDER / "inside-the-lan.conf"), *machines)
     assert (config.wireguard.clients, config.wireguard.tunnel_addresses) == (ranges, ())
-    assert "guessed around the clients" in result.stderr
+    assert "guessed from the clients' addresses" in result.stderr
 
 
 @pytest.mark.parametrize("source", [(), ("--from", str(FOLDER / "saveconfig.conf"))], ids=["new", "from"])
@@ -545,7 +549,7 @@ def test_each_option_of_init_reaches_the_file(tmp_path, source):
         ("sites-key-elsewhere.conf", (), ["--address IP", "--key FILE", "/etc/wireguard/%i.key"]),
         ("sites-key-elsewhere.conf", (*MACHINES, "--key", SECRET), ["this is a key, not a file name"]),
         ("begin-peer.conf", (), ["--address IP", "vpn.example.org"]),
-        ("begin-peer.conf", (*MACHINES, "--key", "key"), ["another private key than --key"]),
+        ("begin-peer.conf", (*MACHINES, "--key", "key"), ["a different private key than --key"]),
     ],
 )
 def test_init_says_what_it_still_needs(tmp_path, monkeypatch, sample, options, problems):

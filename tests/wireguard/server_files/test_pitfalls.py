@@ -48,14 +48,14 @@ def test_a_peer_in_a_drop_in_moves_in():
 @pytest.mark.parametrize(
     ("name", "said"),
     [
-        ("drop-ins.netdev", "the file names no network card, so it is eth0"),
-        ("drop-ins.netdev", "eth0 is taken for the card to the inside"),
-        ("drop-ins.netdev", "new ones dial the virtual IP"),
+        ("drop-ins.netdev", "the file names no interface, so it is eth0"),
+        ("drop-ins.netdev", "eth0 is used as the inner interface"),
+        ("drop-ins.netdev", "new clients connect to the virtual IP"),
         ("../samples/wg-easy.wg0json", "192.0.2.0/24 is assumed"),
         ("../samples/wg-easy.wg0json", "its default NAT is assumed"),
         ("guest-is-kept-out.conf", REJECT),
         ("nat-to-a-fixed-address.conf", "translates clients to 198.51.100.77"),
-        ("nat-to-an-upstream-vpn.conf", "If clients come in by another card, give that as --outer"),
+        ("nat-to-an-upstream-vpn.conf", "If clients arrive on another interface, give that as --outer"),
     ],
 )
 def test_init_says_it(tmp_path, name, said):
@@ -78,7 +78,7 @@ def test_no_command_is_shortened():
 
 
 def test_an_address_without_a_length_leaves_room_for_new_clients(tmp_path):
-    assert "guessed around the clients: 10.8.0.0/24" in init(tmp_path, "address-without-length.conf")
+    assert "guessed from the clients' addresses: 10.8.0.0/24" in init(tmp_path, "address-without-length.conf")
     assert Roster({}, ClusterConfig.load(tmp_path / "gw" / "cluster.conf")).free_addresses() == ("10.8.0.2",)
 
 
