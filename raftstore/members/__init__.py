@@ -230,7 +230,7 @@ def why_level_too_low(applied: ClusterMap | None, level: int, feature: str) -> U
         return None
     detail = (
         f"{feature} needs protocol level {level}, but the cluster uses level {now}; when all nodes run a release that "
-        f"speaks level {level}, type `raftstore config set level {level}`"
+        f"speaks level {level}, run `raftstore config set level {level}`"
     )
     return Unavailable(Reason.CHANGE_REFUSED, detail)
 
@@ -470,27 +470,29 @@ def why_not_change(now: ClusterMap, wanted: ClusterMap, leader: LeaderView) -> s
     if not leader.is_ready or not leader.is_settled:
         # Without a committed entry of its own term, a leader could introduce a change that conflicts with an earlier
         # leader's. And with two changes in flight, two sets of seats could differ by two.
-        return "the change before this one is not committed yet; try again in a moment"
+        return "the previous change is not committed yet; try again in a moment"
     if not _is_readable(wanted):
-        return "this is no valid cluster map, so no node could read it; check the roles, the addresses and the numbers"
+        return (
+            "this is not a valid cluster map, so no node could read it; check the roles, the addresses and the numbers"
+        )
     if wanted.version != now.version + 1:
         return (
-            f"the change is based on version {wanted.version - 1} of the cluster map, but version {now.version} "
-            "counts, because somebody else was faster; look at the present map and ask again"
+            f"the change is based on version {wanted.version - 1} of the cluster map, but the current version is "
+            f"{now.version}, because someone else changed it first; check the current map and try again"
         )
     if wanted.cluster_id != now.cluster_id:
-        return "a change cannot make another cluster"
+        return "a change cannot alter the cluster id"
     missing = dict(now.settings).keys() - dict(wanted.settings) - pieces_in(now.settings).keys()
     if missing:
         # Each node would fall back to its own cluster.conf, and the files can differ.
-        return f"a change cannot remove settings, but {', '.join(sorted(missing))} would be gone"
+        return f"a change cannot remove settings, but {', '.join(sorted(missing))} would be removed"
     if wanted.level < now.level:
-        return f"the level cannot go back, because the log may hold what only level {now.level} knows"
+        return f"the level cannot be lowered, because the log may hold entries that need level {now.level}"
     for name, value in wanted.settings:
         if name in LATER_SETTINGS and (level := LATER_SETTINGS[name].level) > wanted.level:
             return (
                 f"{name} needs protocol level {level}, but the cluster uses level {now.level}; when all nodes run a "
-                f"release that speaks level {level}, type `raftstore config set level {level} {name} {value}`"
+                f"release that speaks level {level}, run `raftstore config set level {level} {name} {value}`"
             )
     if REVOKED in dict(wanted.settings) and (too_low := why_level_too_low(wanted, REVOKED_LEVEL, "a revocation")):
         return too_low.detail
@@ -499,26 +501,26 @@ def why_not_change(now: ClusterMap, wanted: ClusterMap, leader: LeaderView) -> s
     for node_id in wanted.node_ids if wanted.level > now.level else ():
         # A node may have been downgraded, so only what it reported on its current connection counts.
         if node_id not in leader.levels:
-            return f"{node_id} is not connected, so nobody knows which release it runs; start it, or remove it"
+            return f"{node_id} is not connected, so its release is unknown; start it, or remove it"
         if not leader.levels[node_id][0] <= wanted.level <= leader.levels[node_id][1]:
-            return f"the release on {node_id} does not speak level {wanted.level}; install one there that does"
+            return f"the release on {node_id} does not speak level {wanted.level}; upgrade that node first"
     before = now.seats
     after = wanted.seats
     if len(set(before.items()) ^ set(after.items())) > 1:
         return "at most one member can get or lose its vote at a time"
     for node_id, _ in after.items() - before.items() - set(leader.caught_up):
-        return f"{node_id} is not up to date with this data directory; it gets its vote by itself when it is"
+        return f"{node_id} is not up to date with this data directory; it gets its vote automatically once it is"
     if after.get(leader.node_id) != before.get(leader.node_id):
-        return f"{leader.node_id} leads; hand the leadership over first"
+        return f"{leader.node_id} is the leader; transfer leadership first"
     for member in wanted.members:
         previous = now.member(member.node_id)
         if previous is not None and previous.votes and not member.votes:
-            return f"{member.node_id} has a vote and cannot lose it while it stays; remove it and add it again"
+            return f"{member.node_id} cannot lose its vote while it is a member; remove it and add it again"
     if not any(member.votes and member.owns for member in wanted.members):
-        return "only witnesses would have a vote, and a witness that leads cannot end sessions whose time is over"
+        return "only witnesses would have a vote, and a witness cannot end expired sessions when it is the leader"
     if len(after.items() & set(leader.caught_up)) <= len(after) // 2:
         return (
-            "the cluster would lose its majority, because too many of the members with a vote are not connected or not "
+            "the cluster would lose its majority, because too many voting members are not connected or not "
             "up to date; bring them back first"
         )
     return None

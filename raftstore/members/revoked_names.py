@@ -61,13 +61,13 @@ def why_not_listed(previous: Mapping[str, int], wanted: Mapping[str, int], asked
     for name, before in beyond(wanted, previous).items():
         if before > now_s + REVOKED_AHEAD_MAX_S:
             return (
-                f"{name} could get no new certificate until {time_text(before)}, and the leader's clock says "
-                f"{time_text(now_s)}; set the clock that is wrong"
+                f"{name} could not get a new certificate until {time_text(before)}, and the leader's clock says "
+                f"{time_text(now_s)}; fix whichever clock is wrong"
             )
     if asked_by in previous and beyond(previous, wanted):
         # The leader knows only the name. The request may have come through a node that has not seen the revocation yet.
         return (
-            f"a certificate of {asked_by} is revoked, so nobody of that name may take a revocation back; use the "
+            f"a certificate of {asked_by} is revoked, so no certificate with that name may undo a revocation; use the "
             "certificate of another operator, or the Unix socket of a node"
         )
     return None

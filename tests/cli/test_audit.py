@@ -46,7 +46,7 @@ def test_the_owner_at_a_moment_is_one_sentence(config: Path) -> None:
     assert owner(config, "21:05") == (
         "vpn-1 owned alice at 2025-12-17 21:05:00 CET, since 2025-12-17 21:00:00 CET, because it was created there, "
         f"asked by vpn-1 (event 1, chain head {heads[1]}). "
-        "No address of its client is recorded for that moment, because its gateway did not hear the client."
+        "No address of its client is recorded for that moment, because its gateway had not heard from the client."
     )
     moved = (
         "since 2025-12-17 21:12:00 CET, because vpn-1 handed it over, asked by bob through vpn-1 "
@@ -244,7 +244,7 @@ def test_an_archive_is_never_overwritten(config: Path) -> None:
     write(directory, skipped=[1])
     found = contents(directory)
     result = cli("audit", "archive", "-c", str(config))
-    assert (result.exit_code, "of an earlier data directory of the node" in result.stderr) == (1, True)
+    assert (result.exit_code, "belongs to an earlier data directory of the node" in result.stderr) == (1, True)
     assert (contents(archive), contents(directory)) == (archived, found)
     assert "whole" in cli("audit", "verify", "-c", str(config)).stdout, "the new trail counts, and not a mixture"
 

@@ -29,8 +29,11 @@ MINUTES = [
     ((ops.renew, "alice", 1, 600_000), f"{KNOWN} 198.51.100.7:51820 (event 5)."),
     ((ops.reattach, "alice", 2, AWAY), f"{KNOWN} [fd00:a:b:cd::1]:443 (event 6)."),
     ((ops.reattach, "alice", 2, HOME), f"{KNOWN} [fd00:a:b:cd::1]:443 (event 6)."),  # This one is refused.
-    ((ops.reattach, "alice", 3, AWAY._replace(transport_id=ASLEEP)), f"{UNKNOWN} its gateway did not hear the client."),
-    ((ops.reattach, "alice", 4, NOWHERE), f"{UNKNOWN} its gateway did not hear the client."),
+    (
+        (ops.reattach, "alice", 3, AWAY._replace(transport_id=ASLEEP)),
+        f"{UNKNOWN} its gateway had not heard from the client.",
+    ),
+    ((ops.reattach, "alice", 4, NOWHERE), f"{UNKNOWN} its gateway had not heard from the client."),
     ((ops.reattach, "alice", 5, Binding("t", "udp", '{x}. [b]"Eve"')), f'{KNOWN} "{{x}}. [b]\\"Eve\\"" (event 10).'),
     ((ops.detach, "alice", 6, "GONE"), f"{UNKNOWN} the session had no binding."),
     ((2, {CLIENT_ADDRESSES: "omit"}), f"{UNKNOWN} the session had no binding."),

@@ -96,8 +96,8 @@ def test_a_node_waits_for_the_addresses_of_its_peer_port_and_its_api(bare_host, 
     node.run()
     node.logs("no such address on this machine", times=2)
     bare_host.run("ip", "address", "add", f"{LATE}/32", "dev", "lo")
-    node.logs(f"vpn-1 listens on {LATE}:7400 now")
-    node.logs(f"the API listens on {LATE}:7500 now")
+    node.logs(f"vpn-1 is now listening on {LATE}:7400")
+    node.logs(f"the API is now listening on {LATE}:7500")
     assert node.log("vpn-1").count("no such address") == 2
     assert node.stop() == 0
 

@@ -25,7 +25,7 @@ async def test_the_api_of_a_new_cluster_answers_in_a_deep_directory(tmp_path):
             await client.status()
         async with AdminServer(node):
             assert path.stat().st_mode & 0o777 == 0o600
-            with pytest.raises(TransportError, match="another process answers on it"):
+            with pytest.raises(TransportError, match="another process is listening on it"):
                 await AdminServer(node).__aenter__()
             answers = await asyncio.gather(*(client.status() for _ in range(5)))
             assert [status["node"] for status in answers] == ["vpn-1"] * 5

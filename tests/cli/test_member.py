@@ -376,11 +376,11 @@ def test_a_command_that_waits_says_for_what(begun: FakeCluster, monkeypatch: pyt
     def asked() -> dict[str, Any]:
         if node.running:  # The change waits already, so the command asks because it wants to tell something.
             hold.set()
-        return status() | {"not_ready": "NO_QUORUM: vpn-1 knows no leader"}
+        return status() | {"not_ready": "NO_QUORUM: vpn-1 has no leader"}
 
     node.status = asked  # type: ignore[method-assign]
     result = begun.run("member", "update", "vpn-1", "--weight", "2")
-    assert (result.exit_code, result.stderr) == (0, "vpn-1 knows no leader\n")
+    assert (result.exit_code, result.stderr) == (0, "vpn-1 has no leader\n")
 
 
 # --- for programs

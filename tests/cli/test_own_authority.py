@@ -110,7 +110,7 @@ def test_nodes_may_know_only_the_root(here):
     holder(intermediate, URI).save(here, "vpn-1")
     assert "an intermediate CA must follow it" in cli("config", "check").output
     intermediate.save(here, "vpn-1", holder(intermediate, URI))
-    assert "put that of its holder first" in cli("config", "check").output
+    assert "put the holder's certificate first" in cli("config", "check").output
 
 
 def test_a_cluster_moves_to_the_users_authority_and_to_the_next(here):
@@ -159,4 +159,4 @@ def test_a_weak_key_and_an_authority_that_is_none_are_named(here):
     holder(root, URI, "weak").save(here, "vpn-1")
     assert "RSA needs 2,048 bits" in cli("config", "check").output
     holder(root, URI).save(here, "ca")
-    assert "is no CA, so it cannot issue certificates" in cli("cert", "client", "alice").stderr
+    assert "is not a CA, so it cannot issue certificates" in cli("cert", "client", "alice").stderr

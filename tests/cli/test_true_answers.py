@@ -19,7 +19,7 @@ def cut_off(cluster, name):
     node = cluster.nodes[name]
     node.maps = list(cluster.maps)
     node.leader = None
-    node.failure = Unavailable(Reason.NO_QUORUM, f"{name} knows no leader")
+    node.failure = Unavailable(Reason.NO_QUORUM, f"{name} has no leader")
 
 
 def row(name, **fields):
@@ -50,7 +50,7 @@ def test_an_old_map_is_no_proof_that_a_change_was_made(begun, command):
     before = begun.path.read_text()
     result = begun.run(*command, "--node", "vpn-1")
     assert result.exit_code == 3, result.output
-    assert "vpn-1 knows no leader" in result.stderr
+    assert "vpn-1 has no leader" in result.stderr
     assert begun.path.read_text() == before
 
 
@@ -62,7 +62,7 @@ def test_without_a_majority_the_map_is_shown_with_a_warning(begun, command):
     result = begun.run(*command)
     assert result.exit_code == 0
     assert "of the cluster map" in result.stdout
-    assert "This may be out of date, because vpn-1 knows no leader." in result.stderr
+    assert "This may be out of date, because vpn-1 has no leader." in result.stderr
 
 
 @pytest.mark.parametrize(

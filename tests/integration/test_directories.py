@@ -90,7 +90,9 @@ def test_other_members_in_the_file_change_nothing(lone):
     lone.start("vpn-1", config=lone.write_config("three.conf", added=["vpn-2", "vpn-3"]))
     status = asyncio.run(all_kept(lone))
     assert status["members"] == ["vpn-1"]
-    assert "three.conf: vpn-2 has a [[node]] table, but is not a member (the cluster map counts)" in lone.log("vpn-1")
+    assert "three.conf: vpn-2 has a [[node]] table, but is not a member (the cluster map takes precedence)" in lone.log(
+        "vpn-1"
+    )
 
 
 def test_damage_in_the_middle_of_the_log_is_refused_with_file_and_offset(lone):

@@ -219,7 +219,9 @@ async def test_a_backup_restored_on_every_node_begins_no_second_cluster(cluster)
 
         async def all_wait() -> bool:
             found = [await cluster.status(node_id) for node_id in cluster.node_ids]
-            return all(status and "begins when all of its nodes run" in str(status["not_ready"]) for status in found)
+            return all(
+                status and "bootstrap needs all nodes to be running" in str(status["not_ready"]) for status in found
+            )
 
         cluster.start(*cluster.node_ids)
         await until(all_refuse, "all nodes refuse each other")

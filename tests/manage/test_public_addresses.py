@@ -54,7 +54,7 @@ async def test_the_leader_refuses_addresses_that_help_no_client(monkeypatch):
         now = nodes["a"].cluster_map()
         assert (now.public_address("a"), now.public_address("b")) == (FIRST, None)
         for wrong, why in (
-            ({"c": "x:1"}, "c would have a public address, but be no member"),
+            ({"c": "x:1"}, "c would have a public address without being a member"),
             ({"a": "0.0.0.0:1"}, "no host can have this address"),
             ({"a": "x:1", "b": "X:1"}, "a and b would have the same public address x:1"),
         ):

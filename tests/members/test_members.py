@@ -64,21 +64,21 @@ def test_a_leader_takes_one_change_at_a_time(wanted: ClusterMap) -> None:
 @pytest.mark.parametrize(
     ("wanted", "reason"),
     [
-        (ABC, "somebody else was faster"),
-        (ABC.without_member("c")._replace(version=7), "somebody else was faster"),
-        (ABC.without_member("c")._replace(cluster_id="e" * 32), "another cluster"),
+        (ABC, "someone else changed it first"),
+        (ABC.without_member("c")._replace(version=7), "someone else changed it first"),
+        (ABC.without_member("c")._replace(cluster_id="e" * 32), "cannot alter the cluster id"),
         (ABC.without_member("b").without_member("c")._replace(version=6), "at most one member"),
         (ABC.with_member(ABC.members[2]._replace(store_id=9)), "at most one member"),
-        (ABC.without_member("a"), "hand the leadership over"),
-        (ABC.with_member(Member("a", "a:1", role=LEARNER)), "hand the leadership over"),
+        (ABC.without_member("a"), "transfer leadership first"),
+        (ABC.with_member(Member("a", "a:1", role=LEARNER)), "transfer leadership first"),
         (ABC.with_member(Member("c", "c:1", role=LEARNER)), "remove it and add it again"),
         (ABC.with_member(Member("d", "d:1", store_id=4)), "d is not up to date"),
-        (ABC.with_member(Member("d", "d:1", role=LEARNER, store_id=4)), "no valid cluster map"),
-        (ABC._replace(version=6, members=ABC.members[::-1]), "no valid cluster map"),
+        (ABC.with_member(Member("d", "d:1", role=LEARNER, store_id=4)), "not a valid cluster map"),
+        (ABC._replace(version=6, members=ABC.members[::-1]), "not a valid cluster map"),
         (ABC.with_settings({"audit.client_addresses": "omit"}), "config set level 2 audit.client_addresses omit"),
         (ABC._replace(version=6, settings=()), "cannot remove settings"),
         (ABC._replace(version=6, members=tuple(m._replace(role=WITNESS) for m in ABC.members)), "only witnesses"),
-        (ABC.with_member(Member("d", "d" * (TEXT_MAX + 1))), "no valid cluster map"),
+        (ABC.with_member(Member("d", "d" * (TEXT_MAX + 1))), "not a valid cluster map"),
     ],
 )
 def test_a_leader_refuses_what_could_split_or_stop_the_cluster(wanted: ClusterMap, reason: str) -> None:
@@ -105,7 +105,7 @@ def test_a_leader_refuses_what_could_split_or_stop_the_cluster(wanted: ClusterMa
 )
 def test_a_leader_refuses_a_map_that_no_node_could_read(changes: dict[str, Any]) -> None:
     """An embedding program can build such a map by mistake. In the log it would stop the whole cluster."""
-    assert "no valid cluster map" in str(why_not_change(ABC, ABC._replace(version=6, **changes), LEADER))
+    assert "not a valid cluster map" in str(why_not_change(ABC, ABC._replace(version=6, **changes), LEADER))
 
 
 def test_a_map_has_a_greatest_number_of_members() -> None:
@@ -113,7 +113,7 @@ def test_a_map_has_a_greatest_number_of_members() -> None:
     members = tuple(Member(f"n{number:02}", "n:1", role=LEARNER) for number in range(MEMBERS_MAX - 3))
     full = ABC._replace(members=tuple(sorted([*ABC.members, *members])))
     assert why_not_change(full, full.with_settings({"x": 1}), LEADER) is None
-    assert "no valid cluster map" in (why_not_change(full, full.with_member(Member("z", "z:1")), LEADER) or "")
+    assert "not a valid cluster map" in (why_not_change(full, full.with_member(Member("z", "z:1")), LEADER) or "")
 
 
 @pytest.mark.parametrize(

@@ -66,7 +66,7 @@ def test_the_leader_refuses_them_at_level_1_and_a_map_without_them():
     leader = LeaderView("vpn-1", True, True, PLAIN.seats.items(), {})
     assert why_not_change(PLAIN, REVOKING, leader) is None
     assert "config set level 2" in why_not_change(PLAIN._replace(level=1), REVOKING._replace(level=1), leader)
-    assert "would be gone" in why_not_change(REVOKING, PLAIN._replace(version=REVOKING.version + 1), leader)
+    assert "would be removed" in why_not_change(REVOKING, PLAIN._replace(version=REVOKING.version + 1), leader)
 
 
 def test_the_trail_tells_each_change():
@@ -76,12 +76,12 @@ def test_the_trail_tells_each_change():
 
 def test_a_wrong_clock_cannot_bar_a_name_for_long():
     assert why_not_listed({}, {"alice": NOW_S + REVOKED_AHEAD_MAX_S}, "bob", NOW_S) is None
-    assert "set the clock" in why_not_listed({}, {"alice": NOW_S + REVOKED_AHEAD_MAX_S + 1}, "bob", NOW_S)
+    assert "fix whichever clock" in why_not_listed({}, {"alice": NOW_S + REVOKED_AHEAD_MAX_S + 1}, "bob", NOW_S)
 
 
 @pytest.mark.parametrize("wanted", [{"eve": 5}, {"alice": 4, "eve": 5}, {"alice": 5}])
 def test_a_revoked_name_takes_nothing_back(wanted):
     former = {"alice": 5, "eve": 5}
-    assert "nobody of that name" in why_not_listed(former, wanted, "alice", NOW_S)
+    assert "no certificate with that name" in why_not_listed(former, wanted, "alice", NOW_S)
     assert why_not_listed(former, wanted, "bob", NOW_S) is None
     assert why_not_listed(former, {**former, "carol": 5}, "alice", NOW_S) is None

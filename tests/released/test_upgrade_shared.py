@@ -302,7 +302,7 @@ def test_a_node_with_an_empty_directory_leaves_the_audit_files_alone(cluster, co
     before = contents(node.audit_dir)
     cluster.start(PRESENT, node.id)
     assert cluster.processes[node.id].wait(PATIENCE_S) == 1
-    assert "audit-0000000000000001.jsonl: this audit file is of data format 1" in cluster.last_words(node.id)
+    assert "audit-0000000000000001.jsonl: this audit file has data format 1" in cluster.last_words(node.id)
     assert contents(node.audit_dir) == before
 
 

@@ -30,7 +30,7 @@ def about_address(last: Line) -> str:
     elif last["remote"] == OMITTED:
         why = f'{CLIENT_ADDRESSES} was "omit"'
     elif last["remote"] is None:
-        why = "its gateway did not hear the client"
+        why = "its gateway had not heard from the client"
     else:
         return f"The last known address of its client was {quoted(last['remote'])} (event {last['number']})"
     return f"No address of its client is recorded for that moment, because {why}"

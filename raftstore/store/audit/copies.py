@@ -38,5 +38,5 @@ def why_no_audit_file(path: Path, head: bytes) -> str | None:
         return f"this copy has {changes}, which no node writes. Copy it again in binary mode{undo}"
     first = (parse_line(header) or {}).get("first")
     if not has_audit_name and type(first) is int:
-        return f"this audit file was renamed. Name it {file_name(first)}{'.gz' if path.suffix == '.gz' else ''} again."
+        return f"this audit file was renamed. Rename it to {file_name(first)}{'.gz' if path.suffix == '.gz' else ''}."
     return None

@@ -36,8 +36,8 @@ from raftstore.system.disk import Disk, File, replace_file
 BLOCK_BYTES = 1 << 20  # Files are rewritten and archived in blocks of this size.
 
 NOT_CONVERTED = (
-    "this audit file is of data format 1, but the data directory of the node was not converted from that format; put "
-    "the former data directory back and type `raftstore upgrade`, or move the audit files to another directory"
+    "this audit file has data format 1, but the node's data directory was not converted from that format; put "
+    "the old data directory back and run `raftstore upgrade`, or move the audit files to another directory"
 )
 
 Trouble = tuple[str, str]
@@ -134,7 +134,7 @@ class AuditFileWriter:
     def _open_file(self, first: int) -> None:
         path = self.directory / file_name(first)
         if self._disk.exists(str(path)):
-            raise FileExistsError(errno.EEXIST, "another process writes audit files here", str(path))
+            raise FileExistsError(errno.EEXIST, "another process is writing audit files here", str(path))
         self._file = self._disk.open(str(path), create=True)
         self._path = path
         self._durable_bytes = 0
@@ -273,7 +273,7 @@ def archive_files(source: Path, archive: Path) -> int:
         target = archive / f"{path.name}.gz"
         # An interrupted call may have left it.
         if target.exists() and any(a != b for a, b in itertools.zip_longest(_blocks(path), _blocks(target))):
-            problem = "this archive is of an earlier data directory of the node; rename its directory"
+            problem = "this archive belongs to an earlier data directory of the node; rename its directory"
             raise FileExistsError(errno.EEXIST, problem, str(target))
         replace_file(OS_DISK, str(target), _compressed(path))
         path.unlink()

@@ -124,15 +124,15 @@ class _Signers:
         if not is_signed(cert, signature, _signed_bytes(head)):
             raise _unsigned(place, "the line was changed after it was signed")
         if uris_in(cert) != [node_uri(head["cluster"], head["node"])]:
-            raise _unsigned(place, "its certificate is not that of the node which it names")
+            raise _unsigned(place, "its certificate does not belong to the node that it names")
         return cast(VerifiedHead, head)
 
     def _vouched_for(self, text: str, place: str) -> x509.Certificate:
         chain = chain_to(self._authorities, x509.load_pem_x509_certificates(text.encode()))
         if not chain:
-            raise StorageError(f"{place}: no node that {self._source} knows has signed this (--ca names another)")
+            raise StorageError(f"{place}: no node that {self._source} knows has signed this (use --ca for another CA)")
         if any(extension_of(link, x509.NameConstraints) is not None for link in chain[1:-1]):
-            advice = "if you trust it, name its certificate with --ca"
+            advice = "if you trust it, pass its certificate with --ca"
             raise StorageError(f"{place}: an intermediate CA has name constraints, which are not evaluated ({advice})")
         return chain[0]
 
@@ -149,11 +149,11 @@ def _lines_of(path: Path) -> Iterator[tuple[str, str]]:
     """Yield the location and the text of each line."""
     advice = "Split it, and verify against each part"
     if expanded(path).stat().st_size > HEADS_BYTES_MAX:
-        raise StorageError(f"{path}: a file of heads may have {HEADS_BYTES_MAX:,} bytes. {advice}.")
+        raise StorageError(f"{path}: a file of heads may have at most {HEADS_BYTES_MAX:,} bytes. {advice}.")
     try:
         for number, line in enumerate(read_lines(path, HEAD_CHARS_MAX), start=1):
             if number > HEADS_LINES_MAX:
-                raise StorageError(f"{path}: a file of heads may have {HEADS_LINES_MAX:,} lines. {advice}.")
+                raise StorageError(f"{path}: a file of heads may have at most {HEADS_LINES_MAX:,} lines. {advice}.")
             yield f"{path}:{number}", with_plain_spaces(line).strip()
     except ConfigError as problem:
         raise StorageError(str(problem)) from None
@@ -167,7 +167,7 @@ def _objects_in(line: str, place: str) -> Iterator[dict[str, Any]]:
         try:
             fields, end = json.JSONDecoder().raw_decode(line)
         except ValueError:
-            raise _unsigned(place, "it is cut, or is no JSON. Each head must stand in one line") from None
+            raise _unsigned(place, "it is truncated, or is not JSON. Each head must be on one line") from None
         kinds = {name: type(value) for name, value in fields.items()} if isinstance(fields, dict) else None
         if kinds != _FIELDS | {"signature": str}:
             raise _unsigned(place, "it does not have the fields that `raftstore audit head` prints")

@@ -182,7 +182,7 @@ class AuditTrail:
 
     def _pass_over(self, index: int, last: int, head: bytes, troubles: list[Trouble]) -> None:
         if last == self.last_number and head != self._last_head:
-            detail = f"the files hold another history than the log: chain heads differ after event {last}"
+            detail = f"the files and the log hold different histories: chain heads differ after event {last}"
             troubles.append(("AUDIT_MISMATCH", detail))
             self._last_head = head  # so that this is reported only once
         self._last_index = max(self._last_index, index)
@@ -195,7 +195,7 @@ class AuditTrail:
             troubles.append(("AUDIT_BACKLOG_RECOVERED", f"{counted(self.backlog, 'event')} queued"))
         elif not self._leaving_out and self.backlog + count > self._backlog_events_max:
             self._leaving_out = True
-            detail = f"{self.backlog} events wait for the disk; those from {self.last_number + 1} on are left out"
+            detail = f"{self.backlog} events are waiting for the disk; those from {self.last_number + 1} on are dropped"
             troubles.append(("AUDIT_BACKLOG", detail))
         return not self._leaving_out
 
@@ -319,7 +319,7 @@ class AuditTrail:
     def _failed(self, error: OSError) -> float:
         self._failures += 1
         if self._failures == 1:
-            detail = f"{self._directory}: {error}; durable up to event {self.durable_number}, trying again"
+            detail = f"{self._directory}: {error}; durable up to event {self.durable_number}, retrying"
             self._on_trouble("AUDIT_DISK", detail)
         doublings = min(self._failures - 1, 16)
         return min(self._pace.retry_first_s * (1 << doublings), self._pace.retry_last_s)

@@ -149,7 +149,7 @@ class _Walk(VerifyReport):
         node = str(fields.get("node"))
         cluster = str(fields.get("cluster"))
         if type(first) is not int or first != first_of(path):
-            self.problem(f"the header says the file begins at event {first}, its name {first_of(path)}")
+            self.problem(f"the file starts at event {first} by its header, but at {first_of(path)} by its name")
             return
         if not self.next_number:
             self.node = node
@@ -189,7 +189,7 @@ class _Walk(VerifyReport):
         index: Any = fields.get("index")
         is_index = type(index) is int and index >= 0
         if type(number) is not int or not is_index or ("head" in fields and stated_head is None):
-            self.damaged("number, index or head is not one")
+            self.damaged("the number, index or head is invalid")
             return
         self.in_order(number, index)
         layout = self.layout or layout_of_shown(fields)
@@ -232,7 +232,7 @@ class _Walk(VerifyReport):
 
     def in_order(self, number: int, index: int) -> None:
         if self.next_number and number != self.next_number:
-            self.problem(f"event {number} comes where event {self.next_number} should")
+            self.problem(f"found event {number} where event {self.next_number} was expected")
             self.batch_is_whole = False
         if index < self.last_index:
             self.problem(f"log index {index} after {self.last_index}")
@@ -319,7 +319,7 @@ class Meeting(NamedTuple):
 def meet(one: VerifyReport, other: VerifyReport) -> Meeting:
     """Compare the chain heads of two trails wherever both have one. A head after a gap in both is not enough."""
     if one.cluster and other.cluster and one.cluster != other.cluster:
-        return Meeting(f"{one.node} is of cluster {one.cluster}, {other.node} of {other.cluster}")
+        return Meeting(f"{one.node} belongs to cluster {one.cluster}, {other.node} to {other.cluster}")
     left = stops(one.paths, one.disk)
     right = stops(other.paths, other.disk)
     a = next(left, None)

@@ -95,7 +95,7 @@ class Agreement:
         if right and right != [own]:
             raise ReplicaDiverged(
                 f"after entry {index} the state of this node differs from that of a majority, so it is wrong; keep a "
-                "copy of its data directory for an inquiry, then delete the directory and start the node again"
+                "copy of its data directory for analysis, then delete the directory and start the node again"
             )
         if right:
             self._machine.origin = self._core.store_id

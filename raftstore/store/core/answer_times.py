@@ -25,13 +25,13 @@ def why_too_short(now: TimingTable, wanted: TimingTable, answer_ns: Mapping[str,
         return None
     slowest = max(sorted(answer_ns), key=answer_ns.__getitem__)
     answer_ms = ceil(answer_ns[slowest] / 1_000_000)
-    measured = f"{slowest} takes {answer_ms} ms to answer the leader"
+    measured = f"{slowest} takes {answer_ms} ms to respond to the leader"
 
     lowest_ms = min(TIMEOUT_ANSWERS_MIN * answer_ms, now.election_timeout_min_ms)
     if wanted.election_timeout_min_ms < lowest_ms:
         return (
-            f"{measured}, so with timing.election_timeout_min_ms {wanted.election_timeout_min_ms} no leader might "
-            f"stay in office; use at least {lowest_ms}"
+            f"{measured}, so with timing.election_timeout_min_ms {wanted.election_timeout_min_ms} leaders might keep "
+            f"stepping down; use at least {lowest_ms}"
         )
 
     spread_ms = min(SPREAD_ANSWERS_MIN * answer_ms, _spread_ms(now))

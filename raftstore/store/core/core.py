@@ -266,7 +266,9 @@ class Core:
             return
         if self._followed is None and not self.config.is_sticky:
             for difference in self.file_config.differences(cluster_map):
-                log.warning("%s: %s: %s (the cluster map counts)", self.node_id, self.file_config.source, difference)
+                log.warning(
+                    "%s: %s: %s (the cluster map takes precedence)", self.node_id, self.file_config.source, difference
+                )
         self._followed = cluster_map
         in_file = {node.id: str(node.peer) for node in self.file_config.nodes}
         in_map = {member.node_id: member.address for member in cluster_map.members}
@@ -510,7 +512,7 @@ class Core:
         Both clusters would hand out the same sessions. Stopping grants nothing, so it is safe at any time. The node
         does not propose `leave`, so its old peers cannot take over its sessions before its lease has expired.
         """
-        news = f"{peer_id} belongs to a cluster that `raftstore recover` or `snapshot restore` has made from this one"
+        news = f"{peer_id} belongs to a cluster that `raftstore recover` or `snapshot restore` created from this one"
         directory = str(self.file_config.node(self.node_id).data_dir)
         detail = f"{news}; {replaced_mark.remedy(directory)}"
         self._guard(self.mark_replaced, detail)
@@ -536,7 +538,7 @@ class Core:
     def forget_after_fork(self) -> None:
         """Disable this copy of the node in a forked child. It owns nothing, and no callbacks run."""
         self.owned.forget_after_fork()
-        self.stopped = "the node runs in the process from which this one was forked, so ask it there"
+        self.stopped = "the node runs in the process from which this one was forked, so call it from there"
         self._takes_ops = False
         self.known_refusal = None
 

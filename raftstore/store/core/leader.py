@@ -172,8 +172,8 @@ class LeaderDuties:
         if voter_time_ms - machine.clock_ms > STAMP_LEAP_MAX_MS:
             self._core.observer.report(
                 "CLOCK_NOT_RESUMED",
-                f"a voter says that cluster time is {voter_time_ms} ms, but the last entry of the log is of "
-                f"{machine.clock_ms} ms, so that cannot be true; it was ignored; check the memory of the other nodes",
+                f"a voter reports a cluster time of {voter_time_ms} ms, but the last log entry is from "
+                f"{machine.clock_ms} ms, so that is impossible; it was ignored; check the memory of the other nodes",
             )
             voter_time_ms = 0
         # The jump covers all the time since the last entry, including what this node's own clock has counted.

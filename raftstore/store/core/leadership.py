@@ -160,7 +160,7 @@ class Leadership:
             return
         is_idle = core.raft.last_applied == core.raft.journal.last_index
         if is_idle and self._outlasts_transfer(holder.node_id) and self._hand_over([holder.node_id]):
-            log.info("%s hands the leadership to %s, which holds the virtual IP", core.node_id, holder.node_id)
+            log.info("%s transfers leadership to %s, which holds the virtual IP", core.node_id, holder.node_id)
             self._follow_backoff.note_attempt(now_ns)
 
     def _rescue(self, cluster_map: ClusterMap, holder: NodeRecord, now_ns: int) -> None:
@@ -180,7 +180,7 @@ class Leadership:
         caught_up = self._caught_up()
         if target := self._hand_over(voter for voter in hearing if voter in caught_up):
             log.warning(
-                "%s cannot reach %s, which holds the virtual IP and still has a majority, so it hands the leadership "
+                "%s cannot reach %s, which holds the virtual IP and still has a majority, so it transfers leadership "
                 "to %s; check the network between the two",
                 core.node_id,
                 holder.node_id,
@@ -198,7 +198,7 @@ class Leadership:
             return
         if target := self._hand_over(voter for voter in cluster_map.seats if voter in caught_up):
             log.warning(
-                "%s holds the virtual IP and cannot reach %s, which was fitter, so it hands the leadership to %s",
+                "%s holds the virtual IP and cannot reach %s, which was fitter, so it transfers leadership to %s",
                 core.node_id,
                 " or ".join(fitter),
                 target,

@@ -113,14 +113,14 @@ class ClusterClock:
             return 0, None
         passed_ms = self._clock.wall_ms() - last_wall_ms
         if passed_ms < 0:
-            problem = f"{-passed_ms} ms before the last entry of the log, so nobody knows how long the stop lasted"
+            problem = f"{-passed_ms} ms before the last log entry, so the length of the outage is unknown"
         elif passed_ms > clock_resume_max_ms:
-            problem = f"{passed_ms} ms after the last entry of the log, and {clock_resume_max_ms=} allows no more"
+            problem = f"{passed_ms} ms after the last log entry, which exceeds {clock_resume_max_ms=}"
         else:
             return passed_ms, None
         return 0, (
-            f"the wall clock of this node is {problem}; cluster time goes on without a jump, and sessions live longer "
-            "by the time of the stop; check the clocks of all nodes"
+            f"the wall clock of this node is {problem}; cluster time resumes without a jump, so sessions live longer "
+            "by the length of the outage; check the clocks of all nodes"
         )
 
 

@@ -73,10 +73,10 @@ class Membership:
         problem = self.why_no_bootstrap()
         if problem is None:
             return (
-                f"{self._core.node_id} waits for the cluster to begin; if it had one, check that its data volume is "
-                "mounted, and only for a new cluster run 'raftstore bootstrap' once"
+                f"{self._core.node_id} is waiting for bootstrap; if it belonged to a cluster, check that its data "
+                "volume is mounted; for a new cluster only, run 'raftstore bootstrap' once"
             )
-        return f"{self._core.node_id} waits for the cluster to begin, but {problem}"
+        return f"{self._core.node_id} is waiting for bootstrap, but {problem}"
 
     def why_no_bootstrap(self) -> str | None:
         """Return why a new cluster cannot be bootstrapped now, or None if it can.
@@ -88,20 +88,20 @@ class Membership:
         never = self.why_never_bootstrap()
         missing = [node for node in core.founders if node != core.node_id and not core.raft.is_connected(node)]
         if never is None and missing:
-            return f"{core.node_id} is not connected to {' and '.join(missing)}; start every node, and look at its log"
+            return f"{core.node_id} is not connected to {' and '.join(missing)}; start every node, and check its log"
         return never
 
     def why_never_bootstrap(self) -> str | None:
         """Return why no cluster can ever be bootstrapped here, however long the caller waits, or None."""
         core = self._core
         if core.raft.cluster_id:
-            return f"{core.node_id} belongs to a cluster already"
+            return f"{core.node_id} already belongs to a cluster"
         for node_id in core.founders:
             if core.raft.is_connected(node_id) and core.raft.peers[node_id].cluster_id:
                 return (
-                    f"{node_id} belongs to a cluster already; if that cluster serves, add {core.node_id} with "
-                    "'raftstore member add'; if it does not, check that all data volumes are mounted, and see "
-                    "'raftstore recover'; only to discard all its data, give every node an empty data directory"
+                    f"{node_id} already belongs to a cluster; if that cluster is up, add {core.node_id} with "
+                    "'raftstore member add'; if it is not, check that all data volumes are mounted, and see "
+                    "'raftstore recover'; to discard all its data instead, give every node an empty data directory"
                 )
         try:
             core.file_config.check_founding()
@@ -162,8 +162,8 @@ class Membership:
         if raft.effective_timeout_ns > raft.timing.election_timeout_min_ns and self._warned_in != raft.term:
             self._warned_in = raft.term
             log.warning(
-                "%s has won only after several failed elections, and waits %d ms for answers now; if that happens "
-                "without an outage, raise the election timeouts with 'raftstore config set'",
+                "%s was elected only after several failed elections, and now waits %d ms for responses; if that "
+                "happens without an outage, raise the election timeouts with 'raftstore config set'",
                 self._core.node_id,
                 raft.effective_timeout_ns // 1_000_000,
             )
@@ -225,7 +225,7 @@ class Membership:
         if shut_out and (len(voters) <= len(wanted.seats) // 2 or not owners):
             return (
                 f"without {' and '.join(shut_out)} the cluster would have no majority that can serve; bring the other "
-                "members back, or revoke and renew the certificates of one node after the other"
+                "members back, or revoke and renew the certificates one node at a time"
             )
         if core.node_id in shut_out:
             if any(core.raft.transfer_leadership(owner) for owner in owners):
@@ -242,7 +242,7 @@ class Membership:
         if now is not None and wanted.version == now.version + 1:
             for member in wanted.members:
                 if member.store_id != seats.get(member.node_id, 0):
-                    return f"only the leader may give votes; leave the store_id of {member.node_id} as it is"
+                    return f"only the leader may assign votes; leave the store_id of {member.node_id} unchanged"
         return self._change(wanted, asked_by)
 
     def _why_unfit(self, wanted: ClusterMap) -> str | None:
@@ -280,8 +280,8 @@ class Membership:
         living = sum(machine.tally.owned.values())
         if most < int(machine.params["sessions_max"]) and most <= living:
             return (
-                f"{counted(living, 'session lives', 'sessions live')}, so with {SESSIONS_MAX} {most} no new one could "
-                "begin; choose a larger number"
+                f"{counted(living, 'session is', 'sessions are')} live, so with {SESSIONS_MAX} {most} no new one could "
+                "be created; choose a larger number"
             )
         return None
 
@@ -296,11 +296,11 @@ class Membership:
         used: dict[str, str] = {}
         for node_id, address in addresses.items():
             if wanted.member(node_id) is None:
-                return f"{node_id} would have a public address, but be no member; leave its address out"
+                return f"{node_id} would have a public address without being a member; remove its address"
             try:
                 usual = str(read_public_address(address, is_stored=True))
             except ValueError as problem:
-                return f"the public address of {node_id} is wrong: {problem}"
+                return f"the public address of {node_id} is invalid: {problem}"
             other = used.setdefault(usual, node_id)
             if other != node_id:
                 return f"{other} and {node_id} would have the same public address {usual}; give each its own"
@@ -377,9 +377,9 @@ class Membership:
         if max(now.version, self._named_in) <= map_version:
             self._core.fail(
                 "NODE_REMOVED",
-                f"{self._core.node_id} was removed from the cluster, as version {map_version} of the cluster map at "
-                f"{peer_id} says; stop this service, or add the node with 'raftstore member add', unless that was done "
-                "already, and start it again",
+                f"{self._core.node_id} was removed from the cluster, according to version {map_version} of the cluster "
+                f"map at {peer_id}; stop this service, or add the node with 'raftstore member add' (unless that was "
+                "already done) and start it again",
             )
 
     def _send(self, peer_id: str, message: dict[str, object]) -> None:

@@ -296,7 +296,7 @@ class PeerExchange:
         if not self._raft.peer_ids:
             return
         if leader is None:
-            log.info("%s knows no leader in term %d and waits for an election", self._node_id, term)
+            log.info("%s has no leader in term %d and is waiting for an election", self._node_id, term)
         elif leader == self._node_id:
             log.info("%s is the leader of term %d", self._node_id, term)
         else:
@@ -361,7 +361,7 @@ class PeerExchange:
         `deliver` gets None if the request was sent and no response can arrive.
         """
         if owner not in self._peers:
-            deliver(HandOverAnswer("OWNER_STILL_LIVE", f"{owner} cannot be reached, and its lease has not ended"))
+            deliver(HandOverAnswer("OWNER_STILL_LIVE", f"{owner} cannot be reached, and its lease has not expired"))
         elif len(self._hand_overs) >= HAND_OVERS_MAX:
             deliver(HandOverAnswer("OVERLOADED", "too many sessions are being fetched", HAND_OVER_AGAIN_MS))
         else:

@@ -70,14 +70,12 @@ TOKENS_EXHAUSTED: Final = f"the session has spent its {ops.TOKENS_MAX} tokens, s
 # Explanations for the ownership machine's refusals, where the reason code alone is not enough.
 _MEANING: Final = {
     Reason.TOKENS_EXHAUSTED: TOKENS_EXHAUSTED,
-    Reason.LIMIT_EXCEEDED: "living and ended sessions together have reached sessions.sessions_max, or the time to live "
-    "is above sessions.ttl_max_ms; end sessions that nobody needs, or raise the limit with 'raftstore config set'",
+    Reason.LIMIT_EXCEEDED: "live and ended sessions together have reached sessions.sessions_max, or the time to live "
+    "is above sessions.ttl_max_ms; end unused sessions, or raise the limit with 'raftstore config set'",
 }
 _MEANING_FOR_TABLE: Final = {
-    Reason.VERSION_MISMATCH: "somebody else has changed the table; read it and decide again",
-    Reason.LIMIT_EXCEEDED: (
-        f"the table would have more than {ops.TABLE_ENTRIES_MAX} entries; remove some that nobody needs"
-    ),
+    Reason.VERSION_MISMATCH: "someone else has changed the table; read it again and retry",
+    Reason.LIMIT_EXCEEDED: (f"the table would have more than {ops.TABLE_ENTRIES_MAX} entries; remove some unused ones"),
 }
 
 
@@ -190,12 +188,12 @@ class Requests:
         types, the compiled code would do its own checks, raise TypeError, and accept True as 1.
         """
         if self._config.is_sticky and op in _MOVES:
-            raise InvalidArgument("strategy", "is sticky, and there a session stays at the node that its id names")
+            raise InvalidArgument("strategy", "is sticky, so a session stays at the node that its id names")
         if self._config.is_sticky and op in ops.REVIVES:
-            problem = "must be left out in the sticky strategy, because there every session gets a new id"
+            problem = "must be omitted with the sticky strategy, where every session gets a new id"
             raise InvalidArgument("expected_version", problem)
         if self._config.is_sticky and op in _TABLE_CHANGES:
-            raise InvalidArgument("strategy", "is sticky, and there each node decides alone, so they share no table")
+            raise InvalidArgument("strategy", "is sticky, so each node decides alone and the nodes share no table")
         if op.ttl_at and (fields[op.ttl_at] is not None or not op.fields[op.ttl_at].optional):
             fields = self._with_ttl(fields, op.ttl_at)
         if op.target_at:
@@ -409,7 +407,7 @@ class Proposals:
             self._leave_group(ticket)
             if not ticket.proposed:
                 answer = Answer(
-                    True, Reason.NO_QUORUM, detail="no leader was there to take the operation before its deadline"
+                    True, Reason.NO_QUORUM, detail="no leader was available to accept the operation before its deadline"
                 )
             elif ticket.deadline_ms < clock_ms:
                 answer = Answer(True, Reason.REQUEST_EXPIRED)
@@ -450,7 +448,7 @@ class Proposals:
         lost = [p for p in self._unknown.values() if p.seq < seq]
         for ticket in lost:
             del self._unknown[ticket.seq]
-            detail = "a snapshot has replaced the entries of the log that would tell"
+            detail = "a snapshot has replaced the log entries that would show the outcome"
             self._remember(ticket.seq, Answer(False, Reason.DEADLINE_PASSED, detail=detail))
         return lost
 
@@ -526,15 +524,15 @@ def why_refused(core: Core) -> Unavailable | None:
         return Unavailable(Reason.LEASE_LOST, f"{node_id}: {core.lease.why_withheld}")
     if not core.lease.is_held:
         return _disagreement(core) or Unavailable(
-            Reason.LEASE_LOST, f"{node_id} holds no lease at the moment and has asked for one"
+            Reason.LEASE_LOST, f"{node_id} holds no lease at the moment and has requested one"
         )
     if core.config.is_sticky and core.membership.next_of_sticky() is not None:
         return Unavailable(Reason.LEASE_LOST, f"{node_id} has not stored the settings of its cluster.conf yet")
     problem = core.why_storage_refuses()
     if problem is None and core.proposals.is_full:
         problem = (
-            f"too many operations are undecided, and callers wait for {len(core.proposals)} of them; try again soon, "
-            "or raise limits.pending_ops_max"
+            f"too many operations are undecided, and callers are waiting for {len(core.proposals)} of them; "
+            "try again soon, or raise limits.pending_ops_max"
         )
     return None if problem is None else Unavailable(Reason.OVERLOADED, f"{node_id}: {problem}")
 
@@ -547,7 +545,7 @@ def why_unread(core: Core) -> Unavailable | None:
     if core.stopped is not None or not core.raft.has_quorum:
         return _out_of_service(core)
     if core.reads.is_full:
-        return Unavailable(Reason.OVERLOADED, f"{core.node_id} has too many reads that wait for the leader")
+        return Unavailable(Reason.OVERLOADED, f"{core.node_id} has too many reads waiting for the leader")
     return _disagreement(core)
 
 
@@ -555,7 +553,7 @@ def _disagreement(core: Core) -> Unavailable | None:
     """Return the refusal of a node whose state may be wrong, or None if a majority agrees with it."""
     if core.agreement.is_reached:
         return None
-    detail = f"{core.node_id} waits until a majority of the nodes confirms that its state is right"
+    detail = f"{core.node_id} is waiting for a majority of the nodes to confirm that its state is correct"
     return Unavailable(Reason.LEASE_LOST, detail)
 
 
@@ -569,9 +567,9 @@ def _out_of_service(core: Core) -> Unavailable:
     if not raft.cluster_id:
         detail = core.membership.why_not_bootstrapped()
     elif missing and raft.is_bootstrapping:
-        detail = f"a cluster begins when all of its nodes run, and {node_id} waits for {', '.join(missing)}"
+        detail = f"bootstrap needs all nodes to be running, and {node_id} is waiting for {', '.join(missing)}"
     elif missing:
-        detail = f"{node_id} knows no leader and is not connected to {', '.join(missing)}"
+        detail = f"{node_id} has no leader and is not connected to {', '.join(missing)}"
     else:
-        detail = f"{node_id} knows no leader at the moment, but an election may be under way"
+        detail = f"{node_id} has no leader at the moment, but an election may be under way"
     return Unavailable(Reason.NO_QUORUM, detail)

@@ -131,10 +131,10 @@ def check_names(machine: StateMachine, changes: Mapping[str, bytes | None]) -> N
             continue
         node_id = name.removeprefix(GATEWAYS)
         if value is not None:
-            problem = f"names that begin with {GATEWAYS!r} are reserved for gateways; choose another one than {name!r}"
+            problem = f"names that start with {GATEWAYS!r} are reserved for gateways; choose a name other than {name!r}"
             raise InvalidArgument("changes", problem)
         if is_report(node_id, machine.table.entries.get(name, b""), machine.nodes):
-            advice = f"when that node and its VPN have stopped, type `raftstore failover --from {node_id}`"
+            advice = f"when that node and its VPN have stopped, run `raftstore failover --from {node_id}`"
             raise InvalidArgument("changes", f"{name!r} is the report of a gateway; {advice}")
 
 

@@ -358,7 +358,7 @@ class FrozenSessions:
             else:
                 yield session_id, _pack(stored_fields(found, 1))
         if found_sum != self._packed_sum:
-            raise ReplicaDiverged("a session has changed in the memory of this node, and no operation has changed it")
+            raise ReplicaDiverged("a session has changed in this node's memory, although no operation changed it")
 
     def sum(self) -> int:
         """Return the checksum of all sessions, as `Sessions.sum` would have returned it at that moment."""

@@ -246,7 +246,7 @@ class _Reader:
         else:
             _check(kind == TRAILER and len(value) == 5 and is_number(value[4], 0, 2**64 - 1), "trailer")
             _check(value[1:3] == [len(self._machine.sessions), self._results], "trailer")
-            _check(value[3] == state_sum(self._machine), "sum, so it is not the state that was written")
+            _check(value[3] == state_sum(self._machine), "checksum, so it is not the state that was written")
             self._machine.origin = value[4]
             self.complete = True
 
@@ -294,7 +294,7 @@ class _Reader:
 
     def _sessions(self, items: list[Any]) -> None:
         rows = self._rows(items)
-        _check(self._machine.sessions.add(rows), "session, because the same id is there twice")
+        _check(self._machine.sessions.add(rows), "session, because its id is duplicated")
         self._count((row[2], row[1]) for row in rows)
 
     def _packed_sessions(self, ids: Any, bodies: Any) -> None:
@@ -306,7 +306,7 @@ class _Reader:
         columns = {"session_id": ids, **self._columns(rows, begin=1)}
         _check_columns(columns)
         _check(are_canonical(bodies, rows), "encoding of a session")
-        _check(self._machine.sessions.add_packed(ids, bodies), "session, because the same id is there twice")
+        _check(self._machine.sessions.add_packed(ids, bodies), "session, because its id is duplicated")
         self._count(zip(columns["owner"], columns["state"], strict=True))
 
     def _count(self, owners_and_states: Iterable[tuple[str, int]]) -> None:
@@ -342,7 +342,7 @@ class _Reader:
             _check(is_number(item[1][0], 0, len(REASONS) - 1), "result")
         rows = iter(self._rows([record for _, (_, record) in items if record is not None]))
         for seq, (code, record) in items:
-            _check(seq not in memory.results, "answer, because the same operation is there twice")
+            _check(seq not in memory.results, "result, because its operation is duplicated")
             memory.results[seq] = (REASONS[code], None if record is None else SessionRecord(*next(rows)))
             self._results += 1
 

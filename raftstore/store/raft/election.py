@@ -155,7 +155,7 @@ class Elections(Seams, ABC):
 
     def _store_first_map(self, payload: bytes) -> None:
         if self.journal.last_index > 0:
-            raise InvariantViolation("a cluster would be founded on a log that is not empty")
+            raise InvariantViolation("a cluster would be bootstrapped on a log that is not empty")
         if self.term < BOOTSTRAP_TERM:
             self._set_term(BOOTSTRAP_TERM, None)
         self._add(NEW_MAP + payload, BOOTSTRAP_INDEX, BOOTSTRAP_TERM)

@@ -109,8 +109,8 @@ class HardenedSyncObj(Snapshots):
         if message["term"] - self.term > TERM_LEAP_MAX:
             raise MalformedMessage(
                 f"the message says that the term is {message['term']}, but this node is in term {self.term}, and there "
-                "cannot have been so many elections in the meantime; the message was ignored; check the memory and the "
-                "disk of its sender, and who else may have the sender's key"
+                "cannot have been that many elections in the meantime; the message was ignored; check the memory and "
+                "the disk of its sender, and who else may have the sender's key"
             )
 
     def peer_connected(self, peer_id: str, store_id: int, cluster_id: str) -> None:

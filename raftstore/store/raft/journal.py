@@ -301,7 +301,7 @@ def _map_in(command: bytes) -> ClusterMap:
     entry = read_map_entry(command[1:])
     if entry is None:
         raise StorageError(
-            "an entry of the Raft log should hold a cluster map, but it cannot be read; another release has written "
-            "it, or it is damaged; start the release of raftstore that ran on this node before"
+            "an entry of the Raft log should hold a cluster map, but it cannot be read; it was written by another "
+            "release, or it is damaged; start the release of raftstore that last ran on this node"
         )
     return entry.cluster_map

@@ -531,7 +531,9 @@ class Replication(Elections):
     def _check_replaceable(self, index: int) -> None:
         """Stop this node if the leader has an entry that conflicts with a committed one."""
         if index <= self.commit_index:
-            raise InvariantViolation(f"the leader {self.leader_id} has another entry {index} than the committed one")
+            raise InvariantViolation(
+                f"the leader {self.leader_id} has an entry {index} that differs from the committed one"
+            )
 
     def _store_entries(self, entries: list[tuple[bytes, int, int]]) -> None:
         """Append the entries that this log lacks. Remove existing ones only on a conflict (Raft paper, section 5.3).

@@ -30,7 +30,7 @@ PINNED_VERSION = "0.3.17"
 if VERSION != PINNED_VERSION:
     raise ImportError(
         f"raftstore needs exactly pysyncobj=={PINNED_VERSION}, but version {VERSION} is installed; install raftstore "
-        "again in an environment of its own"
+        "again in its own virtual environment"
     )
 restore_inet_ntop()
 
@@ -222,7 +222,7 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
         last = self.journal.last_index
         if index > last:
             raise InvariantViolation(
-                f"entry {index} is said to be committed, but the log of this node ends with entry {last}"
+                f"entry {index} is reported as committed, but the log of this node ends with entry {last}"
             )
         self.commit_index = max(index, self.commit_index)
 
@@ -231,7 +231,7 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
         self._SyncObj__transport.send(self.peers[peer_id], {"type": kind, "term": self.term, **fields})
 
     def _unreachable(self, *_args: object, **_kwargs: object) -> object:
-        raise InvariantViolation("a method of PySyncObj was called that raftstore has switched off; this is a bug")
+        raise InvariantViolation("a method of PySyncObj was called that raftstore has disabled; this is a bug")
 
 
 # The methods of PySyncObj that raftstore still uses.

@@ -156,7 +156,9 @@ class Snapshots(Reads):
         """Remove the entries up to `index` from the log in memory. A durable snapshot must cover them."""
         latest = self._snapshots.latest()
         if latest is None or latest.index < index or index > self.last_applied:
-            raise InvariantViolation(f"the log would be cut behind entry {index}, but no snapshot on disk covers it")
+            raise InvariantViolation(
+                f"the log would be compacted through entry {index}, but no snapshot on disk covers it"
+            )
         self.journal.compact(index)
 
     def _restart_probes(self, peer: str) -> None:

@@ -131,7 +131,9 @@ def read_copies(disk: Disk, directory: str) -> tuple[int, HardState, list[Storag
             raise corrupt(path, SLOT_BYTES, problem)
         return *found, []
     bad = 0 if first is None else 1
-    detail = f"copy {bad} of term and vote was damaged or half written, so copy {1 - bad} counts (term {found[1].term})"
+    detail = (
+        f"copy {bad} of term and vote was damaged or half written, so copy {1 - bad} is used (term {found[1].term})"
+    )
     return *found, [StorageAlert(PARTIAL_WRITE, path, bad * SLOT_BYTES, detail)]
 
 

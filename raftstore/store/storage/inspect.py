@@ -210,7 +210,9 @@ def _verify_snapshots(disk: Disk, directory: str) -> Generator[StorageFinding, N
             if is_temporary(name):
                 with suppress(CorruptionError, FileNotFoundError), closing(disk.open(path, read_only=True)) as file:
                     check_format(file, path)
-            yield StorageFinding(NOTE, path, 0, "this is no complete snapshot: it is left over, or being written")
+            yield StorageFinding(
+                NOTE, path, 0, "this is not a complete snapshot: it is left over, or still being written"
+            )
             continue
         file = disk.open(path, read_only=True)
         try:
@@ -252,7 +254,7 @@ def _verify_log(
         detail = f"the log begins after entry {runs.base_index}, but no snapshot reaches beyond entry {snapshot_index}"
         yield StorageFinding(BAD, folder, 0, detail)
     if runs.last_index > 0 and (state is None or state.term < runs.last_term):
-        detail = f"the log has entries of term {runs.last_term}, but the file hard_state does not know that term"
+        detail = f"the log has entries of term {runs.last_term}, but the hard_state file has not recorded that term"
         yield StorageFinding(BAD, folder, 0, detail)
     yield StorageFinding(
         OK, folder, 0, f"entries {runs.base_index + 1} to {runs.last_index}, last term {runs.last_term}"

@@ -162,7 +162,7 @@ class PinnedDisk:
         try:
             replace_file(self._disk, f"{self._directory}/{COPY_MARK}", f"{detail}\n".encode())
         except OSError as problem:
-            detail += f"; that file could not be written ({problem}), so keep the node from starting yourself"
+            detail += f"; that file could not be written ({problem}), so make sure that the node does not start again"
         return detail
 
 
@@ -179,15 +179,15 @@ def _inode(path: str) -> Inode:
 
 def _changed(directory: str) -> str:
     return (
-        f"{directory} now leads to another data directory than at the node's start, as when a volume is mounted late; "
-        "start the node again to use that one"
+        f"{directory} is now a different data directory than when the node started, perhaps because a volume was "
+        "mounted late; start the node again to use that one"
     )
 
 
 def _lost(directory: str) -> str:
     return (
         f"{directory} no longer has this node's data, because it was moved, deleted, unmounted or covered by a mount; "
-        "put the data back before you start the node, or it begins with an empty directory"
+        "put the data back before you start the node, or it will start with an empty directory"
     )
 
 

@@ -16,8 +16,8 @@ CLUSTER_REPLACED = "CLUSTER_REPLACED"  # the reason with which the node stops, a
 def remedy(directory: str) -> str:
     """Return what an operator can do about a node with this marker."""
     return (
-        f"to join the new cluster, move {directory} away and start the node again; to go back to the former cluster "
-        f"instead, stop all nodes of the new one for good, delete {directory}/{FILE_NAME} and start the node again"
+        f"to join the new cluster, move {directory} away and start the node again; to go back to the old cluster "
+        f"instead, permanently stop all nodes of the new one, delete {directory}/{FILE_NAME} and start the node again"
     )
 
 

@@ -155,7 +155,7 @@ class _Unfinished:
         limits = self._directory.limits
         folder = self._directory.directory
         if self._directory.disk.free_bytes(folder) < limits.segment_bytes + limits.snapshot_unsynced_bytes_max:
-            raise OSError(errno.ENOSPC, "no space left on device but for the log")
+            raise OSError(errno.ENOSPC, "no space left on device, except what is reserved for the log")
 
     def abort(self) -> None:
         """Give up, and remove what was written. Nothing may be called after this."""

@@ -163,5 +163,5 @@ def check_file(file: ReadOnlyFile, path: str, chunk_bytes_max: int) -> tuple[Sna
         encoder.chunk(data)
     offset = max(0, file.size() - TRAILER_BYTES)
     if file.pread(TRAILER_BYTES, offset) != encoder.trailer():
-        raise corrupt(path, offset, "the snapshot is damaged, because its end does not fit its content")
+        raise corrupt(path, offset, "the snapshot is damaged, because its trailer does not match its content")
     return header, encoder.sha256.digest()

@@ -358,17 +358,17 @@ class Store:
     # --- the rest --------------------------------------------------------------------------------------
     def remove_start_mark(self) -> None:
         """Remove the marker of `raftstore init`, because this node belongs to a cluster now."""
-        with self._guard("removing the mark of raftstore init"):
+        with self._guard("removing the marker of raftstore init"):
             remove_mark(self._disk, self.directory)
 
     def mark_replaced(self, text: str) -> None:
         """Prevent any node from starting on this directory, because its cluster has a successor, which `text` names."""
-        with self._guard("storing that the cluster was replaced"):
+        with self._guard("recording that the cluster was replaced"):
             write_replaced_mark(self._disk, self.directory, text)
 
     def free_bytes(self) -> int:
         """Return how many bytes are free on the disk of the data directory."""
-        with self._guard("asking for free space"):
+        with self._guard("checking the free space"):
             return self._disk.free_bytes(self.directory)
 
     def close(self) -> None:
@@ -414,11 +414,13 @@ class Store:
         try:
             yield
         except OSError as error:
-            remedy = "; make room or replace the disk and start the node again; if it then refuses to start, " + REMEDY
+            remedy = (
+                "; free up space or replace the disk, and start the node again; if it then refuses to start, " + REMEDY
+            )
             if error.errno in SHORTAGE:
                 remedy = ""  # the disk works, and the error already says how to get more file descriptors
             elif isinstance(error, PermissionError):
-                remedy = "; give the user who runs the node the right to read and write there"
+                remedy = "; give the user who runs the node permission to read and write there"
             self.failure = StorageError(f"{self.directory}: {doing} failed: {error}{remedy}")
             raise self.failure from error
 

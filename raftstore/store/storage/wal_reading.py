@@ -203,7 +203,9 @@ def _check_before_unfinished(contents: LogContents) -> None:
     segment = contents.segments[-1]
     tail = contents.tail
     if tail.dirty_end > tail.offset + GROUP_HEADER_BYTES:
-        raise corrupt(segment.path, tail.offset, "the log is damaged here, because the next segment was begun already")
+        raise corrupt(
+            segment.path, tail.offset, "the log is damaged here, because the next segment had already been started"
+        )
 
 
 def _read_segment(contents: LogContents, data: bytes, keep_after: int) -> None:

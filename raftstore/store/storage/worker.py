@@ -99,8 +99,8 @@ class BaseStorageWorker(ABC):
         if not self.is_full or not self.backlog_bytes:
             self._overshoot_bytes = max(0, self.backlog_bytes + size_bytes - self.backlog_bytes_max)
         elif self.backlog_bytes + size_bytes > 2 * self.backlog_bytes_max + self._overshoot_bytes:
-            waiting = f"{self._store.directory}: {self.backlog_bytes} bytes wait for the disk"
-            raise StorageError(f"{waiting}, which is as much as a node may keep (twice backlog_bytes_max)")
+            waiting = f"{self._store.directory}: {self.backlog_bytes} bytes are waiting for the disk"
+            raise StorageError(f"{waiting}, which is the most that a node may buffer (twice backlog_bytes_max)")
         self.submitted += 1
         self.backlog_bytes += size_bytes
         self._put((self.submitted, job, size_bytes))
@@ -167,7 +167,9 @@ class BaseStorageWorker(ABC):
 
     def _aside(self, steps: Steps) -> None:
         if self._aside_jobs >= ASIDE_JOBS_MAX:
-            raise StorageError(f"{self._aside_jobs} snapshot jobs wait already, and no more may (ASIDE_JOBS_MAX)")
+            raise StorageError(
+                f"{self._aside_jobs} snapshot jobs are already queued, which is the limit (ASIDE_JOBS_MAX)"
+            )
         self._aside_jobs += 1
         self._put_aside(self._counted(steps))
 

@@ -208,11 +208,11 @@ def _load_ca(ca: Issued) -> _Issuer:
         raise TransportError("the certificate or the key of the CA is damaged") from None
     if not isinstance(key, SigningKey) or not belongs_to(key, cert):
         raise TransportError(
-            "the key of the CA does not belong to its certificate (use the two files that were made together)"
+            "the key of the CA does not belong to its certificate (use the two files that were created together)"
         )
     if not may_sign(cert) and (extension_of(cert, x509.BasicConstraints) is not None or not is_root(cert)):
         advice = "a CA needs basicConstraints with CA:TRUE, and keyCertSign if it has keyUsage"
-        raise TransportError(f"{name.rfc4514_string()!r} is no CA, so it cannot issue certificates ({advice})")
+        raise TransportError(f"{name.rfc4514_string()!r} is not a CA, so it cannot issue certificates ({advice})")
     chain = chain_to([other for other in others if is_root(other)], [cert, *others]) or [cert]
     return _Issuer(name, key, cert, [link for link in chain if not is_root(link)])
 

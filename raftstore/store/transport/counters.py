@@ -91,6 +91,6 @@ class Notices:
 
     def _end_period(self) -> None:
         if self._left_out:
-            text = "%d more lines like those before were left out within %d s (the metrics count every event)"
+            text = "%d more lines like these were suppressed within %d s (the metrics count every event)"
             self._log.warning(text, self._left_out, PERIOD_S)
         self._lines = self._left_out = 0

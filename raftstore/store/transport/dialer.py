@@ -156,5 +156,5 @@ class Dialer:
         if self.has_failed_for_long():
             text = f"this node cannot reach {address} and keeps trying: {in_words(problem)}"
             if isinstance(problem, ConnectionAbortedError):  # TCP has connected, but the TLS handshake timed out.
-                text += f"; unless that node hangs, {CHECK_MTU}"
+                text += f"; unless that node is hung, {CHECK_MTU}"
             links.notices.say(f"link to {self._peer_id}", text)

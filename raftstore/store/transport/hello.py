@@ -142,7 +142,7 @@ def decode_hello(payload: bytes) -> Hello | Refusal:
     """Return the hello in `payload`, or the reason why it is not a valid hello."""
     fields = _unpack(payload)
     if fields is None or len(fields) < 2 or fields[0] != _MAGIC or not is_u64(fields[1]):
-        return Refusal(RefusalReason.MALFORMED_HELLO, "the first message is no hello of a raftstore node")
+        return Refusal(RefusalReason.MALFORMED_HELLO, "the first message is not a hello from a raftstore node")
     if fields[1] != PROTOCOL_VERSION:
         detail = f"one node speaks protocol version {fields[1]} and the other one {PROTOCOL_VERSION}"
         return Refusal(RefusalReason.PROTOCOL_VERSION, f"{detail} (run the same release on all nodes)")
@@ -229,7 +229,7 @@ def _wrong_cluster(hello: Hello, local: LocalIdentity, certified: PeerName | Non
 
 def _wrong_identity(hello: Hello, certified: PeerName | None, dialed: str | None) -> Refusal | None:
     if certified is not None and certified.name != hello.node_id:
-        detail = f"{hello.node_id} has shown the certificate of {certified.name} (check cert of {hello.node_id})"
+        detail = f"{hello.node_id} presented the certificate of {certified.name} (check cert of {hello.node_id})"
         return Refusal(RefusalReason.IDENTITY_MISMATCH, detail)
     if dialed is not None and dialed != hello.node_id:
         detail = f"the address of {dialed} leads to {hello.node_id} (check the peer addresses)"
@@ -243,7 +243,7 @@ def _own_name(hello: Hello, local: LocalIdentity) -> Refusal | None:
     if hello.incarnation == local.incarnation:
         detail = f"{local.node_id} has connected to itself (check the peer addresses)"
         return Refusal(RefusalReason.SELF_CONNECTION, detail)
-    detail = f"two processes run as node {local.node_id} at the same time (stop one of them)"
+    detail = f"two processes are running as node {local.node_id} at the same time (stop one of them)"
     return Refusal(RefusalReason.SELF_CONNECTION, detail)
 
 
@@ -257,7 +257,7 @@ def _other_cluster_id(hello: Hello, local: LocalIdentity, known: KnownMap) -> Re
         )
         return Refusal(RefusalReason.REPLACED, f"{detail} (start {hello.node_id} with an empty data directory)")
     detail = (
-        f"{hello.node_id} belongs to another founding of the same cluster name {local.cluster}: its cluster id begins "
+        f"{hello.node_id} belongs to a different cluster that is also named {local.cluster}: its cluster id starts "
         f"with {hello.cluster_id[:8]}, and that of {local.node_id} with {known.cluster_id[:8]}"
     )
     remedy = "find out which of the two is in the wrong cluster, and start that node with an empty data directory"
@@ -272,8 +272,8 @@ def _no_common_level(hello: Hello, local: LocalIdentity, known: KnownMap) -> Ref
     _, level = max((max(known.version, known.newest), known.level), (hello.map_version, hello.level))
     for node_id, low, high in ((hello.node_id, hello.level_min, hello.level_max), (local.node_id, *local.levels)):
         if not low <= level <= high:
-            speaks = f"level {low}" if low == high else f"the levels {low} to {high}"
-            detail = f"the cluster speaks protocol level {level}, but the release on {node_id} speaks {speaks}"
+            speaks = f"level {low}" if low == high else f"levels {low} to {high}"
+            detail = f"the cluster uses protocol level {level}, but the release on {node_id} speaks {speaks}"
             remedy = f"install a release on {node_id} that speaks level {level}"
             return Refusal(RefusalReason.PROTOCOL_LEVEL, f"{detail} ({remedy})")
     return None
@@ -288,14 +288,14 @@ def _not_a_member(hello: Hello, local: LocalIdentity, known: KnownMap, founders:
     if hello.cluster_id:
         if not known.cluster_id or known.version <= hello.map_version:
             return None
-        detail = f"{node_id} was removed from the cluster, and version {known.version} of the cluster map lacks it"
-        return Refusal(RefusalReason.REMOVED, f"{detail} (to take it back: {add})", known.version)
+        detail = f"{node_id} was removed from the cluster, and is not in version {known.version} of the cluster map"
+        return Refusal(RefusalReason.REMOVED, f"{detail} (to add it again: {add})", known.version)
     if known.cluster_id:
-        return Refusal(RefusalReason.NOT_A_MEMBER, f"{node_id} is no member of the cluster (add it: {add})")
+        return Refusal(RefusalReason.NOT_A_MEMBER, f"{node_id} is not a member of the cluster (add it: {add})")
     if node_id in founders:
         return None
     detail = f"the cluster.conf of {local.node_id} has no node {node_id}"
-    return Refusal(RefusalReason.NOT_A_MEMBER, f"{detail} (found the cluster with the same file on all nodes)")
+    return Refusal(RefusalReason.NOT_A_MEMBER, f"{detail} (bootstrap the cluster with the same file on all nodes)")
 
 
 def _bad_field(hello: Hello) -> str | None:

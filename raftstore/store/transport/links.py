@@ -293,7 +293,9 @@ class PeerLinks:
         certified = connection.certified
         if certified is None:
             subject = f"connection with {_host(connection)}, UNAUTHENTICATED_PEER"
-            self._stranger_notices.say(subject, "its certificate is not one of a node, so the connection was closed")
+            self._stranger_notices.say(
+                subject, "its certificate is not a node certificate, so the connection was closed"
+            )
             connection.close(LinkEvent.UNAUTHENTICATED_PEER)
             return False
         if connection.dialed is not None and certified.name != connection.dialed:
@@ -384,7 +386,7 @@ class PeerLinks:
         previous = self.current.get(peer_id)
         if previous is not None:
             if previous.peer is not None and previous.peer.incarnation != hello.incarnation:
-                text = "link to %s: a new process has connected (if nobody restarted the node, two run with its id)"
+                text = "link to %s: a new process has connected (unless the node was restarted, two are using its id)"
                 log.warning(text, peer_id)
             previous.close(previous.doomed or LinkEvent.SUPERSEDED)
         if peer_id not in self._peers:
@@ -394,7 +396,7 @@ class PeerLinks:
         self.count(LinkEvent.CONNECTED)
         self.notices.clear(_subject(peer_id))
         self.notices.clear(_answer(peer_id))
-        log.info("link to %s: this node is connected with %s", peer_id, connection.address)
+        log.info("link to %s: this node is connected to %s", peer_id, connection.address)
         self.handler.peer_connected(peer_id, hello)
 
     def _limit_unknown(self) -> None:
@@ -417,7 +419,7 @@ class PeerLinks:
             return False
         name = connection.certified.name if connection.certified else "this node"
         renewal = shell_command("raftstore cert renew", name if connection.certified else "ID")
-        detail = f"the certificate of {name} is revoked ('{renewal}' makes a new one)"
+        detail = f"the certificate of {name} is revoked ('{renewal}' issues a new one)"
         self._refuse(connection, Refusal(RefusalReason.REVOKED, detail))
         return True
 
@@ -431,7 +433,7 @@ class PeerLinks:
             return  # A node that is starting closes connections, for example to resend its hello once it has a cluster.
         why = f" ({in_words(connection.lost)})" if connection.lost is not None else ""
         text = f"the connection to {connection.address} ended before the first message, {reason}{why}"
-        self.notices.say(_subject(connection.dialed), f"{text}; the log over there may say why")
+        self.notices.say(_subject(connection.dialed), f"{text}; that node's log may say why")
 
     def _dial_peers(self) -> None:
         """Make sure that exactly the peers have a dialer, and that each dialer knows their addresses."""

@@ -207,7 +207,7 @@ class Listener:
         if not self._has_address():
             self._out_of_reach(
                 f"{self._who} cannot be reached at {bind}, {named}, because this machine has lost the address {hosts} "
-                "(bring the address back, or name the new one in DNS or in cluster.conf)"
+                "(bring the address back, or put the new one in DNS or in cluster.conf)"
             )
         elif own_address.resolves_to_loopback(bind, bound):
             self._out_of_reach(
@@ -221,7 +221,7 @@ class Listener:
         self._out_of_reach(f"{problem}; {self._tries_again()}")
 
     def _tries_again(self) -> str:
-        return f"it tries again every {self._limits.resolve_again_ms / 1000:g} s"
+        return f"it retries every {self._limits.resolve_again_ms / 1000:g} s"
 
     def _out_of_reach(self, why: str) -> None:
         self._is_out_of_reach = True
@@ -230,7 +230,7 @@ class Listener:
     def _in_reach(self, more: str = "") -> None:
         if self._is_out_of_reach:
             self._is_out_of_reach = False
-            self._notices.say(_SUBJECT, f"{self._who} listens on {self.bind} now{more}")
+            self._notices.say(_SUBJECT, f"{self._who} is now listening on {self.bind}{more}")
 
     # --- accepting
 
@@ -291,7 +291,7 @@ class Listener:
         limit = self._limits.strangers_max
         self._stranger_notices.say(
             f"connections from {source}",
-            f"more than {limit} connections have not said who they are, so the oldest ones are closed",
+            f"more than {limit} connections have not identified themselves, so the oldest ones are closed",
         )
 
     def _forget(self, sock: socket.socket) -> None:
@@ -333,7 +333,7 @@ class Listener:
 
     def _lost(self, problem: OSError) -> None:
         self._count(LinkEvent.LISTEN_LOST)
-        self._out_of_reach(f"the socket on {self.bind} has failed and is opened again: {in_words(problem)}")
+        self._out_of_reach(f"the socket on {self.bind} has failed and is being reopened: {in_words(problem)}")
         self._stop_listening()
         self._follow_after(self._limits.relisten_ms)
 

@@ -112,7 +112,7 @@ def signing_key(block: Block) -> SigningKey:
 
 def foreign_key(path: str | Path, cert_path: str | Path) -> TransportError:
     """Return the error for a key that does not belong to the certificate."""
-    advice = "use the two files that were made together"
+    advice = "use the two files that were created together"
     return TransportError(f"{path}: this file must hold the private key of {cert_path}, but holds another ({advice})")
 
 
@@ -131,8 +131,8 @@ def _certificate(block: Block) -> x509.Certificate:
 
 
 def _misplaced(block: Block, wanted: str) -> TransportError:
-    found = _IN_WORDS.get(block.label, f"a block of the kind {block.label}")
-    return TransportError(f"{block.place}: this is {found}, where {wanted} belongs")
+    found = _IN_WORDS.get(block.label, f"a block of type {block.label}")
+    return TransportError(f"{block.place}: this is {found}, but {wanted} was expected")
 
 
 def _encrypted(place: str) -> TransportError:
@@ -161,7 +161,7 @@ def _blocks_of(pieces: Iterator[_Piece]) -> list[Block]:
     for piece in pieces:
         if piece.is_marker("BEGIN"):
             if previous.place == piece.place and not previous.is_marker("END") and previous.text.strip("\"'"):
-                raise TransportError(f"{piece.place}: there is text before -----BEGIN (begin a new line there)")
+                raise TransportError(f"{piece.place}: there is text before -----BEGIN (start a new line there)")
             block, previous = _block(piece, pieces)
             blocks.append(block)
         elif piece.is_marker("END"):
@@ -204,7 +204,9 @@ def _block(begin: _Piece, pieces: Iterator[_Piece]) -> tuple[Block, _Piece]:
         if _MARKER.fullmatch(piece.text):
             break
         body.append(piece)
-    raise TransportError(f"{begin.place}: this block is cut, it has no line -----END {label}----- (copy it again)")
+    raise TransportError(
+        f"{begin.place}: this block is truncated: it has no -----END {label}----- line (copy it again)"
+    )
 
 
 def _decoded(place: str, label: str, body: list[_Piece]) -> Block:
@@ -213,7 +215,7 @@ def _decoded(place: str, label: str, body: list[_Piece]) -> Block:
     lines = ["".join(piece.text.split()) for piece in body]
     for piece, line in zip(body, lines, strict=True):
         if not _BASE64.fullmatch(line):
-            raise TransportError(f"{piece.place}: this line is inside of a block, but is no Base64 (copy it again)")
+            raise TransportError(f"{piece.place}: this line is inside a block, but is not Base64 (copy it again)")
     try:
         return Block(place, label, base64.b64decode("".join(lines), validate=True))
     except ValueError:
@@ -225,7 +227,9 @@ def _text_of(path: str | Path) -> str:
         with expanded(path).open("rb") as file:
             data = file.read(PEM_BYTES_MAX + 1)
     except FileNotFoundError:
-        raise TransportError(f"{path}: there is no such file ('raftstore init' makes those of a new cluster)") from None
+        raise TransportError(
+            f"{path}: there is no such file ('raftstore init' creates them for a new cluster)"
+        ) from None
     except OSError as problem:
         raise TransportError(f"{path}: this file cannot be read: {problem.strerror}") from None
     refuse_binary(data, str(path))

@@ -207,12 +207,12 @@ def _remove_stale_socket(path: Path) -> None:
     except OSError as problem:
         raise _unix_error(path, f"{problem.strerror} (check the directory)") from None
     if not stat.S_ISSOCK(mode):
-        raise _unix_error(path, "there is a file that is no socket (move it away, or change api)")
+        raise _unix_error(path, "the path exists and is not a socket (move it away, or change api)")
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe, short_path(path) as address:
         probe.settimeout(ANSWER_TIMEOUT_S)
         # Any other error means that it is busy, or belongs to another user. Either way, it is in use.
         if probe.connect_ex(address) not in (errno.ECONNREFUSED, errno.ENOENT):
-            raise _unix_error(path, "another process answers on it (is this node already running?)")
+            raise _unix_error(path, "another process is listening on it (is this node already running?)")
     os.unlink(path)
 
 

@@ -246,10 +246,10 @@ class TlsContexts:
         try:
             self._read(is_starting=False)
         except Exception as problem:  # Files can be wrong in many ways, and none of them may stop a running node.
-            log.error("the certificate files cannot be used, so the former ones stay in use: %s", problem)
+            log.error("the certificate files cannot be used, so the previous ones stay in use: %s", problem)
         else:
             if has_changed:
-                log.info("the certificate files have changed and were read again")
+                log.info("the certificate files have changed and were reloaded")
             elif is_requested:
                 log.info("reloaded the certificate files, which are valid until %s", format_time(self.checked.end))
 
@@ -282,7 +282,7 @@ class TlsContexts:
 
     def _log_revoked(self, revoked: list[str], source: str) -> None:
         names = ", ".join(revoked) or "nobody"
-        log.info("%s refuses the revoked certificates of %s, as %s says", self._node_id, names, source)
+        log.info("%s refuses the revoked certificates of %s, according to %s", self._node_id, names, source)
 
     def _stamps(self) -> tuple[object, ...]:
         files = self._files
@@ -317,9 +317,7 @@ def why_refused(files: TlsFiles, server: ssl.SSLContext, client: ssl.SSLContext)
         advice = _PURPOSE_ADVICE if problem.verify_code == _WRONG_PURPOSE else f"check it and {files.ca}"
         return f"{files.cert}: other nodes refuse this certificate: {problem.verify_message} ({advice})"
     except ssl.SSLError as problem:
-        return (
-            f"{files.cert}: TLS 1.3 fails with this certificate: {reason_of(problem)} (is its kind of key supported?)"
-        )
+        return f"{files.cert}: TLS 1.3 fails with this certificate: {reason_of(problem)} (is its key type supported?)"
     return None
 
 
@@ -372,7 +370,7 @@ def _chain(files: TlsFiles, authorities: Sequence[x509.Certificate], node_id: st
     chain = chain_to(authorities, own_certificates(files.cert))
     if not chain:
         renewal = shell_command("raftstore cert renew", node_id)
-        advice = f"'{renewal}' makes one; an intermediate CA must follow it in its file"
+        advice = f"'{renewal}' issues one; an intermediate CA must follow it in its file"
         raise TransportError(f"{files.cert}: this certificate was not signed by {files.ca} ({advice})")
     cert, *intermediates, ca = chain
     renew = f"renew {node_id}"
@@ -447,7 +445,7 @@ def own_certificates(path: str | Path) -> list[x509.Certificate]:
     """Return the certificate of a node or a user, followed by the intermediate CAs in its file."""
     first, *others = certificates_in(path)
     if may_sign(first) and not uris_in(first) and any(map(uris_in, others)):
-        raise TransportError(f"{path}: this file begins with the certificate of a CA (put that of its holder first)")
+        raise TransportError(f"{path}: this file starts with a CA certificate (put the holder's certificate first)")
     return [first, *others]
 
 

@@ -89,7 +89,7 @@ def test_a_node_stops_when_a_session_has_changed_in_memory_that_nobody_touches()
 
     result = run_plan(plan, script=Schedule(plan, direct).script)
     assert result.valid is True, result.line()
-    assert failures[0] == "STATE_DIVERGENCE" and "changed in the memory" in failures[1]
+    assert failures[0] == "STATE_DIVERGENCE" and "changed in this node's memory" in failures[1]
 
 
 def test_a_former_process_reaches_neither_its_disk_nor_its_peers() -> None:

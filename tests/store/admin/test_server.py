@@ -53,7 +53,7 @@ def test_a_dead_socket_is_replaced_and_a_live_one_never(tmp_path: Path, loop: An
         dead.bind(str(tmp_path / "api.sock"))
         dead.close()
         async with serving(tmp_path) as served:
-            with pytest.raises(TransportError, match="another process answers on it"):
+            with pytest.raises(TransportError, match="another process is listening on it"):
                 async with serving(tmp_path):
                     pass
             assert (await served.call("GET", "/v1/status"))[0] == 200
@@ -64,7 +64,7 @@ def test_a_dead_socket_is_replaced_and_a_live_one_never(tmp_path: Path, loop: An
 async def test_a_file_in_the_way_is_left_alone(tmp_path: Path) -> None:
     """If the path holds a file that is not a socket, the server refuses to start and keeps the file."""
     (tmp_path / "api.sock").write_text("precious")
-    with pytest.raises(TransportError, match="a file that is no socket"):
+    with pytest.raises(TransportError, match="exists and is not a socket"):
         async with serving(tmp_path):
             pass
     assert (tmp_path / "api.sock").read_text() == "precious"
@@ -267,7 +267,7 @@ async def test_bad_requests_do_not_hide_the_troubles_of_the_api(
         listening = api._listener._sockets[0]
         listening.shutdown(socket.SHUT_RDWR)
         await until(lambda: listening.fileno() < 0)  # the API has noticed it, and closes the socket
-        assert "has failed and is opened again" in caplog.text
+        assert "has failed and is being reopened" in caplog.text
 
 
 @pytest.mark.parametrize("loop", LOOPS)

@@ -97,10 +97,10 @@ def test_only_an_authority_may_stand_between_the_node_and_the_root(here):
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (lambda line: line[:200], ":2: no node has signed this: it is cut"),
+        (lambda line: line[:200], ":2: no node has signed this: it is truncated"),
         (lambda line: line.replace('"number": 9', '"number": 8'), "was changed after it was signed"),
         (lambda line: line.replace('"number": 9', '"number": [9]'), "does not have the fields"),
-        (lambda line: line.replace('"number": 9', '"number": ' + "9" * 5_000), "is no JSON"),
+        (lambda line: line.replace('"number": 9', '"number": ' + "9" * 5_000), "is not JSON"),
         (lambda line: line.replace("MII", "MIJ"), "is damaged"),
         (lambda line: "[" * 50_000, ":2: no node has signed this: it is nested more than 8 levels"),
         (lambda line: line + '{"a":' * 10_000, "nested more than 8 levels"),
@@ -117,5 +117,5 @@ def test_a_wrong_line_is_named_with_its_cause(here, change, said):
 @pytest.mark.parametrize(("limit", "said"), [("HEADS_BYTES_MAX", "9 bytes"), ("HEADS_LINES_MAX", "9 lines")])
 def test_the_file_is_bounded(here, monkeypatch, limit, said):
     monkeypatch.setattr(heads, limit, 9)
-    with pytest.raises(StorageError, match=f"heads: a file of heads may have {said}"):
+    with pytest.raises(StorageError, match=f"heads: a file of heads may have at most {said}"):
         read(here, "\n" * 10)

@@ -221,4 +221,4 @@ def test_trails_that_share_nothing_prove_nothing(tmp_path: Path) -> None:
     late = verify_files(write_trail(tmp_path / "b", node="vpn-2", batches=30, file_bytes_max=900, files_max=2))
     other = verify_files(write_trail(tmp_path / "c", node="vpn-3", cluster="lab"))
     assert compare([early, late]) == ["vpn-1 and vpn-2 share no batch: nothing can be compared"]
-    assert compare([early, other]) == ["vpn-1 is of cluster office, vpn-3 of lab"]
+    assert compare([early, other]) == ["vpn-1 belongs to cluster office, vpn-3 to lab"]

@@ -246,7 +246,7 @@ def test_without_a_majority_nobody_owns_a_session_until_there_is_one() -> None:
     world.run(2 * LEASE_MS)
     for node in (owner, wrong):
         refusal = node.cor.why_refused()
-        assert refusal is not None and refusal.reason is Reason.LEASE_LOST and "confirms" in refusal.detail
+        assert refusal is not None and refusal.reason is Reason.LEASE_LOST and "to confirm" in refusal.detail
         assert "STATES_DIFFER" in node.reports and not node.owns("s") and node.failed is None
         assert not node.cor.may_read_now()
     third.restart()

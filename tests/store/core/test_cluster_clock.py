@@ -28,7 +28,7 @@ def test_time_goes_on_from_the_anchor_by_local_monotonic_time() -> None:
         (1_700_000_000_000, 60_000, 60_000, None),
         (1_700_000_000_000, DAY_MS, DAY_MS, None),
         (1_700_000_000_000, DAY_MS + 1, 0, "clock_resume_max_ms=86400000"),
-        (1_700_000_000_000, -1, 0, "before the last entry"),
+        (1_700_000_000_000, -1, 0, "before the last log entry"),
         (0, 60_000, 0, None),
     ],
 )

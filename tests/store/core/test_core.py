@@ -105,7 +105,7 @@ def test_each_change_of_leader_is_logged_once(caplog: pytest.LogCaptureFixture) 
     world.run(1_000)
     new, follower = (other, third) if other.cor.raft.role == LEADER else (third, other)
     said = caplog.messages
-    assert f"{follower.node_id} knows no leader in term {term} and waits for an election" in said
+    assert f"{follower.node_id} has no leader in term {term} and is waiting for an election" in said
     assert f"{new.node_id} is the leader of term {new.cor.raft.term}" in said
     assert f"{follower.node_id} follows {new.node_id}, the leader of term {new.cor.raft.term}" in said
     assert len(said) == len(set(said))

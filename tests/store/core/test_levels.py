@@ -121,7 +121,7 @@ def test_the_level_rises_only_if_every_member_says_now_that_it_speaks_it() -> No
     """A node that went back to the old release counts as old, whatever it has said before. There is no way back."""
     world = Cluster(4, NEW)
     assert world.levels() == {NEW}  # A new cluster begins with the highest level that all its nodes speak.
-    assert "cannot go back" in str(world.set_level(OLD))
+    assert "cannot be lowered" in str(world.set_level(OLD))
 
     world = Cluster(5)
     for node in world.nodes.values():
@@ -217,7 +217,7 @@ def test_an_operation_of_a_higher_level_is_refused_until_the_operator_raises_it(
     refusal = error_of(answer, request, OpId("vpn-1", 1, 0))
     assert isinstance(refusal, Unavailable)
     assert refusal.detail.startswith(f"change_table needs protocol level {NEW}, but the cluster uses level {OLD}")
-    assert refusal.detail.endswith(f"type `raftstore config set level {NEW}`")
+    assert refusal.detail.endswith(f"run `raftstore config set level {NEW}`")
     assert world.set_level(NEW) is None
     world.serves()
     caller = node.submit(request)

@@ -36,7 +36,7 @@ def test_nobody_but_the_leader_gives_and_takes_votes() -> None:
     stolen = now.members[2]._replace(store_id=NOBODYS)
     for wanted in (now.with_member(stolen), now.with_member(Member("vpn-9", "h:1", store_id=NOBODYS))):
         for node_id in world.nodes:
-            assert "only the leader may give votes" in str(asked(world, node_id, wanted))
+            assert "only the leader may assign votes" in str(asked(world, node_id, wanted))
     assert present_map(world) == now
 
 
@@ -47,7 +47,7 @@ def test_a_limit_below_the_living_sessions_is_refused() -> None:
         assert world.nodes["vpn-1"].do(requests_of(world).create(name, None, None, None, None)).reason is None
     for most in (1, 2):
         wanted = present_map(world).with_settings({"sessions.sessions_max": most})
-        assert "2 sessions live" in str(asked(world, "vpn-2", wanted))
+        assert "2 sessions are live" in str(asked(world, "vpn-2", wanted))
     assert asked(world, "vpn-2", present_map(world).with_settings({"sessions.sessions_max": 3})) is None
 
 

@@ -150,18 +150,18 @@ def without_applied_map(problem: str, *, has_begun: bool, in_log: ClusterMap | N
 async def test_a_cluster_begins_only_once() -> None:
     """A second order succeeds and orders nothing, even at a node that has no majority since its start."""
     assert await cluster_changes.bootstrap(Asking(LOST).core, "somebody") == FIRST
-    node = without_applied_map("it belongs to a cluster already", has_begun=True, in_log=FIRST)
+    node = without_applied_map("it already belongs to a cluster", has_begun=True, in_log=FIRST)
     assert await cluster_changes.bootstrap(node.core, "somebody") == FIRST
 
 
 async def test_a_node_that_is_about_to_hear_of_the_cluster_waits_for_it() -> None:
     """The founder may have begun a moment ago."""
-    node = without_applied_map("a belongs to a cluster already", has_begun=True)
+    node = without_applied_map("a already belongs to a cluster", has_begun=True)
     asyncio.get_running_loop().call_soon(setattr, node.machine, "cluster_map", FIRST)
     assert await cluster_changes.bootstrap(node.core, "somebody") == FIRST
 
 
-@pytest.mark.parametrize(("problem", "has_begun"), [("a belongs to a cluster already", True), ("4 votes", False)])
+@pytest.mark.parametrize(("problem", "has_begun"), [("a already belongs to a cluster", True), ("4 votes", False)])
 async def test_a_node_outside_of_any_cluster_says_why_none_can_begin(problem: str, has_begun: bool) -> None:
     with pytest.raises(Unavailable, match=problem):
         await cluster_changes.bootstrap(without_applied_map(problem, has_begun=has_begun).core, "somebody")

@@ -317,7 +317,9 @@ async def test_a_session_too_many_is_refused_with_the_limit_and_what_to_do(tmp_p
     config = replace(config, sessions=replace(config.sessions, sessions_max=1))
     async with LocalNode(config, "vpn-1", insecure=True) as node:
         await node.create("s")
-        with pytest.raises(Rejected, match=r"sessions\.sessions_max.*; end sessions .* or raise the limit") as refused:
+        with pytest.raises(
+            Rejected, match=r"sessions\.sessions_max.*; end unused sessions, or raise the limit"
+        ) as refused:
             await node.create("t")
         assert refused.value.reason is Reason.LIMIT_EXCEEDED
 

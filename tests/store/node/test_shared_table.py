@@ -27,7 +27,7 @@ async def test_all_nodes_know_the_table() -> None:
         assert await one.change_table(0, {"alice": b"10.0.0.2", "bob": b"10.0.0.3"}) == 1
         assert await two.read_table() == Table(1, {"alice": b"10.0.0.2", "bob": b"10.0.0.3"})
         assert await one.change_table(1, {"alice": None}) == 2
-        with pytest.raises(Rejected, match="somebody else has changed the table") as refused:
+        with pytest.raises(Rejected, match="someone else has changed the table") as refused:
             await two.change_table(1, {"carol": b"10.0.0.4"})
         assert refused.value.reason is Reason.VERSION_MISMATCH and two.table().version == 2
         assert await two.change_table(2, {"carol": b"10.0.0.2"}) == 3
@@ -37,7 +37,7 @@ def test_a_full_table_says_what_to_do(tmp_path: Path, monkeypatch: pytest.Monkey
     """Threads have the same methods."""
     monkeypatch.setattr(nodes, "TABLE_ENTRIES_MAX", 1)
     with blocking_node(config_in(tmp_path)) as node:
-        with pytest.raises(Rejected, match="remove some that nobody needs"):
+        with pytest.raises(Rejected, match="remove some unused ones"):
             node.change_table(0, {"a": b"", "b": b""})
         with pytest.raises(InvalidArgument, match="at most 1024 bytes"):
             node.change_table(0, {"a": b"x" * 1_025})

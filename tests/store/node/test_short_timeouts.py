@@ -49,7 +49,7 @@ def distant_world(latency_ms):
 def test_timeouts_that_are_too_short_for_the_network_are_refused():
     world = distant_world(15)
     refusal = asked(world, "vpn-1", with_timing(world, SHORT))
-    assert "ms to answer the leader" in refusal
+    assert "ms to respond to the leader" in refusal
     lowest_ms = int(refusal.rpartition("use at least ")[2])
     assert 150 <= lowest_ms < 300
     advised = SHORT | {"election_timeout_min_ms": lowest_ms, "election_timeout_max_ms": 600}
@@ -74,7 +74,7 @@ def test_short_timeouts_can_be_taken_back_when_the_network_has_become_slow(seed,
     bring_into_force(world, short)
     world.latency_ms = 60
     world.run(5_000)
-    assert "has won only after several failed elections" in caplog.text
+    assert "was elected only after several failed elections" in caplog.text
     bring_into_force(world, USUAL)
     world.wait_ready()
 

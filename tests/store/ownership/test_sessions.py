@@ -92,7 +92,7 @@ def test_a_session_that_changed_by_itself_is_found_when_a_snapshot_is_written() 
     body = bytearray(sessions._packed["e"])
     body[-1] ^= 1
     sessions._packed["e"] = bytes(body)
-    with pytest.raises(ReplicaDiverged, match="changed in the memory"):
+    with pytest.raises(ReplicaDiverged, match="changed in this node's memory"):
         list(sessions.freeze().packed_rows())
 
 

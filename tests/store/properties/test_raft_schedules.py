@@ -109,7 +109,7 @@ def refuse_all_but(monkeypatch, allowed):
 
 def test_the_checker_sees_two_changes_of_the_map_at_a_time(monkeypatch):
     """Then two leaders can count votes by maps that have nothing in common."""
-    refuse_all_but(monkeypatch, "the change before this one is not committed yet")
+    refuse_all_but(monkeypatch, "the previous change is not committed yet")
     assert fails_within(60, "change", "change-wipe", first=33)
 
 

@@ -261,7 +261,7 @@ def test_a_snapshot_that_does_not_fit_leaves_the_log_its_next_file(received: boo
             except StorageError as error:
                 problem = error
         append(store, [entry])
-    assert "but for the log" in str(problem) and len(disk.listdir(f"{DATA}/wal")) == 2
+    assert "reserved for the log" in str(problem) and len(disk.listdir(f"{DATA}/wal")) == 2
 
 
 def test_a_received_snapshot_that_the_disk_refuses_begins_anew() -> None:

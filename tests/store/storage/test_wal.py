@@ -144,7 +144,7 @@ def test_damage_before_a_segment_that_was_only_begun_is_refused() -> None:
     store, found = open_store(disk.copy())
     assert (found.entries, [event.kind for event in found.events]) == (entries(1, 3), [PARTIAL_WRITE])
     disk.flip(path, used_bytes(disk, path) - 5, 1)
-    with pytest.raises(CorruptionError, match="the next segment was begun"):
+    with pytest.raises(CorruptionError, match="the next segment had already been started"):
         open_store(disk.copy())
 
 

@@ -53,7 +53,7 @@ def test_strangers_with_many_addresses_fill_no_log(
             notices.say(f"connection from 2001:db8::{second:x}:{number:x}", "no answer in time")
         timers.pass_time(1)
     left_out = 100 * PERIOD_S - LINES_MAX
-    summary = f"{left_out} more lines like those before were left out within {PERIOD_S} s"
+    summary = f"{left_out} more lines like these were suppressed within {PERIOD_S} s"
     assert len(caplog.messages) == 2 * (LINES_MAX + 1)
     assert [line.partition(" (")[0] for line in (caplog.messages[LINES_MAX], caplog.messages[-1])] == [summary] * 2
 
@@ -100,6 +100,6 @@ def test_strangers_do_not_hide_the_troubles_of_the_node(
             assert sum(line.startswith("connection from 127.0.0.") for line in caplog.messages) == 2
             node.links._listener._sockets[0].shutdown(socket.SHUT_RDWR)  # type: ignore[union-attr]
             await until(lambda: node.links.counters[LinkEvent.LISTEN_LOST])
-            assert "has failed and is opened again" in caplog.text
+            assert "has failed and is being reopened" in caplog.text
 
     run(main)

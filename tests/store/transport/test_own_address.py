@@ -48,7 +48,7 @@ def test_a_node_listens_anew_when_its_name_gets_another_address(host, pki: Pki, 
             addresses[0] = SECOND
             await until(lambda: listens(SECOND))
             assert not listens(FIRST)
-        assert about_listening(caplog) == [f"listening: a listens on {NAMED} now, which is {SECOND}"]
+        assert about_listening(caplog) == [f"listening: a is now listening on {NAMED}, which is {SECOND}"]
 
     host.inside(lambda: asyncio.run(main()))
 
@@ -62,7 +62,7 @@ def test_a_node_says_that_its_address_is_lost_and_back(host, pki: Pki, addresses
             address("del", FIRST)
             await until(lambda: f"has lost the address {FIRST}" in caplog.text)
             address("add", FIRST)
-            await until(lambda: f"a listens on {bind} now" in caplog.text)
+            await until(lambda: f"a is now listening on {bind}" in caplog.text)
             assert listens(FIRST) and len(about_listening(caplog)) == 2
 
     host.inside(lambda: asyncio.run(main()))

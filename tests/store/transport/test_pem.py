@@ -95,16 +95,16 @@ def test_the_home_directory_is_expanded(files, monkeypatch):
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (lambda lines: lines[:4], "line 1: this block is cut"),
-        (lambda lines: lines[:4] + lines, "line 1: this block is cut"),
+        (lambda lines: lines[:4], "line 1: this block is truncated"),
+        (lambda lines: lines[:4] + lines, "line 1: this block is truncated"),
         (lambda lines: lines[1:], "a block ends here that has no BEGIN line"),
         (lambda lines: lines[:2] + lines[3:], "line 1: this certificate is damaged"),
         (lambda lines: [lines[0], lines[1][1:], *lines[2:]], "line 1: this block has lost or gained characters"),
-        (lambda lines: [*lines[:2], "...", *lines[2:]], "line 3: this line is inside of a block, but is no Base64"),
+        (lambda lines: [*lines[:2], "...", *lines[2:]], "line 3: this line is inside a block, but is not Base64"),
         (lambda lines: ["old: " + lines[0], *lines[1:]], "line 1: there is text before -----BEGIN"),
         (lambda lines: [line.replace("--", "\u2014") for line in lines], "line 1: this line is damaged"),
         (lambda lines: [*lines, "-----BEGIN CERT"], "this line is damaged"),
-        (lambda lines: [line.replace(" CERT", " TRUSTED CERT") for line in lines], "the kind TRUSTED CERTIFICATE"),
+        (lambda lines: [line.replace(" CERT", " TRUSTED CERT") for line in lines], "of type TRUSTED CERTIFICATE"),
         (lambda lines: [" " * PEM_BYTES_MAX, *lines], "more than 1,048,576 bytes"),
     ],
 )
@@ -121,10 +121,10 @@ def test_no_certificate_is_lost_in_another_encoding(files, encodings):
 
 
 def test_a_file_in_the_wrong_place_or_form_is_named(files):
-    assert "vpn-1.key: line 1: this is a private key, where a certificate belongs" in refusal(
+    assert "vpn-1.key: line 1: this is a private key, but a certificate was expected" in refusal(
         TlsFiles(files.ca, files.key, files.cert)
     )
-    assert "vpn-1.pem: line 1: this is a certificate, where the private key of" in refusal(
+    assert "vpn-1.pem: line 1: this is a certificate, but the private key of" in refusal(
         TlsFiles(files.ca, files.cert, files.cert)
     )
     lines = files.key.read_text().splitlines()

@@ -216,10 +216,10 @@ def test_changed_files_are_read_again_and_bad_ones_ignored(pki: Pki, caplog: pyt
     Path(files.cert).write_text("half a certi")
     assert contexts.server() is first
     assert contexts.server() is first
-    assert caplog.text.count("cannot be used, so the former ones stay") == 1
+    assert caplog.text.count("cannot be used, so the previous ones stay") == 1
     pki.put("renewed", issue_node(pki.ca, CLUSTER, "vpn-1"))
     assert contexts.server() is not first
-    assert "have changed and were read again" in caplog.text
+    assert "have changed and were reloaded" in caplog.text
 
 
 def test_files_that_cannot_be_used_yet_are_tried_again(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
