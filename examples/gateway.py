@@ -1,33 +1,33 @@
-"""Three gateways on this machine serve one client. When its gateway stops, another one goes on."""
+"""Three gateways on this machine serve one client. When its gateway stops, another one takes over."""
 
 import asyncio
 from collections.abc import Mapping
 
 from raftstore import Gateway, Node, Session, local_cluster
 
-serving: asyncio.Queue[Gateway] = asyncio.Queue()  # Each gateway that begins to serve the client goes in here.
+serving: asyncio.Queue[Gateway] = asyncio.Queue()  # Each gateway that starts serving the client is put here.
 
 
 class MyGateway(Gateway):
-    """Only keeps a set of its clients. Yours lets their packets pass."""
+    """Only tracks a set of clients. A real gateway would forward their packets."""
 
     def __init__(self, node: Node) -> None:
-        super().__init__(node, gate=None)  # A gate in the kernel would need root rights.
+        super().__init__(node, gate=None)  # A kernel gate would need root.
         self.served: set[str] = set()
 
     async def carry(self, session: Session, entry: bytes) -> None:
-        """Begin to serve this client. The entry is what the shared table says about it."""
+        """Start serving this client. `entry` is its value in the shared table."""
         self.served.add(session.session_id)
         print(f"{self.node.node_id} serves {session.session_id} at {entry.decode()}, epoch {session.epoch}")
         serving.put_nowait(self)
 
     async def release(self, session_id: str) -> None:
-        """Return when no packet of this client passes any more."""
+        """Stop serving this client, and return once none of its packets can pass."""
         self.served.discard(session_id)
         print(f"{self.node.node_id} has released {session_id}")
 
     async def endpoints(self) -> Mapping[str, str | None]:
-        """Say which clients are served here, and from where each one has sent last, if that is known."""
+        """Return the clients served here, each with its latest source address if known."""
         return dict.fromkeys(self.served)
 
 

@@ -1,4 +1,4 @@
-"""The login and reconnect of first_steps.py, for a program with threads: every call blocks until it is done."""
+"""The login and reconnect of first_steps.py, for a threaded program: every call blocks until it is done."""
 
 from concurrent.futures import Executor, ThreadPoolExecutor
 
@@ -9,7 +9,7 @@ MOBILE = Binding("tunnel-2", "udp", "203.0.113.9:4500")
 
 
 def handle_packet(handle: BlockingSessionHandle) -> str:
-    """Decide about one packet. Any thread may check a handle, and the check never blocks."""
+    """Decide what to do with one packet. Any thread may check a handle, and the check never blocks."""
     verdict = f"forwards it under epoch {handle.epoch}" if handle else f"drops it ({handle.reason})"
     return f"{handle.binding.transport_id} {verdict}"
 

@@ -1,9 +1,9 @@
-"""A few VPN gateways agree on which of them owns a session, and each can check its ownership before it acts.
+"""Lets a few VPN gateways agree on which one owns each session, and check that ownership before they act.
 
-A server embeds a `Node` with the `ClusterConfig` of its `cluster.conf`, and puts a `SessionHost` on top. The host's
-`login` and `reconnect` return a handle, which is true while the server may serve that client. Programs with threads use
-`BlockingNode` and `BlockingSessionHost`. A process beside `raftstore run` gets the same handles from a `WorkerHost`.
-`local_cluster` starts several nodes in one process, to try the library and to test programs with it.
+A server embeds a `Node`, configured by the `ClusterConfig` from its `cluster.conf`, and wraps it in a `SessionHost`.
+The host's `login` and `reconnect` return a handle, which is true for as long as the server may serve that client.
+Threaded programs use `BlockingNode` and `BlockingSessionHost`. A process that runs alongside `raftstore run` gets the
+same handles from a `WorkerHost`.
 """
 
 # uvloop needs this module, and Python refuses to import it once the main thread has returned. `Node` is imported later.
@@ -70,8 +70,8 @@ __all__ = [
 _machine = PathFinder.find_spec("machine", [f"{path}/store/ownership" for path in __path__])
 IS_COMPILED = _machine is not None and not str(_machine.origin).endswith(".py")
 
-# A node needs many libraries. The command line imports this module too, but seldom runs a node. Therefore Python
-# imports the following names only when somebody first uses them.
+# A node depends on many libraries. The command line imports this module too but rarely runs a node, so the following
+# names are imported on first use.
 if TYPE_CHECKING:
     from raftstore.client.worker.api import BlockingWorkerHost, WorkerHost
     from raftstore.config import ClusterConfig

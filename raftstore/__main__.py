@@ -1,4 +1,4 @@
-"""Starts the command line as a process of its own, for `raftstore` and for `python -m raftstore`."""
+"""The entry point of `raftstore` and `python -m raftstore`."""
 
 import io
 import sys
@@ -9,10 +9,10 @@ from raftstore.system.signals import survive_routine_signals
 
 
 def run() -> None:
-    """Run the command that the process was given, and end the process.
+    """Run the command given on the command line, and exit.
 
-    Python would search all imported modules for garbage, several times during the imports and once more at the end.
-    That would be a fifth of the time that a short command takes.
+    By default, the garbage collector scans all imported modules several times during the imports and again at exit,
+    which accounts for a fifth of a short command's run time.
     """
     if sys.argv[1:2] == ["run"]:
         survive_routine_signals()  # before the slow imports of a node
@@ -25,7 +25,7 @@ def run() -> None:
 
 
 def _escape_what_the_locale_lacks() -> None:
-    """A label from a file may have any letters, and printing one must not end the command."""
+    """A label read from a file may contain any character, and printing it must not crash the command."""
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding != "utf-8":
         sys.stdout.reconfigure(errors="backslashreplace")
 

@@ -1,4 +1,4 @@
-"""The names under which an earlier release offered what lives in `raftstore.system.programs`."""
+"""Backward-compatible aliases for names that have moved to `raftstore.system.programs`."""
 
 from raftstore.system.programs import CommandError, ask_device, run, which
 

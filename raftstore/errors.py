@@ -1,10 +1,10 @@
-"""What raftstore raises. The class of the error tells a caller whether the operation has happened.
+"""The exceptions that raftstore raises. The class tells you whether the operation took effect.
 
-- `InvalidArgument`, `Unavailable` and `Rejected` mean that it has not happened and never will.
-- `OutcomeUnknown` and `ChangeUnknown` mean that it may have happened.
+- `InvalidArgument`, `Unavailable` and `Rejected` mean that it did not take effect and never will.
+- `OutcomeUnknown` and `ChangeUnknown` mean that it may have taken effect.
 
-The other errors mean that a node cannot start or cannot go on. A client of the HTTP API can also raise the errors of
-`raftstore.client`, which tell what went wrong between the client and the node.
+The remaining errors mean that a node cannot start or cannot continue. A client of the HTTP API can also raise the
+errors in `raftstore.client`, which describe failures between the client and the node.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from raftstore.types import OpId, Reason, Session
 
 
 class RaftstoreError(Exception):
-    """The base class of all errors that raftstore raises on purpose."""
+    """Base class for all raftstore errors."""
 
     def __reduce__(self) -> tuple[object, ...]:
-        """Pickle the text and the fields. The default would pass the text to a constructor that takes the fields."""
+        """Pickle the message and the fields. By default, the message would be passed in place of the fields."""
         return _unpickle, (type(self), self.args), self.__dict__
 
 
@@ -25,9 +25,9 @@ def _unpickle(kind: type[RaftstoreError], args: tuple[object, ...]) -> Raftstore
 
 
 class ConfigError(RaftstoreError):
-    """`cluster.conf` or a file to import cannot be used. The message names the file, the place and what to do.
+    """`cluster.conf` or an imported file is invalid. The message names the file, the location and the fix.
 
-    `Node.start` also raises it in a process that cannot give the node real threads.
+    `Node.start` also raises this if the process cannot start real threads.
     """
 
 
@@ -36,13 +36,13 @@ class StorageError(RaftstoreError):
 
 
 class CorruptionError(StorageError):
-    """A file on disk is damaged, so the node refuses to start. The message names the file and the place in it."""
+    """A file on disk is corrupt, so the node refuses to start. The message names the file and the position in it."""
 
 
 class FormatError(StorageError):
-    """A file is intact, but another release wrote it in a format that this one does not read. It was left as it is.
+    """A file is intact, but was written in a format that this release cannot read. The file was not modified.
 
-    `path` is the file, and `version` is the version of its format. The message names both and says what to do.
+    `path` is the file, and `version` is its format version. The message names both and says what to do.
     """
 
     def __init__(self, path: str, version: int, problem: str) -> None:
@@ -56,7 +56,7 @@ class TransportError(RaftstoreError):
 
 
 class InvalidArgument(RaftstoreError, ValueError):  # noqa: N818 - reads as the sentence the caller sees
-    """An argument is not allowed. `field` names it, and `problem` says why. The operation was not sent anywhere."""
+    """An argument is invalid, so nothing was sent. `field` names the argument, and `problem` says what is wrong."""
 
     def __init__(self, field: str, problem: str) -> None:
         super().__init__(f"{field}: {problem}")
@@ -65,16 +65,16 @@ class InvalidArgument(RaftstoreError, ValueError):  # noqa: N818 - reads as the 
 
 
 class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
-    """The cluster decided against the operation, so it has not happened and never will.
+    """The cluster rejected the operation. It did not take effect and never will.
 
-    `reason` says why, and `detail` may add a sentence for people. `session` is the session as it is now, if this node
-    knows it. `owner` is the node that owns the session. After an OWNERSHIP_CONFLICT it is the node to ask instead.
-    `owner_address` is that node's public address, if the cluster map has one, so that you can send the client there.
-    `retry_after_ms` is set only by `attach`. It says after how many milliseconds another attempt makes sense. The text
-    of the error also names the session, its owner and its version.
+    `reason` is the reason code, and `detail` may add a human-readable explanation. `session` is the current state of
+    the session, if this node knows it. `owner` is the node that owns the session; after an OWNERSHIP_CONFLICT, ask that
+    node instead. `owner_address` is its public address, if the cluster map has one, so that you can redirect the
+    client. `retry_after_ms` is set only by `attach`, and is the number of milliseconds to wait before retrying. The
+    error message also includes the session, its owner and its version.
 
-    `preferred_owner` is set only when a client of the HTTP API raises this error. It is the node where the session had
-    better begin.
+    `preferred_owner` is set only when a client of the HTTP API raises this error. It is the best node on which to
+    create the session.
     """
 
     def __init__(
@@ -102,10 +102,9 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         self.retry_after_ms = retry_after_ms
 
     def as_dict(self) -> dict[str, object]:
-        """The refusal in plain JSON types, as the HTTP API sends it.
+        """Return the error as plain JSON types, as the HTTP API sends it.
 
-        `session_id` and `preferred_owner` are fields of the session. If there is no session, they are fields of the
-        refusal itself.
+        `session_id` and `preferred_owner` are fields of the session. If there is no session, they are top-level fields.
         """
         body: dict[str, object] = {"outcome": "rejected", "reason": str(self.reason), "session": None}
         given = {
@@ -122,9 +121,9 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
 
 
 class Unavailable(RaftstoreError):  # noqa: N818 - an outcome, not a failure
-    """This node refused before it sent the operation anywhere. The operation has no effect, now or later.
+    """This node refused the operation before proposing it. It did not take effect and never will.
 
-    `reason` says why, and `detail` may add a sentence for people.
+    `reason` is the reason code, and `detail` may add a human-readable explanation.
     """
 
     def __init__(self, reason: Reason, detail: str = "") -> None:
@@ -133,19 +132,19 @@ class Unavailable(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         self.detail = detail
 
     def as_dict(self) -> dict[str, object]:
-        """The refusal in plain JSON types, as the HTTP API sends it."""
+        """Return the error as plain JSON types, as the HTTP API sends it."""
         body: dict[str, object] = {"outcome": "unavailable", "reason": str(self.reason)}
         return body | {"detail": self.detail} if self.detail else body
 
 
 class OutcomeUnknown(RaftstoreError):  # noqa: N818 - an outcome, not a failure
-    """No decision came, so the operation may have happened. `Node.outcome(op_id)` tells later.
+    """No decision arrived, so the operation may or may not have taken effect. Ask `Node.outcome(op_id)` later.
 
-    `reason` is DEADLINE_PASSED if the time has run out. Any other one says what has stopped the node, or an operation
-    of several steps.
+    `reason` is DEADLINE_PASSED after a timeout. Any other reason says what stopped the node, or what interrupted a
+    multi-step operation.
 
-    `session_id` is the session that the operation was about. After a `create` without an id this is the only place
-    where the caller learns the id of the session that may exist.
+    `session_id` identifies the affected session. After a `create` without an id, this is the only way to learn the id
+    of the session that may now exist.
     """
 
     def __init__(
@@ -154,7 +153,7 @@ class OutcomeUnknown(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         reason: Reason = Reason.DEADLINE_PASSED,
         session_id: str | None = None,
         *,
-        session: Session | None = None,  # as the node has seen it last, for the text
+        session: Session | None = None,  # the node's last known state, for the message
     ) -> None:
         super().__init__(_with_session_details(f"{reason}: {op_id}", session, session_id))
         self.op_id = op_id
@@ -162,20 +161,20 @@ class OutcomeUnknown(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         self.session_id = session_id
 
     def as_dict(self) -> dict[str, object]:
-        """The outcome in plain JSON types, as the HTTP API sends it."""
+        """Return the error as plain JSON types, as the HTTP API sends it."""
         known = {"op_id": str(self.op_id), "reason": str(self.reason), "session_id": self.session_id}
         return {"outcome": "unknown", **known}
 
 
 class ChangeUnknown(RaftstoreError):  # noqa: N818 - an outcome, not a failure
-    """A change of the cluster map was not decided in time, so it may have come into force, or may still do so.
+    """A cluster map change timed out. It may have taken effect, or may still do so.
 
-    `Node.cluster_map` tells. You may ask for the same change again, because it names the version that it changes.
+    Check `Node.cluster_map` to find out. It is safe to retry, because a change names the version that it applies to.
     """
 
 
 def _with_session_details(what: str, session: Session | None, session_id: str | None, owner: str | None = None) -> str:
-    """Return the text of an error, followed by as much as is known about its session."""
+    """Return an error message, followed by whatever is known about the session."""
     if session is not None:
         numbers = f"epoch {session.epoch}, version {session.state_version}"
         return f"{what} (session {session.session_id} is {session.state.name} at {session.owner}, {numbers})"

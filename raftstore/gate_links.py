@@ -1,11 +1,11 @@
 """The tcx links of gates. Since Linux 6.6, tcx programs run before all `tc` filters, and `tc` does not list them.
 
-A link is pinned in the bpffs, so it outlives its process, and deleting the pin removes it. A program that is attached
-without a link would outlive its process too. But the next process could identify it only with CAP_SYS_ADMIN, and an
-operator could not remove it with ordinary tools.
+A link is pinned in the bpffs, so it outlives its process, and deleting the pin removes it. A program attached without a
+link would also outlive its process, but the next process would need CAP_SYS_ADMIN to identify it, and an operator could
+not remove it with ordinary tools.
 
 The name of a pin is `raftstore-GATE-_USE_DEVICE_HOOK`, with the use in hexadecimal and the last two as numbers.
-Releases without tcx take such a name for a program that a crash has left, so their `uninstall` deletes it too.
+Releases without tcx treat such a name as a leftover from a crash, so their `uninstall` deletes it too.
 
 All functions work in the network namespace of the calling thread.
 """
@@ -36,24 +36,24 @@ class GateLink(NamedTuple):
 
     @property
     def path(self) -> str:
-        """Where the link is pinned."""
+        """The path at which the link is pinned."""
         place = f"{self.use.encode().hex()}_{self.device_number}_{bpf.TCX_HOOKS[self.direction]}"
         return f"{self.bpffs}/raftstore-{self.gate}-_{place}"
 
     def program_id(self) -> int | None:
-        """Return the id of the link's program, or None if the link does not exist or its device has gone."""
+        """Return the id of the link's program, or None if the link does not exist or its device is gone."""
         with contextlib.suppress(FileNotFoundError), _closing(bpf.open_pinned(self.path)) as link:
             return bpf.linked_program(link)
         return None
 
     def replace_program(self, code: bytes) -> None:
-        """Let the link run this program. It keeps its position."""
+        """Replace the link's program, keeping its position."""
         with _closing(bpf.load_filter(code)) as program, _closing(bpf.open_pinned(self.path)) as link:
             bpf.update_link(link, program)
 
     def put_first(self, code: bytes) -> None:
         """Attach this program before all others. The previous link stays until then, so no packet slips through."""
-        temporary = f"{self.bpffs}/raftstore-{self.gate}-{self.use}"  # Every release deletes what a crash leaves here.
+        temporary = f"{self.bpffs}/raftstore-{self.gate}-{self.use}"  # Every release cleans this path up.
         with contextlib.suppress(FileNotFoundError):
             os.unlink(temporary)
         with (
@@ -71,7 +71,7 @@ class GateLink(NamedTuple):
 
     @contextlib.contextmanager
     def _detaching(self) -> Iterator[None]:
-        """Detach the link whose pin the block deletes. By itself, the kernel would do that only a moment later."""
+        """Detach the link whose pin the block deletes. The kernel would otherwise do so asynchronously."""
         try:
             descriptor = bpf.open_pinned(self.path)
         except FileNotFoundError:
@@ -83,7 +83,7 @@ class GateLink(NamedTuple):
 
 
 def pinned_links(bpffs: str) -> list[GateLink]:
-    """Return the links of all gates. Their devices may have gone, or be in other network namespaces."""
+    """Return the links of all gates. Their devices may be gone, or be in other network namespaces."""
     try:
         names = sorted(os.listdir(bpffs))
     except FileNotFoundError:
@@ -96,9 +96,9 @@ def pinned_links(bpffs: str) -> list[GateLink]:
 
 
 def tcx_programs(bpffs: str, device: str, direction: str) -> dict[int, GateLink | None] | None:
-    """Return the ids of the device's tcx programs in the order in which they run, or None if the kernel has no tcx.
+    """Return the ids of the device's tcx programs in execution order, or None if the kernel lacks tcx.
 
-    The program of a gate comes with its link. A device that has gone has no programs.
+    A gate's program maps to its link. A missing device has no programs.
     """
     try:
         number = socket.if_nametoindex(device)
@@ -113,7 +113,7 @@ def tcx_programs(bpffs: str, device: str, direction: str) -> dict[int, GateLink 
 
 
 def remove_orphans(bpffs: str, gate: str) -> None:
-    """Remove this gate's links whose devices have gone."""
+    """Remove this gate's links whose devices no longer exist."""
     for link in pinned_links(bpffs):
         if link.gate == gate and link.program_id() is None:
             link.remove()

@@ -1,8 +1,8 @@
-"""Finds what runs before a gate. Such a program can accept or redirect a packet, and the gate then never sees it.
+"""Finds programs that run before a gate. They can accept or redirect a packet before the gate sees it.
 
 A device runs its tcx programs first, and then its `tc` filters by priority. The gate has priority 1, which it can share
-only with other `bpf` filters. Of those, the newest runs first. The gate of another node does no harm, because a gate
-only drops a packet or hands it to the next program.
+only with other `bpf` filters. Of those, the newest runs first. Another node's gate is harmless, because a gate only
+drops a packet or passes it to the next program.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from raftstore.system.programs import run
 TUNNEL = "tunnel"
 USES = rf"{TUNNEL}|(?:udp|tcp)-\d+|[0-9a-f_]+_\d+|hosts_[46]"  # as `Gate` names its programs
 
-# A program that displaces the gate so often within this time counts as staying ahead, until it has stopped for as long.
+# A program that displaces the gate this many times within the window counts as bypassing it, until it has stopped for a
+# full window.
 DISPLACEMENTS_MAX = 3
 DISPLACEMENT_WINDOW_NS = 30 * 10**9
 
@@ -28,7 +29,7 @@ class Program(NamedTuple):
     """A tcx program or a `tc` filter."""
 
     description: str
-    gate: str | None = None  # None if it belongs to no gate
+    gate: str | None = None  # None if it is not part of a gate
     use: str = ""
 
 
@@ -41,9 +42,9 @@ def programs_before(
     uses: Container[str] | None = None,
     filters: str | None = None,
 ) -> list[str]:
-    """Describe the foreign programs that run before a part of this gate. There are none if the gate is not there.
+    """Describe the third-party programs that run before any part of this gate. Empty if the gate is not attached.
 
-    With `uses` only those parts count. `filters` is the output of `tc filter show`, if the caller has it already.
+    With `uses` only those parts count. `filters` is the output of `tc filter show`, if the caller already has it.
     """
     if filters is None:
         filters = show_filters(device, direction)
@@ -64,12 +65,12 @@ def gates_with(bpffs: str, use: str, device: str, direction: str, filters: str) 
 
 
 def show_filters(device: str, direction: str) -> str:
-    """Return the output of `tc filter show`. A device that has gone has no filters."""
+    """Return the output of `tc filter show`. A missing device has no filters."""
     return run("tc", "filter", "show", "dev", device, direction, ignore=error_texts.NO_DEVICE)
 
 
 def describe(before: list[str], device: str, direction: str) -> str:
-    """Return a sentence about what `programs_before` has found."""
+    """Describe the result of `programs_before` in one sentence."""
     more = f" and {len(before) - 1} more run" if len(before) > 1 else " runs"
     return f"{before[0]}{more} before the gate on {device} ({direction})"
 
@@ -85,7 +86,7 @@ def _in_order(bpffs: str, device: str, direction: str, filters: str) -> Iterator
 
 
 class Displacements:
-    """Decides whether a foreign program stays ahead of a gate, or has only been attached later."""
+    """Distinguishes a program that keeps jumping ahead of a gate from one that was merely attached later."""
 
     def __init__(self) -> None:
         self._times_ns: dict[tuple[str, str], deque[int]] = {}  # by device and direction
@@ -93,18 +94,18 @@ class Displacements:
         self._until_ns = 0
 
     def note(self, device: str, direction: str, found: str, now_ns: int) -> None:
-        """Record that the gate had to put itself first again."""
+        """Record that the gate had to move back to the front."""
         times_ns = self._times_ns.setdefault((device, direction), deque(maxlen=DISPLACEMENTS_MAX))
         times_ns.append(now_ns)
         is_frequent = len(times_ns) == DISPLACEMENTS_MAX and now_ns - times_ns[0] < DISPLACEMENT_WINDOW_NS
         if is_frequent or self.why_bypassed(now_ns):
-            self.note_failure(f"{found}, and keeps taking the first place back", now_ns)
+            self.note_failure(f"{found}, and keeps moving back to the front", now_ns)
 
     def note_failure(self, why: str, now_ns: int) -> None:
-        """Record that the gate cannot get or keep the first place."""
+        """Record that the gate cannot get to the front or stay there."""
         self._why = why
         self._until_ns = now_ns + DISPLACEMENT_WINDOW_NS
 
     def why_bypassed(self, now_ns: int) -> str | None:
-        """Return a sentence while a program counts as staying ahead, or None."""
+        """Return why the gate currently counts as bypassed, or None."""
         return self._why if now_ns < self._until_ns else None

@@ -1,10 +1,11 @@
-"""Puts the programs of a gate on their devices, and keeps them first there.
+"""Attaches a gate's programs to their devices, and keeps them first in line.
 
 Each program is a `tc` filter. Where the kernel has tcx it is also a tcx link, and the order of the filters no longer
-matters. The filters stay all the same, because earlier releases find and replace only those after a rollback.
+matters. The filters are kept anyway, because they are all that an earlier release can find and replace after a
+rollback.
 
-**Why the command `tc` attaches the filters:** machines that route packets have it, operators know its messages, and
-it needs few lines here. pyroute2 would be another dependency for the same requests.
+**Why the filters are attached with `tc`:** machines that route packets already have it, operators know its messages,
+and it takes little code. pyroute2 would be an extra dependency that sends the same requests.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class Place(NamedTuple):
 
 
 class Code(NamedTuple):
-    """The two forms of a program. They refer to maps by descriptors, which must stay open."""
+    """The two forms of a program. They refer to maps by file descriptors, which must stay open."""
 
     for_tc: bytes
     for_tcx: bytes
@@ -65,18 +66,18 @@ class GatePlacement:
         self._gate = gate
         self._lock = threading.Lock()
         self._attached: dict[Place, Code] = {}
-        self._refused: set[Place] = set()  # where the log has told that there is no link
+        self._refused: set[Place] = set()  # places whose missing link has been logged
         self._seen_ids: dict[Hook, list[int] | None] = {}  # the tcx programs before the last check
         self._displacements = Displacements()
 
     def attach(self, place: Place, code: Code, *, is_exclusive: bool) -> None:
-        """Attach a program before all others, in the place of an earlier one of this gate with the same use.
+        """Attach a program ahead of all others, replacing this gate's previous program for the same use.
 
         With `is_exclusive`, raise GateError if another gate has a program with this use there.
         """
         with self._lock:
             try:
-                run("tc", "qdisc", "replace", "dev", place.device, "clsact")  # This keeps the filters that are there.
+                run("tc", "qdisc", "replace", "dev", place.device, "clsact")  # This keeps existing filters.
             except CommandError as problem:
                 raise GateError(f"{place.device} needs a qdisc `clsact`: {problem}") from None
             filters = show_filters(*place.hook)
@@ -92,7 +93,7 @@ class GatePlacement:
             self._restore_order(place.hook, show_filters(*place.hook))
 
     def check(self) -> bool:
-        """Return whether all filters are there. If so, restore the links and the order."""
+        """Return whether all filters are still attached. If so, restore the links and the order."""
         with self._lock:
             hooks = list(dict.fromkeys(place.hook for place in self._attached))
             self._seen_ids = _tcx_ids(hooks)
@@ -106,12 +107,12 @@ class GatePlacement:
             return True
 
     def has_tcx_changed(self) -> bool:
-        """Return whether the tcx programs are others than at the last check."""
+        """Return whether the tcx programs have changed since the last check."""
         with self._lock:
             return _tcx_ids({place.hook for place in self._attached}) != self._seen_ids
 
     def why_bypassed(self) -> str | None:
-        """Return a sentence while another program stays ahead, or None."""
+        """Return why the gate currently counts as bypassed, or None."""
         with self._lock:
             return self._displacements.why_bypassed(SystemClock.now_ns())
 
@@ -130,11 +131,11 @@ class GatePlacement:
             found = f"{place.device} has the gate of {other}, which drops everything when {other} has no lease"
             pins = quoted(f"{self._bpffs}/raftstore-{other}-_")
             commands = f"`tc qdisc del dev {quoted(place.device)} clsact` and `rm -f {pins}*`"
-            raise GateError(f"{found}; if {other} is gone for good, run {commands}")
+            raise GateError(f"{found}; if {other} is permanently gone, run {commands}")
 
     # --- the order ----------------------------------------------------------------------------------------------------
     def _restore_order(self, hook: Hook, filters: str) -> str | None:
-        """Add the missing links, and put the programs first. Returns a sentence if that has overtaken another one."""
+        """Add missing links and move our programs to the front. Returns a description of any that were ahead."""
         places = [place for place in self._attached if place.hook == hook]
         has_tcx = tcx_programs(self._bpffs, *hook) is not None
         before = programs_before(self._bpffs, self._gate, *hook, uses={place.use for place in places}, filters=filters)
@@ -159,7 +160,7 @@ class GatePlacement:
     def _note_displacement(self, hook: Hook, found: str) -> None:
         now_ns = SystemClock.now_ns()
         if not self._displacements.why_bypassed(now_ns):
-            log.warning("%s has put its gate first again, because %s", self._gate, found)
+            log.warning("%s moved its gate back to the front, because %s", self._gate, found)
         self._displacements.note(*hook, found, now_ns)
 
     # --- tcx ----------------------------------------------------------------------------------------------------------
@@ -185,7 +186,7 @@ class GatePlacement:
         descriptor = bpf.load_filter(code.for_tc)
         try:
             with contextlib.suppress(FileNotFoundError):
-                os.unlink(path)  # An earlier process may have died three lines further on.
+                os.unlink(path)  # A previous process may have crashed before the unlink below.
             bpf.pin(descriptor, path)
         finally:
             os.close(descriptor)
@@ -202,7 +203,7 @@ class GatePlacement:
         run("tc", "filter", "del", *_selector(place, spare))
 
     def _remove_spare_filter(self, place: Place, filters: str) -> None:
-        """A process that died in `_put_filter_first` has left it, with maps that nobody updates any more."""
+        """Remove the filter left by a crash in `_put_filter_first`. Its maps are no longer updated."""
         spare = _spare_handle_of(self._gate, place.use)
         if f" handle {spare} " in filters:
             run("tc", "filter", "del", *_selector(place, spare))
@@ -217,8 +218,8 @@ def _selector(place: Place, handle: str) -> tuple[str, ...]:
 
 
 def _filters_of(hooks: list[Hook]) -> dict[Hook, str]:
-    """Return the output of `tc filter show` for each hook, or nothing if a device has gone."""
-    # One program answers for all. The qdiscs of each device stand before its filters, and so separate the answers.
+    """Return the output of `tc filter show` for each hook, or nothing if a device is missing."""
+    # One `tc` call covers all hooks. Each device's qdiscs are printed before its filters, and act as separators.
     questions = (f"qdisc show dev {device}\nfilter show dev {device} {direction}\n" for device, direction in hooks)
     try:
         _, *answers = re.split(r"(?m)(?:^qdisc .*\n)+", run("tc", "-batch", "-", text="".join(questions)))
@@ -232,7 +233,7 @@ def _tcx_ids(hooks: Iterable[Hook]) -> dict[Hook, list[int] | None]:
 
 
 def _number_of(device: str) -> int:
-    """Return 0, which no device has, if this one has gone."""
+    """Return the interface index, or 0 if the device does not exist."""
     try:
         return socket.if_nametoindex(device)
     except OSError:

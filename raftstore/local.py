@@ -1,11 +1,12 @@
-"""Runs whole clusters on this machine, to try raftstore, to test a program that embeds it, and to see what faults do.
+"""Runs a whole cluster on this machine, to try raftstore, test a program that embeds it, or inject faults.
 
 `local_cluster` runs all nodes inside this process, as a gateway would embed one of them. `blocking_local_cluster` does
-the same for a program that uses threads. `LocalProcesses` runs each node as a process of its own, so that single nodes
-can be killed, frozen and started again.
+the same for a program that uses threads. `LocalProcesses` runs each node in a separate process, so that individual
+nodes can be killed, frozen and restarted.
 
-Each of them writes a `cluster.conf` and certificates into a temporary directory, and removes everything at the end.
-The processes and the files are made in `raftstore.testing`. Users import those names from here.
+Each of them writes a `cluster.conf` and certificates into a temporary directory, and removes everything on exit. The
+implementation is in `raftstore.testing`, but you should import those names from here. Users import those names from
+here.
 """
 
 from __future__ import annotations
@@ -73,32 +74,32 @@ __all__ = [
 
 @contextlib.asynccontextmanager
 async def local_cluster(size: Nodes = 3, **settings: Any) -> AsyncIterator[dict[str, Node]]:
-    """Run `size` connected nodes in this process. They are called vpn-1, vpn-2 and so on. For example::
+    """Run `size` connected nodes in this process. They are named vpn-1, vpn-2 and so on. For example::
 
         async with local_cluster(3) as nodes:
             session = await nodes["vpn-1"].create("alice")
 
-    `settings` are keys of cluster.conf. A table is a dictionary, as in `timing={"lease_ttl_ms": 2_000}`. Every node is
-    ready when the block begins. When the block ends, the nodes are stopped and their files are removed.
+    `settings` are keys of cluster.conf. A table is a dictionary, as in `timing={"lease_ttl_ms": 2_000}`. All nodes are
+    ready on entry to the block. On exit, the nodes are stopped and their files are removed.
 
-    In the place of a number, `size` may be a list of ids, or a mapping with keys of their [[node]] tables, as in
-    `{"vpn-1": {"public_address": "127.0.0.1:4001"}}`. A node without `peer` gets a free port.
+    Instead of a number, `size` may be a list of ids, or a mapping with keys of their [[node]] tables, as in `{"vpn-1":
+    {"public_address": "127.0.0.1:4001"}}`. A node without `peer` gets a free port.
     """
     with _files(size, settings) as config:
         nodes: dict[str, Node] = {node_id: LocalNode(config, node_id) for node_id in config.node_ids}
-        # The nodes stop one after the other, so that each knows whether a majority is left to commit its goodbye. If
-        # they stopped together, the last one would wait for that in vain.
+        # Stop the nodes one at a time, so that each knows whether a majority is left to commit its `leave`. If they
+        # stopped together, the last one would wait for a commit that cannot happen.
         async with contextlib.AsyncExitStack() as stops:
             for node in nodes.values():
                 stops.push_async_callback(node.stop)
-                await node.start(wait_ms=None)  # A start that gives up would stop its node while `stops` does so too.
+                await node.start(wait_ms=None)  # A start that timed out would stop its node concurrently with `stops`.
             await asyncio.gather(*(node.wait_ready(START_TIMEOUT_MS) for node in nodes.values()))
             yield nodes
 
 
 @contextlib.contextmanager
 def blocking_local_cluster(size: Nodes = 3, **settings: Any) -> Iterator[dict[str, BlockingNode]]:
-    """Do what `local_cluster` does, for a program with threads. For example::
+    """Like `local_cluster`, but for threaded programs. For example::
 
         with blocking_local_cluster(3) as nodes:
             session = nodes["vpn-1"].create("alice")
@@ -121,14 +122,13 @@ def blocking_local_cluster(size: Nodes = 3, **settings: Any) -> Iterator[dict[st
 
 
 class LocalNode(Node):
-    """A node of a cluster that exists on this machine only, to try and to test.
+    """A node of a single-machine cluster, for experiments and tests.
 
-    There, no operator is at hand to type `raftstore bootstrap`. So one of the nodes bootstraps it at its start,
-    unless there is one already.
+    There is no operator to run `raftstore bootstrap`, so one of the nodes bootstraps the cluster on startup if needed.
     """
 
     async def wait_ready(self, wait_ms: int) -> None:
-        """Bootstrap the cluster if that is left to this node, and then do what `Node.wait_ready` does."""
+        """Bootstrap the cluster if that is this node's job, and then wait as `Node.wait_ready` does."""
         if self.node_id == self.config.founder and self.status()["role"] == "new":
             with contextlib.suppress(Unavailable, ChangeUnknown):  # `Node.wait_ready` says what is missing.
                 await self.bootstrap()

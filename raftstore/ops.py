@@ -1,21 +1,21 @@
-"""Every operation of the ownership machine, defined once: its number in the log, its fields, and what they may hold.
+"""Defines every operation of the ownership machine: its number in the log, its fields, and their valid values.
 
-An operation is one request to the machine, such as "bind this session to another transport". The log keeps it as
+An operation is one request to the machine, such as "bind this session to another transport". The log stores it as
 
     [number, seq, deadline_ms, ...fields]
 
 where `seq` counts the operations of one process. The machine refuses an operation that reaches the log after
 `deadline_ms`.
 
-Whoever handles operations takes their definitions from here:
+Everything that handles operations uses these definitions:
 
 - `SessionOps` offers them to callers as methods.
 - The HTTP API reads their fields from JSON.
-- A node checks their fields and packs them.
-- Every replica checks once more what it finds in the log, with the same fields. The leader writes what nodes send
-  into the log without reading it.
+- A node validates and packs their fields.
+- Every replica validates what it finds in the log again, against the same fields, because the leader appends what nodes
+  send without reading it.
 
-Whether an operation is allowed for a session in its present state is decided in `ownership/transitions.py`.
+Whether an operation is allowed for a session in its current state is decided in `ownership/transitions.py`.
 """
 
 from __future__ import annotations
@@ -29,30 +29,30 @@ from urllib.parse import quote
 from raftstore.errors import InvalidArgument
 from raftstore.types import POLICIES
 
-NUMBER_MAX: Final = 2**53 - 1  # the largest version or time, because every JSON reader can hold it exactly
+NUMBER_MAX: Final = 2**53 - 1  # the largest version or time, so that every JSON parser represents it exactly
 SEQ_MAX: Final = 2**63 - 1
 ID_CHARS_MAX: Final = 64  # the longest id of a session or a node, and the longest reason
 BINDING_TEXT_CHARS_MAX: Final = 128
 SESSION_VALUE_BYTES_MAX: Final = 512
-VALUES_LEVEL: Final = 3  # From this protocol level on, a session can carry a value.
+VALUES_LEVEL: Final = 3  # the first protocol level at which a session can carry a value
 HANDLES_LEVEL: Final = 4  # the first protocol level with the operations of `SessionHost`
-# A session remembers so many spent tokens in one life. The next one is refused with TOKENS_EXHAUSTED.
+# The most spent tokens that a session remembers in one life. The next is rejected with TOKENS_EXHAUSTED.
 TOKENS_MAX: Final = 128
 TOKEN_DIGEST_BYTES: Final = 8  # A collision makes a fresh token look spent, and never a spent one fresh.
 SWEEP_MAX: Final = 512  # how many sessions one `sweep`, `failover_in_bulk` or `move_in_bulk` may name
-CANDIDATE_BYTES_MAX: Final = 96  # the most that one of them takes in an entry
+CANDIDATE_BYTES_MAX: Final = 96  # the most bytes that one such session takes in a log entry
 TABLE_CHANGES_MAX: Final = 32  # how many entries of the table one operation may change
 TABLE_VALUE_BYTES_MAX: Final = 1_024
-# With the longest values, so many take about 20 MB. It is not `Final`, so that tests can lower it in compiled modules.
+# About 20 MB with maximum-size values. Not `Final`, so that tests can lower it in compiled modules.
 TABLE_ENTRIES_MAX = 16_384
-TABLE_RESERVE = 128  # entries of the table that are kept for the reports of gateways and for their rotated key
+TABLE_RESERVE = 128  # table entries reserved for the gateways' reports and their rotated key
 TABLE_CHANGE_BYTES_MAX: Final = 1_536  # names and values in one operation, which must fit into the smallest log entry
 BULK_CHANGES_MAX: Final = 256  # the same for `change_table_in_bulk`
-BULK_CHANGE_BYTES_MAX: Final = 32_768  # In Base64 they fit the usual `limits.api_body_bytes_max`.
-BULK_ENTRY_BYTES_MIN: Final = 131_072  # the least `limits.entry_bytes_max` with which a node proposes such an operation
+BULK_CHANGE_BYTES_MAX: Final = 32_768  # fits the default `limits.api_body_bytes_max` in Base64
+BULK_ENTRY_BYTES_MIN: Final = 131_072  # the smallest `limits.entry_bytes_max` that allows a bulk change
 FREEZE_REASONS: Final = ("MIGRATION", "DRAIN")
 
-# The positions in an operation as the log keeps it. Code that needs the fields of one kind unpacks the whole list.
+# Positions within an operation as stored in the log. Code that needs the fields of one kind unpacks the whole list.
 NUMBER_AT: Final = 0
 SEQ_AT: Final = 1
 DEADLINE_AT: Final = 2
@@ -62,7 +62,7 @@ EXPECTED_VERSION_AT: Final = 4  # in every operation on a session that has not e
 
 
 def is_id(value: object) -> bool:
-    """Whether the value is a text of 1 to 64 printable ASCII characters without spaces."""
+    """Whether the value is a string of 1 to 64 printable ASCII characters without spaces."""
     return (
         type(value) is str
         and 0 < len(value) <= ID_CHARS_MAX
@@ -73,7 +73,7 @@ def is_id(value: object) -> bool:
 
 
 def is_number(value: object, low: int, high: int) -> bool:
-    """Whether the value is an integer from `low` to `high`. True and False are no integers here."""
+    """Whether the value is an integer from `low` to `high`. Booleans do not count as integers."""
     return type(value) is int and low <= value <= high
 
 
@@ -83,12 +83,12 @@ def is_number(value: object, low: int, high: int) -> bool:
 class Field(ABC):
     """One field of an operation: its name, and what it may hold. An optional field may also hold None.
 
-    Whether a value is allowed depends on the value alone and never on any state. So all replicas give the same answer.
+    Validity depends only on the value and never on any state, so all replicas agree.
     """
 
     def __init__(self, name: str, problem: str, optional: bool = False) -> None:
         self.name = name
-        self.problem = problem  # what `validate` tells a caller whose value is not allowed
+        self.problem = problem  # the message that `validate` raises for an invalid value
         self.optional = optional
 
     def allows(self, value: object) -> bool:
@@ -101,12 +101,12 @@ class Field(ABC):
             raise InvalidArgument(self.name, self._problem_with(value))
 
     def _problem_with(self, value: object) -> str:
-        """What to tell a caller about this value, which is not allowed."""
+        """Return the error message for this invalid value."""
         return self.problem
 
     @abstractmethod
     def is_valid(self, value: object) -> bool:
-        """Whether the value has the right type and lies within its bounds. None never has."""
+        """Whether the value has the right type and lies within its bounds. None is never valid."""
 
 
 class Word(Field):
@@ -120,14 +120,14 @@ class Word(Field):
 
     def _problem_with(self, value: object) -> str:
         if isinstance(value, bytes):
-            return f"{self.problem}, as str and not as bytes"
+            return f"{self.problem}, as str rather than bytes"
         if isinstance(value, str) and len(value) <= ID_CHARS_MAX and is_id(similar := _in_ascii(value)):
             return f"{self.problem}, such as {similar!r}"
         return self.problem
 
 
 def _in_ascii(text: str) -> str:
-    """Return a similar text with underscores for spaces, without accents, and with all else percent-encoded."""
+    """Return a similar string with spaces as underscores, accents removed, and everything else percent-encoded."""
     plain = "".join([char for char in unicodedata.normalize("NFKD", text) if not unicodedata.combining(char)])
     return quote("_".join(plain.split()), safe=string.punctuation, errors="replace")
 
@@ -145,7 +145,7 @@ class Number(Field):
 
 
 class Nonce(Number):
-    """A number that grows with each request of a client. Many take a clock for it."""
+    """A number that increases with each request from a client. It is often a timestamp."""
 
     def __init__(self) -> None:
         super().__init__("nonce", optional=True)
@@ -157,7 +157,7 @@ class Nonce(Number):
 
 
 class Choice(Field):
-    """One of a few texts."""
+    """One of a fixed set of strings."""
 
     def __init__(self, name: str, choices: tuple[str, ...], optional: bool = False) -> None:
         super().__init__(name, "must be " + " or ".join(f'"{choice}"' for choice in choices), optional)
@@ -182,7 +182,7 @@ def _is_text(value: object) -> bool:
 
 
 class Text(Field):
-    """One of the three texts of a binding."""
+    """One of the three strings in a binding."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name, f"must be 1 to {BINDING_TEXT_CHARS_MAX} printable ASCII characters")
@@ -192,7 +192,7 @@ class Text(Field):
 
 
 class Transport(Field):
-    """A Binding: the transport to which a session is bound. The log keeps it as a list of three texts."""
+    """A Binding: the transport to which a session is bound. The log stores it as a list of three strings."""
 
     def __init__(self, name: str, optional: bool = False) -> None:
         limit = f"each 1 to {BINDING_TEXT_CHARS_MAX} printable ASCII characters"
@@ -201,7 +201,7 @@ class Transport(Field):
     def is_valid(self, value: object) -> bool:
         if not isinstance(value, (list, tuple)) or len(value) != 3:
             return False
-        # This is `_is_text` for all three at once, because nearly every operation has a binding.
+        # Inline `_is_text` for all three, because nearly every operation has a binding.
         first, second, third = value
         if type(first) is not str or type(second) is not str or type(third) is not str:
             return False
@@ -214,7 +214,7 @@ class Transport(Field):
 
 
 class Value(Field):
-    """The bytes that a session carries. No message shows them, because they may be a key."""
+    """The bytes that a session carries. They never appear in messages, because they may be a key."""
 
     def __init__(self, optional: bool = False) -> None:
         super().__init__("value", f"must be at most {SESSION_VALUE_BYTES_MAX} bytes", optional)
@@ -255,7 +255,7 @@ class Candidates(Field):
 
 
 class TableChanges(Field):
-    """Changes of the table, each as a pair of a name and its new value. The value None removes the name."""
+    """Table changes, each a pair of a name and its new value. None removes the entry."""
 
     def __init__(self, name: str, changes_max: int, bytes_max: int) -> None:
         names = f"1 to {changes_max} names of 1 to {ID_CHARS_MAX} printable ASCII characters without spaces"
@@ -283,7 +283,7 @@ class TableChanges(Field):
 
 
 def not_bytes(name: str, value: object) -> str:
-    """Return what to tell a caller whose value for this name of the table has another type than bytes."""
+    """Return the error message for a table value that is not bytes."""
     advice = "; use its encode()" if isinstance(value, str) else ""
     return f"the value of {name!r} has the type {type(value).__name__}, but must be bytes or None{advice}"
 
@@ -296,16 +296,16 @@ BY_NUMBER: Final[dict[int, Operation]] = {}
 class Operation:
     """One kind of operation: its number in the log, its name and its fields.
 
-    `gives_up` says that the operation ends the right of the proposing node to act for the session. The node then stops
-    acting before it sends the operation, and does not wait for the machine's decision. So it has certainly stopped when
-    the operation takes effect.
+    `gives_up` means that the operation ends the proposing node's right to act for the session. The node stops acting
+    before it sends the operation, without waiting for the machine's decision, so it is guaranteed to have stopped by
+    the time the operation takes effect.
 
-    The names of some fields have a meaning. An operation on a session begins with `session_id`, and one that gives it
-    up goes on with `expected_version`. With a `binding`, `owns()` becomes true when the operation is committed.
+    Some field names are significant. An operation on a session starts with `session_id`, and one that gives the session
+    up continues with `expected_version`. With a `binding`, `owns()` becomes true when the operation is committed.
     `ttl_ms` gets its default and its limit from the settings, and `to` must name a node of the cluster.
 
     `level` is the first protocol level that has the operation. Before that, a node refuses to propose it
-    (`Core.submit`). If it is in the log all the same, every release treats it as malformed, as the older ones do.
+    (`Core.submit`). If it appears in the log anyway, every release treats it as malformed, as the older ones do.
     """
 
     def __init__(self, number: int, name: str, *fields: Field, gives_up: bool = False, level: int = 1) -> None:
@@ -313,7 +313,7 @@ class Operation:
         self.level = level
         self.name = name
         self.fields = fields
-        self.length = FIELDS_AT + len(fields)  # of the list that the log keeps
+        self.length = FIELDS_AT + len(fields)  # of the list stored in the log
         self.gives_up = gives_up
         names = [field.name for field in fields]
         self._names = names
@@ -327,11 +327,11 @@ class Operation:
             BY_NUMBER[number] = self
 
     def position_of(self, name: str) -> int:
-        """Return where the field of this name stands among the fields."""
+        """Return the index of the field with this name."""
         return self._names.index(name)
 
     def validate(self, fields: tuple[object, ...]) -> None:
-        """Raise InvalidArgument for the first field that may not hold its value. One that is left out holds None."""
+        """Raise InvalidArgument for the first invalid field. Omitted fields count as None."""
         given = len(fields)
         for at, field in enumerate(self.fields):
             value = fields[at] if at < given else None
@@ -347,23 +347,23 @@ _TTL_MS: Final = Number("ttl_ms", 1)
 _REASON: Final = Word("reason")
 _POLICY: Final = Choice("policy", POLICIES, optional=True)
 
-# Never use a number again, even if its operation is gone, because that would change the meaning of existing logs.
-# Data format 1 has also used 1, 30 to 33, and 40 to 43.
+# Never reuse a number, even if its operation is gone, because that would change the meaning of existing logs. Data
+# format 1 also used 1, 30 to 33, and 40 to 43.
 
 # Nodes propose these on their own. `sweep` and `end_lease` come from the leader only.
-join: Final = Operation(2, "join")  # a new process runs as this node, and the machine refuses its older ones
+join: Final = Operation(2, "join")  # a new process runs as this node, which fences the older ones
 renew_lease: Final = Operation(3, "renew_lease")  # the node asks for the right to act for one more lease
 drain: Final = Operation(4, "drain")  # the node takes no new sessions from now on
 undrain: Final = Operation(27, "undrain", level=3)  # the node takes sessions again
 leave: Final = Operation(5, "leave")  # the process has stopped acting for all sessions and will never act again
 sweep: Final = Operation(20, "sweep", Candidates("candidates"))  # end or release what is overdue
-# A majority has withdrawn from the lease that the entry `lease_index` has granted to that node.
+# A majority has withdrawn from the lease that log entry `lease_index` granted to that node.
 end_lease: Final = Operation(29, "end_lease", Word("node"), Number("lease_index", 1), level=3)
 # A `failover` for each session, which keeps its binding
 failover_in_bulk: Final = Operation(28, "failover_in_bulk", Candidates("candidates"), Flag("automatic"), level=3)
 
-# What callers ask for. `SessionOps` has a method for each, with the same name and arguments, and explains it. Only
-# the other forms of `create` have none, because callers ask for them with its `expected_version` and its `value`.
+# Operations that callers request. `SessionOps` documents each in a method with the same name and arguments. The
+# variants of `create` have no method, because callers select them with `expected_version` and `value`.
 create: Final = Operation(10, "create", SESSION_ID, _MAYBE_BINDING, _TTL_MS, _POLICY)
 revive: Final = Operation(21, "revive", *create.fields, _VERSION)
 create_with_value: Final = Operation(24, "create_with_value", *create.fields, Value(), level=VALUES_LEVEL)
@@ -389,7 +389,7 @@ reconnect: Final = Operation(
 )
 CREATES: Final = (create, create_with_value)
 REVIVES: Final = (revive, revive_with_value, login)
-# The log does not hold these two, but the operations of which they consist.
+# These two never appear in the log. Only the operations that they consist of do.
 migrate: Final = Operation(0, "migrate", SESSION_ID, _VERSION, Word("to"))
 attach: Final = Operation(
     0,
@@ -404,7 +404,7 @@ attach: Final = Operation(
     Value(optional=True),
 )
 
-# `Node.change_table` takes the first of these that has room for the changes.
+# `Node.change_table` uses the first of these that has room for the changes.
 FEW_CHANGES: Final = TableChanges("changes", TABLE_CHANGES_MAX, TABLE_CHANGE_BYTES_MAX)
 MANY_CHANGES: Final = TableChanges("changes", BULK_CHANGES_MAX, BULK_CHANGE_BYTES_MAX)
 change_table: Final = Operation(22, "change_table", _VERSION, FEW_CHANGES)
@@ -422,13 +422,13 @@ move_in_bulk: Final = Operation(36, "move_in_bulk", Candidates("candidates"), Wo
 OP_NAMES: Final[dict[int, str]] = {number: op.name for number, op in BY_NUMBER.items()}
 
 
-# -- what stands in the log ------------------------------------------------------------------------------------------
+# -- validating log entries ------------------------------------------------------------------------------------------
 
 
 def is_well_formed(found: object, level: int) -> bool:
-    """Whether a decoded value is an operation of this protocol level with allowed fields.
+    """Whether a decoded value is an operation of this protocol level with valid fields.
 
-    This is the machine's first check. Each replica makes it for each operation, so it spares calls such as `allows`.
+    This is the machine's first check. Every replica runs it for every operation, so it avoids calls such as `allows`.
     """
     if type(found) is not list:
         return False
@@ -456,7 +456,7 @@ def is_well_formed(found: object, level: int) -> bool:
 
 
 def readable_id(op: object, level: int) -> tuple[int, int]:
-    """The number and the `seq` of an operation that is not well-formed, so that its refusal can name it.
+    """The number and the `seq` of an operation that is not well-formed, so that its rejection can identify it.
 
     Each is 0 if it cannot be read.
     """

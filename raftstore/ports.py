@@ -1,4 +1,4 @@
-"""The names under which earlier releases offered clock and disk. They live in `raftstore.system`."""
+"""Backward-compatible aliases for the clock and disk interfaces, which have moved to `raftstore.system`."""
 
 from raftstore.system.clock import Clock, SystemClock
 from raftstore.system.disk import Disk, File, OsDisk, OsFile, replace_file

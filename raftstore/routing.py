@@ -1,7 +1,7 @@
-"""Makes session ids that name their node, and tells where a session had better begin.
+"""Generates session ids that identify their node, and computes the preferred node for a new session.
 
-None of this decides who owns a session. `raftstore/config/placement.py` has the form of the ids and the formula. It is
-a module of its own, because the deprecated names of this one are built on it too.
+None of this decides who owns a session. `raftstore/config/placement.py` defines the id format and the formula. It is a
+separate module because this module's deprecated names depend on it too.
 """
 
 from __future__ import annotations
@@ -55,5 +55,5 @@ def mint(node_id: str, entropy: Callable[[int], bytes], key: bytes | None = None
     return session_id if key is None else compat.with_check(session_id, key)
 
 
-if not TYPE_CHECKING:  # A type checker would take every name for one of this module.
+if not TYPE_CHECKING:  # A type checker would otherwise accept any name as an attribute of this module.
     __getattr__ = compat.old_name

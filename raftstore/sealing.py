@@ -1,8 +1,8 @@
 """Authenticated encryption for the secrets that a program stores in the cluster.
 
-All that the cluster stores reaches every node, the witness included, and every backup. So a secret goes there only
-*sealed*, under a key that the cluster never sees. Sealed bytes look like this, and a program in another language can
-make and open them too:
+Everything that the cluster stores reaches every node, including the witness, and every backup. So store a secret only
+*sealed*, under a key that the cluster never sees. Programs in other languages can create and open sealed bytes too. The
+format is:
 
     nonce (12 random bytes) | ciphertext | tag (16 bytes)
 
@@ -22,24 +22,24 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from raftstore.errors import InvalidArgument, RaftstoreError
 
-KEY_BYTES: Final = 32  # the size of the cipher's key, and so the least that the caller's key must have
+KEY_BYTES: Final = 32  # the size of the cipher's key, and the minimum size of the caller's key
 NONCE_BYTES: Final = 12
 TAG_BYTES: Final = 16
 
 
 class SealError(RaftstoreError):
-    """Sealed bytes do not open. They were sealed with another key, purpose or context, or they have been changed."""
+    """The bytes cannot be opened. They were sealed with a different key, purpose or context, or were modified."""
 
 
 class Seal:
     """Encrypts secrets, such as the key of a session, so that only machines with `key` can read them.
 
     Give `key` to the nodes that serve clients, and keep it away from the witness and from backups. It must be at least
-    32 random bytes, as `secrets.token_bytes(32)` makes them. A password is no such key.
+    32 random bytes, for example from `secrets.token_bytes(32)`. Do not use a password.
 
-    `purpose` separates the uses of one key: what was sealed for one purpose opens for no other. Stored bytes open only
-    as long as key and purpose stay the same. Each call of `seal` draws a random nonce, so replace the key before it has
-    sealed four billion times. Threads may share a `Seal`.
+    `purpose` separates different uses of one key: bytes sealed for one purpose cannot be opened for another. Stored
+    bytes can be opened only while the key and the purpose stay the same. Each call to `seal` uses a random nonce, so
+    rotate the key before four billion calls. A `Seal` is thread-safe.
 
     ::
 
@@ -48,7 +48,7 @@ class Seal:
         assert seal.open(stored, session_id) == session_key
     """
 
-    OVERHEAD_BYTES: Final = NONCE_BYTES + TAG_BYTES  #: Sealed bytes are this much longer than the plain ones.
+    OVERHEAD_BYTES: Final = NONCE_BYTES + TAG_BYTES  #: Sealed bytes are this much longer than the plaintext.
 
     def __init__(self, key: bytes, purpose: bytes | str = "raftstore seal 1") -> None:
         key = _checked("key", key)
@@ -61,15 +61,16 @@ class Seal:
         """Return `plain` encrypted and authenticated. The result differs with each call.
 
         `context` says what the secret belongs to, such as the id of its session. It is not stored, and `open` needs the
-        same one. So nobody can copy the sealed key of one session to another. A text counts as its UTF-8 bytes.
+        same one. This prevents one session's sealed key from being copied to another session. A string is encoded as
+        UTF-8.
         """
         nonce = secrets.token_bytes(NONCE_BYTES)
         return nonce + self._cipher.encrypt(nonce, _checked("plain", plain), _encoded("context", context))
 
     def open(self, sealed: bytes, context: bytes | str) -> bytes:
-        """Return what `seal` was given with this context. Raises SealError for all other bytes.
+        """Return the plaintext that was sealed with this context. Raises SealError for any other input.
 
-        This does not prove that they are the newest ones, because all that was ever sealed with this context opens.
+        This does not prove freshness: anything that was ever sealed with this context can be opened.
         """
         sealed = _checked("sealed", sealed)
         associated = _encoded("context", context)
@@ -79,7 +80,7 @@ class Seal:
             return self._cipher.decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], associated)
         except InvalidTag:
             raise SealError(
-                "the bytes were sealed with another key, purpose or context, or have been changed; "
+                "the bytes were sealed with a different key, purpose or context, or were modified; "
                 "check that all nodes have the same key"
             ) from None
 
@@ -87,7 +88,7 @@ class Seal:
 def _checked(name: str, value: object) -> bytes:
     """The message names only the type, because the value may be a secret."""
     if not isinstance(value, bytes | bytearray | memoryview):
-        raise InvalidArgument(name, f"must be bytes, and not {type(value).__name__}")
+        raise InvalidArgument(name, f"must be bytes, not {type(value).__name__}")
     return bytes(value)
 
 
@@ -97,4 +98,4 @@ def _encoded(name: str, value: object) -> bytes:
     try:
         return value.encode()
     except UnicodeEncodeError:
-        raise InvalidArgument(name, "must be a text that UTF-8 can encode") from None
+        raise InvalidArgument(name, "must be encodable as UTF-8") from None

@@ -1,8 +1,7 @@
-"""What callers may do with a session: one method for each operation, the same on a node and on a client of its API.
+"""The operations on a session. A node and a client of its HTTP API offer the same methods.
 
-`SessionOps` holds the arguments, the defaults and the explanation of each method. A class that offers the methods says
-in `_do` how an operation gets to the ownership machine. A node proposes it to the cluster, and a client sends it to a
-node.
+`SessionOps` defines each method's arguments, defaults and documentation. A subclass implements `_do`, which gets an
+operation to the ownership machine: a node proposes it to the cluster, and a client sends it to a node.
 """
 
 from __future__ import annotations
@@ -13,8 +12,8 @@ from collections.abc import Awaitable
 from raftstore import ops
 from raftstore.types import Binding, Session
 
-PROMISE_MS = 250  # for how long `promise` keeps a session, unless the caller asks for another time
-PROMISE_MAX_MS = 1_000  # A move waits so long at most, which is half of the usual timeout of an operation.
+PROMISE_MS = 250  # how long `promise` holds a session by default
+PROMISE_MAX_MS = 1_000  # the longest that a promise can delay a move: half the default operation timeout
 PROMISED_FOR = ops.Number("for_ms", 0, PROMISE_MAX_MS)
 CONSISTENCY = ops.Choice("consistency", ("linearizable", "local"))  # of a read
 _CREATE = ops.Flag("create")
@@ -23,23 +22,23 @@ _CREATE = ops.Flag("create")
 class SessionOps(ABC):
     """The operations on one session. Each method returns the session exactly as this operation left it.
 
-    If that is not possible, the method raises an error that tells whether the operation has happened:
+    Otherwise it raises an error whose class tells you whether the operation took effect:
 
-    - `Rejected`: No. The cluster decided against it.
-    - `Unavailable`: No, and it never will. The node refused before it proposed anything.
-    - `OutcomeUnknown`: Maybe. No answer came in time.
-    - `InvalidArgument`: No. An argument is not allowed, and nothing was sent.
+    - `Rejected`: No. The cluster rejected it.
+    - `Unavailable`: No, and it never will. The node refused it before proposing anything.
+    - `OutcomeUnknown`: Maybe. No response arrived in time.
+    - `InvalidArgument`: No. An argument is invalid, and nothing was sent.
 
-    `expected_version` is the `state_version` that the session must have. If two callers saw the same version, only one
-    of them succeeds, and the cluster rejects the other one. So it is safe to try again with the same version.
+    `expected_version` is the `state_version` that the session must have, as in a compare-and-swap. If two callers saw
+    the same version, only one succeeds and the other is rejected. This makes it safe to retry with the same version.
 
-    After `timeout_ms` milliseconds the cluster no longer accepts the operation. Without `timeout_ms` the time is
-    `timing.op_timeout_ms` of cluster.conf.
+    After `timeout_ms` milliseconds the cluster no longer accepts the operation. The default is `timing.op_timeout_ms`
+    in cluster.conf.
     """
 
     @abstractmethod
     def _do(self, op: ops.Operation, fields: tuple[object, ...], timeout_ms: int | None) -> Awaitable[Session]:
-        """Carry out one operation. `fields` are in the order of `op.fields`, and None stands for a default."""
+        """Perform one operation. `fields` are in the order of `op.fields`, and None selects the default."""
 
     async def create(
         self,
@@ -52,24 +51,26 @@ class SessionOps(ABC):
         timeout_ms: int | None = None,
         value: bytes | None = None,
     ) -> Session:
-        """Create a session. The node that is asked becomes its owner.
+        """Create a session, owned by the node that handles the call.
 
-        Leave out `session_id`, and the node makes an id that names this node, which load balancers can read. In the
-        sticky strategy the node makes every id and refuses one that you give.
+        If you omit `session_id`, the node generates an id that identifies it, so that load balancers can route by id.
+        With the sticky strategy, the node generates every id and rejects any that you supply.
 
-        With a `binding` the session is ATTACHED at once. Without one it is RECOVERING and waits for a `reattach`. The
-        session ends after `ttl_ms` milliseconds unless somebody renews it. Without `ttl_ms` that is
-        `sessions.ttl_default_ms` of cluster.conf.
+        With a `binding`, the session starts out ATTACHED. Without one, it is RECOVERING and waits for a `reattach`. The
+        session expires after `ttl_ms` milliseconds unless it is renewed. The default is `sessions.ttl_default_ms` in
+        cluster.conf.
 
         `policy` says what happens to the session when its owner is lost. With "deny" the session waits until the owner
         comes back or another node takes it over. With "terminate" it ends. Without `policy` the cluster's
         `partition_policy` applies.
 
-        `value` is what a later owner needs to go on, such as a key and an inner address. `set_value` says more.
+        `value` holds whatever a later owner needs to continue the session, such as a key and a tunnel address. See
+        `set_value`.
 
-        The cluster remembers the id of an ended session for `sessions.tombstone_keep_ms` of cluster.conf. In that time
-        it answers SESSION_TERMINATED, unless you name the version at which the session ended as `expected_version`.
-        Then the session begins again. It keeps its last nonce, and its version and epoch go on from where they were.
+        The cluster remembers the id of a terminated session for `sessions.tombstone_keep_ms`. During that time,
+        `create` is rejected with SESSION_TERMINATED unless you pass the session's final version as `expected_version`.
+        In that case the session is revived: it keeps its last nonce, and its version and epoch continue from their
+        previous values.
         """
         fields = (session_id, binding, ttl_ms, policy)
         if value is not None:
@@ -93,32 +94,33 @@ class SessionOps(ABC):
         policy: str | None = None,
         value: bytes | None = None,
     ) -> Session:
-        """Make the session ours, because its client is here. Whatever is right for that happens.
+        """Make this node the owner of a session whose client has arrived here, whatever state the session is in.
 
-        The node binds the session anew, asks its owner to hand it over, or takes it over when the owner's lease has
-        ended. If there is no session, or it had ended before the call, the node creates it. Only then `ttl_ms`,
-        `policy` and `value` count.
+        As needed, the node rebinds the session, asks its owner to hand it over, or takes it over once the owner's lease
+        has expired. If the session does not exist or ended before the call, the node creates it. `ttl_ms`, `policy` and
+        `value` apply only in that case.
 
-        For a client that only continues a session, pass `create=False`. Then the answer is SESSION_NOT_FOUND or
-        SESSION_TERMINATED instead. A session that ends during the call is always refused with SESSION_TERMINATED.
+        For a client that may only continue an existing session, pass `create=False`. The call is then rejected with
+        SESSION_NOT_FOUND or SESSION_TERMINATED instead. A session that ends during the call always gives
+        SESSION_TERMINATED.
 
-        With `expected_epoch` the session must have this epoch when the call begins, or the answer is EPOCH_MISMATCH.
-        Such a call creates nothing either.
+        With `expected_epoch` the session must have this epoch at the start of the call, or you get EPOCH_MISMATCH. Such
+        a call never creates a session either.
 
-        A `nonce` must be greater than every one before it, or the answer is REPLAY_DETECTED. Only the last request may
-        be repeated, at the same node and with the same binding. Among calls that race, the highest nonce wins, and one
-        that is overtaken gets OWNERSHIP_CONFLICT. Without a nonce, a session that has come to its owner less than five
-        seconds ago stays there. Otherwise a client whom two nodes hear would go back and forth.
+        A `nonce` must be greater than all previous ones, or you get REPLAY_DETECTED. Only the latest request may be
+        retried, at the same node and with the same binding. If calls race, the highest nonce wins and the others get
+        OWNERSHIP_CONFLICT. Without a nonce, a session that reached its owner less than five seconds ago stays there, so
+        that a client whose packets reach two nodes does not bounce between them.
 
-        If the session stays elsewhere, this raises `Rejected`. Its `owner` names that node, and its `retry_after_ms`
-        says when it makes sense to try again. If the session may still come here, for example because its owner has
-        not answered, this raises `OutcomeUnknown`. Then call it again, or `get` the session. `outcome` knows only an
-        `attach` that was one operation. Choose a timeout that is longer than the owner's `on_release` takes.
+        If the session stays on another node, this raises `Rejected`, whose `owner` names that node and whose
+        `retry_after_ms` says when to retry. If the session may still arrive, for example because its owner has not
+        responded, this raises `OutcomeUnknown`. In that case call it again, or `get` the session; `outcome` only knows
+        about an `attach` that took a single operation. Choose a timeout longer than the owner's `on_release` takes.
         """
         _CREATE.validate(create)
         may_create = (
             None if create else False
-        )  # A node of an earlier release refuses an argument that it does not know.
+        )  # Nodes of earlier releases reject unknown arguments.
         fields = (session_id, binding, nonce, may_create, expected_epoch, ttl_ms, policy, value)
         return await self._do(ops.attach, fields, timeout_ms)
 
@@ -133,28 +135,28 @@ class SessionOps(ABC):
     ) -> Session:
         """Bind the session to another transport, which replaces the old one. Only the owner may do this.
 
-        A `nonce` protects against replayed requests. It must be greater than every nonce that the session has seen
-        before, and a session begins with 0. An id that the cluster has forgotten begins so again, so let the client's
-        signature cover the session's epoch too. A nonce is below 2**53, so a clock fits in microseconds.
+        A `nonce` protects against replayed requests. It must be greater than every nonce that the session has seen,
+        starting from 0. An id that the cluster has forgotten starts from 0 again, so have the client sign the session's
+        epoch as well. A nonce must be below 2**53, which is enough for a timestamp in microseconds.
         """
         return await self._do(ops.reattach, (session_id, expected_version, binding, nonce), timeout_ms)
 
     async def detach(
         self, session_id: str, *, expected_version: int, reason: str = "DETACHED", timeout_ms: int | None = None
     ) -> Session:
-        """Release the transport. The client may reattach within the configured time, `sessions.reattach_window_ms`.
+        """Release the transport. The client may reattach within `sessions.reattach_window_ms`.
 
         The node stops acting for the session before it proposes the operation. If the cluster then rejects the
-        operation, a program with `on_release` hears that the session stays. Any other one has to `reattach` it.
+        operation, a program with `on_release` is notified that the session stays. Other programs have to `reattach` it.
         """
         return await self._do(ops.detach, (session_id, expected_version, reason), timeout_ms)
 
     async def renew(
         self, session_id: str, *, expected_version: int, ttl_ms: int | None = None, timeout_ms: int | None = None
     ) -> Session:
-        """Let the session live for `ttl_ms` milliseconds from now on, whatever time it had left.
+        """Set the session to expire `ttl_ms` milliseconds from now, regardless of how much time it had left.
 
-        Without `ttl_ms` that is `sessions.ttl_default_ms` of cluster.conf.
+        The default is `sessions.ttl_default_ms` in cluster.conf.
         """
         return await self._do(ops.renew, (session_id, expected_version, ttl_ms), timeout_ms)
 
@@ -163,9 +165,10 @@ class SessionOps(ABC):
     ) -> Session:
         """Replace the value that the session carries, or remove it with None. Only the owner may do this.
 
-        A value has at most 512 bytes, and needs protocol level 3. Every later owner finds it in `Session.value`, and it
-        is gone when the session ends. The audit trail, logs, the page and the role `read` never show it. But the files
-        of all nodes and backups hold it as you have given it, so encrypt a secret with `Seal`.
+        A value is at most 512 bytes, and requires protocol level 3. Every later owner finds it in `Session.value`, and
+        it is deleted when the session ends. It never appears in the audit trail, the logs or the status page, and the
+        `read` role cannot see it. However, every node's files and all backups store it unencrypted, so protect secrets
+        with `Seal`.
         """
         return await self._do(ops.set_value, (session_id, expected_version, value), timeout_ms)
 
@@ -174,11 +177,11 @@ class SessionOps(ABC):
     ) -> Session:
         """Hand the session over to the node `to`, which then has to `resume` it.
 
-        The session loses its transport, and this node stops acting for it before the other node may begin. The sticky
-        strategy has no migration.
+        The session loses its transport, and this node stops acting for it before the other node may start. The sticky
+        strategy does not support migration.
 
         If the other node cannot take the session, the call raises `Rejected`. The session then stays with this node,
-        but its client has to reattach. The error's `session` shows its present version.
+        but its client has to reattach. The error's `session` shows its current version.
         """
         return await self._do(ops.migrate, (session_id, expected_version, to), timeout_ms)
 
@@ -190,9 +193,9 @@ class SessionOps(ABC):
         binding: Binding | None = None,
         timeout_ms: int | None = None,
     ) -> Session:
-        """Take up a session that another node has handed over to this one.
+        """Accept a session that another node has handed over to this one.
 
-        Without a `binding` the session waits for a `reattach`. A session that nobody resumes within
+        Without a `binding` the session waits for a `reattach`. A session that is not resumed within
         `sessions.freeze_timeout_ms` also waits for one, at the new owner.
         """
         return await self._do(ops.resume, (session_id, expected_version, binding), timeout_ms)
@@ -206,13 +209,14 @@ class SessionOps(ABC):
         automatic: bool = False,
         timeout_ms: int | None = None,
     ) -> Session:
-        """Take a session over from a node that is lost. The node that is asked becomes its owner.
+        """Take over a session from a failed node. The node that handles the call becomes its owner.
 
-        The lost node may act for the session until its lease has ended, so until then the cluster answers
-        OWNER_STILL_LIVE. With `automatic` the audit trail says that no person has asked for this.
+        The failed node may act for the session until its lease expires, so until then the call is rejected with
+        OWNER_STILL_LIVE. With `automatic`, the audit trail records that no person requested the failover.
 
-        The VPN of a gateway without a gate outlives the lease. So for its sessions the answer is OWNERSHIP_CONFLICT,
-        whoever asks, until an operator has stopped that VPN and has ordered the takeover with `failover_all`.
+        On a gateway without a gate, the VPN keeps running after the lease expires. A failover of its sessions is
+        therefore always rejected with OWNERSHIP_CONFLICT, until an operator has stopped that VPN and ordered the
+        takeover with `failover_all`.
         """
         return await self._do(ops.failover, (session_id, expected_version, binding, automatic), timeout_ms)
 
@@ -225,9 +229,10 @@ class SessionOps(ABC):
         operator: bool = False,
         timeout_ms: int | None = None,
     ) -> Session:
-        """End the session. Its id is free again after `sessions.tombstone_keep_ms`, or for a `create` that names it.
+        """End the session. Its id can be reused after `sessions.tombstone_keep_ms`, or revived earlier by `create`.
 
-        Only the owner may do this, unless `operator` is true. `reason` is a word for the audit trail.
+        Only the owner may do this, unless `operator` is true. `reason` is a single word that is recorded in the audit
+        trail.
         """
         return await self._do(ops.terminate, (session_id, expected_version, reason, operator), timeout_ms)
 

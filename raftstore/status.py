@@ -1,7 +1,7 @@
-"""The types of a node's status and of the other answers that `Node` and the HTTP API give as plain JSON.
+"""The types of a node's status and of the other results that `Node` and the HTTP API return as plain JSON.
 
-At run time all of them are plain dictionaries. A key is `NotRequired` if some nodes leave it out, and its comment says
-which ones. Times that end in `_ms` are milliseconds.
+At run time all of them are plain dictionaries. A key is `NotRequired` if some nodes omit it, and its comment says which
+ones. Times that end in `_ms` are milliseconds.
 """
 
 # No `from __future__ import annotations` here, because it hides `NotRequired` from `__optional_keys__`.
@@ -16,51 +16,51 @@ class PeerReplication(TypedDict):
 
     node: str  #: The id of the peer.
     connected: bool  #: Whether this node has a connection to it.
-    match_index: NotRequired[int]  #: The last log index that the peer has. Only the leader tells it.
-    lag: NotRequired[int]  #: How many log entries the peer lacks. Only the leader tells it.
-    last_contact_ms: NotRequired[int]  #: The time since the peer's last message. Only the leader tells it.
-    voter: NotRequired[bool]  #: Whether the peer's vote counts. Only the leader tells it.
+    match_index: NotRequired[int]  #: The last log index that the peer has. Reported only by the leader.
+    lag: NotRequired[int]  #: How many log entries the peer lacks. Reported only by the leader.
+    last_contact_ms: NotRequired[int]  #: The time since the peer's last message. Reported only by the leader.
+    voter: NotRequired[bool]  #: Whether the peer's vote counts. Reported only by the leader.
 
 
 class PeerStatus(PeerReplication):
     """Another member of the cluster and the connection to it, as this node sees them. One row of `Status.peers`."""
 
-    incarnation: str | None  #: The random name of the peer's process, or None without a connection.
+    incarnation: str | None  #: The random id of the peer's process, or None if disconnected.
     address: str | None  #: The address of the connection, or None without one.
     rtt_us: int | None  #: The last round-trip time in microseconds, or None before the first one is measured.
-    rtt_min_us: NotRequired[int | None]  #: The shortest of the last five, or None before. Not in older releases.
-    queued_bytes: int | None  #: How much waits to be sent to the peer, or None without a connection.
+    rtt_min_us: NotRequired[int | None]  #: The minimum of the last five, or None. Not in older releases.
+    queued_bytes: int | None  #: Bytes queued for the peer, or None if disconnected.
 
 
 class LeaseStatus(TypedDict):
-    """A node and its lease, as the replicated state has them. One row of `Status.nodes`."""
+    """A node and its lease, according to the replicated state. One row of `Status.nodes`."""
 
     node: str  #: The id of the node.
-    incarnation: str  #: The random name of the process that holds the lease, or held it last.
+    incarnation: str  #: The random id of the process that holds the lease, or held it last.
     live: bool  #: Whether its lease has not expired and it has not left.
-    draining: bool  #: Whether it takes no new sessions.
+    draining: bool  #: Whether it accepts no new sessions.
     left: bool  #: Whether it has given up its lease in a graceful shutdown.
     lease_until_ms: int  #: When its lease expires, in cluster time.
     lease_remaining_ms: int  #: The time until then, or 0.
-    may_act_ms: int  #: For how long the node, or a former process of it, may still act for a session.
+    may_act_ms: int  #: How long the node, or a previous process of it, may still act for a session.
     sessions: int  #: How many sessions it owns.
     attached: int  #: How many of them have a binding.
-    is_ungated: NotRequired[bool]  #: Whether it is a gateway without a gate. Nodes before 0.3.0 leave it out.
+    is_ungated: NotRequired[bool]  #: Whether it is a gateway without a gate. Nodes before 0.3.0 omit it.
 
 
 class HistogramStatus(TypedDict):
-    """How long something has taken. One value of `Status.histograms`."""
+    """A latency histogram. One value of `Status.histograms`."""
 
     le: list[float]  #: The upper bound of each bucket, in seconds.
-    counts: list[int]  #: The count of each bucket. The last one has no upper bound, so there is one more than bounds.
+    counts: list[int]  #: The count in each bucket, plus a final bucket with no upper bound.
     sum: float  #: The sum of all durations, in seconds.
 
 
 class SecurityEvent(TypedDict):
-    """Something unusual that the node has also logged. One row of `Status.security_events`."""
+    """An unusual event, which the node also logged. One row of `Status.security_events`."""
 
-    kind: str  #: What has happened, as a code.
-    detail: str  #: A sentence for people.
+    kind: str  #: The event type.
+    detail: str  #: A human-readable description.
     wall_ms: int  #: When it happened, as Unix time.
 
 
@@ -68,17 +68,17 @@ class UnreleasedSession(TypedDict):
     """A session that stays here because the program could not release it. One row of `Status.unreleased`."""
 
     session_id: str  #: The id of the session.
-    problem: str  #: Why the release has failed.
+    problem: str  #: Why the release failed.
 
 
 class DrainProgress(TypedDict):
-    """How far a drain is. `Node.drain` returns it, and `Status.drain` shows it."""
+    """The progress of a drain. `Node.drain` returns it, and `Status.drain` shows it."""
 
     running: NotRequired[bool]  #: Whether the drain is still moving sessions. Only with the shared strategy.
     moved: NotRequired[int]  #: How many sessions have moved. Only with the shared strategy.
     failed: NotRequired[int]  #: How many could not be moved. Only with the shared strategy.
     remaining: int  #: How many sessions are left.
-    empty_in_ms: NotRequired[int]  #: When the node is empty at the latest. Only with the sticky strategy.
+    empty_in_ms: NotRequired[int]  #: The most time until the node is empty. Only with the sticky strategy.
     last_problem: str | None  #: The last session that could not be moved or ended, and why.
 
 
@@ -86,10 +86,10 @@ class ClientStatus(TypedDict, total=False):
     """A VPN client at this gateway. One value of `Status.clients`. It has either `problem` or some of the others."""
 
     arrived_at: int  #: When the gateway installed the client in its data path, as Unix time in seconds.
-    silent_s: int  #: For how many seconds the client has sent nothing here. Only while it is silent.
+    silent_s: int  #: How many seconds ago the client last sent anything here. Only while it is silent.
     last_handshake: int  #: The client's last handshake, as Unix time in seconds. Only with WireGuard.
-    received_bytes: int  #: What this gateway has received from the client since it arrived. Only with WireGuard.
-    sent_bytes: int  #: What this gateway has sent to the client since it arrived. Only with WireGuard.
+    received_bytes: int  #: Bytes received from the client since it arrived. Only with WireGuard.
+    sent_bytes: int  #: Bytes sent to the client since it arrived. Only with WireGuard.
     problem: str  #: Why the gateway does not serve the client, although this node owns its session.
 
 
@@ -97,67 +97,67 @@ AddressState = Literal["announcing", "announced", "failed"]
 
 
 class AddressStatus(TypedDict):
-    """The virtual IP at the gateway that holds it, in the mode `floating`."""
+    """The virtual IP at the gateway that holds it, in `floating` mode."""
 
-    state: AddressState  #: The gateway serves clients once it is "announced". When it has "failed", it tries again.
-    epoch: int  #: The epoch of the address's session, which the announce program gets.
+    state: AddressState  #: The gateway serves clients once it is "announced". It retries after "failed".
+    epoch: int  #: The epoch of the address's session, as passed to the announce program.
     announced_at: int | None  #: When it was last announced here, as Unix time in seconds.
-    problem: str | None  #: Why the last attempt has failed.
+    problem: str | None  #: Why the last attempt failed.
     home: NotRequired[str | None]  #: The gateway that last served clients, where the address returns. From level 4 on.
-    tried: NotRequired[list[str]]  #: The gateways that were tried in vain since the last answer. From level 4 on.
-    held_ms: NotRequired[int]  #: For how long this gateway has held it without interruption. From level 4 on.
+    tried: NotRequired[list[str]]  #: The gateways tried without success since the last reply. From level 4 on.
+    held_ms: NotRequired[int]  #: How long this gateway has held it without interruption. From level 4 on.
 
 
 class TrafficStatus(TypedDict):
-    """Whether clients get answers from this gateway, by WireGuard's byte counters. Keepalives do not count."""
+    """Whether clients get replies from this gateway, judging by WireGuard's byte counters. Keepalives do not count."""
 
     is_answering: bool  #: Whether it has sent data to some client in the last 10 s.
-    unanswered_clients: int  #: How many clients have been asking for at least 8 s and have got nothing.
+    unanswered_clients: int  #: How many clients have been sending for at least 8 s without a reply.
 
 
 class GateClosures(TypedDict):
-    """How often and how long the gate was shut in the last hour while the gateway had clients, since its start."""
+    """How often and for how long the gate was closed while the gateway had clients, in the last hour of uptime."""
 
-    count: int  #: How often.
-    total_ms: int  #: For how long in total.
+    count: int  #: The number of closures.
+    total_ms: int  #: Their total duration.
     longest_ms: int  #: The longest closure, or 0.
     last_ago_ms: int | None  #: The time since the end of the last one, or None if there was none.
 
 
 ProbeStep = Literal["handshake", "tunnel", "forwarding", "virtual_ip", "return_path"]
-# A step that "fails" counts against the gateway. One that is "closed" fails at all gateways, and may be meant to.
-# One that is "disputed" fails for a reason that may lie with the prober or the network. That is only a warning.
+# A step that "fails" counts against the gateway. A "closed" step fails on all gateways, possibly by design. A
+# "disputed" step fails for a reason that may lie with the prober or the network, and is only a warning.
 ProbeResult = Literal["passes", "fails", "disputed", "closed", "unknown"]
 
 
 class Objection(TypedDict):
-    """What `raftstore doctor` would object to on a gateway's machine. One row of `Status.doctor`."""
+    """A `raftstore doctor` finding on a gateway's machine. One row of `Status.doctor`."""
 
     name: str  #: The subject of the check, such as "disk".
     verdict: str  #: "problem" or "warning".
     detail: str  #: What was found.
-    remedy: str  #: What to do, or an empty text.
+    remedy: str  #: What to do, or an empty string.
 
 
 class GatewayStatus(TypedDict, total=False):
     """The keys that a gateway adds to the status of its node. A node without a gateway has none of them."""
 
-    clients: dict[str, ClientStatus]  #: The newest clients of this gateway, by the ids of their sessions.
+    clients: dict[str, ClientStatus]  #: The newest clients of this gateway, by session id.
     waits_for: list[str]  #: The lost gateways without a gate whose clients wait for `raftstore failover`.
-    warnings: list[str]  #: What is wrong with the machine, without moving a client. Older releases leave it out.
+    warnings: list[str]  #: Problems on the machine that do not move clients. Not in older releases.
     mode: str  #: How clients reach the gateways: "shared", "floating" or "balanced". Not with hooks or older releases.
     client_counts: dict[str, int]  #: How many clients are in each state, as `/metrics` shows them. Only with WireGuard.
-    routers: dict[str, list[str]]  #: The machine's routers and what they lead to, which no client may have as address.
-    address: AddressStatus  #: The virtual IP. Only at its holder in the mode "floating".
-    warm_clients: int  #: How many clients are ready behind its shut gate. Only at a warm standby.
-    settings: dict[str, str]  #: Its `public_key`, and the keys in which all gateways must agree. Only with WireGuard.
-    differs_in: list[str]  #: Those of them in which another running gateway differs. It knows that from level 3 on.
-    doctor: list[Objection]  #: What `raftstore doctor` objects to, besides `warnings`. Only under `raftstore run`.
+    routers: dict[str, list[str]]  #: The machine's routers and their destinations. Clients cannot use these addresses.
+    address: AddressStatus  #: The virtual IP. Only on its holder, in "floating" mode.
+    warm_clients: int  #: How many clients are ready behind its closed gate. Only on a warm standby.
+    settings: dict[str, str]  #: Its `public_key`, and the settings that all gateways must share. Only with WireGuard.
+    differs_in: list[str]  #: The settings in which another running gateway differs. From level 3 on.
+    doctor: list[Objection]  #: `raftstore doctor` findings not in `warnings`. Only under `raftstore run`.
     fitness: str  #: "healthy", "strained", "doubtful" or "unable". Not in older releases.
     trouble: str | None  #: Why it is not healthy, or None. Not in older releases.
-    probed: dict[ProbeStep, ProbeResult]  #: How the others' probes of this gateway end. Only with WireGuard and probes.
+    probed: dict[ProbeStep, ProbeResult]  #: Results of other gateways' probes. Only with WireGuard and probes.
     gate_closures: GateClosures  #: The outages of the last hour. Only with a gate, and not in older releases.
-    traffic: TrafficStatus  #: Whether its clients get answers. Only with WireGuard, and not in older releases.
+    traffic: TrafficStatus  #: Whether its clients get replies. Only with WireGuard, and not in older releases.
 
 
 class Status(GatewayStatus):
@@ -166,17 +166,17 @@ class Status(GatewayStatus):
     cluster: str  #: The name of the cluster.
     members: list[str]  #: The ids of all members in the cluster map. It is empty before the bootstrap.
     cluster_id: NotRequired[str]  #: The id of its cluster, or "" before the bootstrap. Not in older releases.
-    voters: NotRequired[list[str]]  #: The members whose votes count, by its newest map. Not in older releases.
-    unseated: NotRequired[list[str]]  #: The voters that it sees on a directory without a seat. Not in older releases.
+    voters: NotRequired[list[str]]  #: The members whose votes count, per its latest map. Not in older releases.
+    unseated: NotRequired[list[str]]  #: The voters whose data directory has no seat. Not in older releases.
     data_dir: NotRequired[str]  #: The path of its data directory. Not in older releases.
-    not_rejoined: NotRequired[list[str]]  #: The members that have been away since a restore. Not in older releases.
+    not_rejoined: NotRequired[list[str]]  #: The members that have not rejoined since a restore. Not in older releases.
     map_version: int  #: The version of the cluster map, or 0 before the bootstrap.
-    level: int  #: The protocol level at which the cluster works, or 0 before the bootstrap.
-    level_max: int  #: The highest protocol level that this node's release speaks.
+    level: int  #: The protocol level at which the cluster operates, or 0 before the bootstrap.
+    level_max: int  #: The highest protocol level that this node's release supports.
     release: NotRequired[str]  #: The release that it runs, such as "0.3.0". Not in older releases.
     node: str  #: The id of this node.
-    incarnation: str  #: The random name that this process chose at its start.
-    role: Role  #: Its role in Raft. A "learner" has no vote, and a "new" node belongs to no cluster yet.
+    incarnation: str  #: The random id that this process chose at startup.
+    role: Role  #: Its role in Raft. A "learner" has no vote, and a "new" node has not joined a cluster yet.
     is_witness: bool  #: Whether this node only votes and never owns a session.
     leader: str | None  #: The id of the leader, if this node knows one.
     term: int  #: The Raft term.
@@ -185,74 +185,74 @@ class Status(GatewayStatus):
     last_index: int  #: The last index of its log.
     last_term: NotRequired[int]  #: The term of that entry. Not in older releases.
     quorum: bool  #: Whether it knows a leader that has a majority.
-    ready: bool  #: Whether it takes operations now, and its gateway, if it has one, can serve clients.
+    ready: bool  #: Whether it accepts operations now, and its gateway, if it has one, can serve clients.
     not_ready: str | None  #: Why it is not ready, or None.
     lease_remaining_ms: int  #: The time until its lease expires, or 0.
-    cluster_time_ms: int  #: The cluster time, which begins at the bootstrap and is not the time of day.
+    cluster_time_ms: int  #: The cluster time, which starts at bootstrap and is not wall-clock time.
     wall_ms: NotRequired[int]  #: The Unix time on its machine at that moment. Not in older releases.
-    sessions_owned: int  #: For how many sessions this node may act.
-    sessions_unserved: NotRequired[int]  #: How many are bound here while nobody acts for them. Not in older releases.
+    sessions_owned: int  #: How many sessions this node may act for.
+    sessions_unserved: NotRequired[int]  #: How many are bound here but not served. Not in older releases.
     workers_connected: NotRequired[int]  #: How many worker processes are connected. Not in older releases.
     sessions_total: int  #: How many sessions the cluster has, including tombstones.
     sessions_ended: int  #: How many of them are tombstones: sessions that have ended and are still remembered.
     sessions_max: int  #: The limit for `sessions_total`.
-    floor: int  #: The greatest version of all sessions that were forgotten.
-    chain_head: str  #: The head of the hash chain over all applied entries, in hexadecimal digits.
+    floor: int  #: The highest version of any forgotten session.
+    chain_head: str  #: The head of the hash chain over all applied entries, in hexadecimal.
     chain_index: int  #: The log index of that head. Nodes with the same index must have the same head.
     event_seq: int  #: The number of the newest audit event.
     peers: list[PeerStatus]  #: The other members, and the connections to them.
     nodes: list[LeaseStatus]  #: All nodes that have had a lease, including this one.
-    counters: dict[str, int]  #: Counts since the start of this process. `/metrics` shows the same ones.
+    counters: dict[str, int]  #: Counters since this process started. `/metrics` exports the same ones.
     histograms: dict[str, HistogramStatus]  #: The latencies "op_latency_seconds" and "log_sync_seconds".
     certificate_end_ms: int | None  #: When this node's certificate expires, as Unix time. None without TLS.
     certificate_renew_ms: NotRequired[int | None]  #: When it or a CA above it is due for renewal, as Unix time.
     authority_renew_ms: NotRequired[int | None]  #: The same for the trusted CA alone.
-    link_problems: NotRequired[list[str]]  #: The links to other nodes that keep stalling, each as a sentence.
-    authority: str | None  #: The CA that has signed this node's certificate. None without TLS.
+    link_problems: NotRequired[list[str]]  #: The links to other nodes that keep stalling, one message each.
+    authority: str | None  #: The CA that signed this node's certificate. None without TLS.
     authorities: list[str] | None  #: All CAs that this node trusts. None without TLS.
-    revoked: NotRequired[list[str]]  #: Whose certificates this node refuses. A long list ends with how many more.
-    revoked_by_file: NotRequired[list[str]]  #: Those of them that its file `revoked` names.
-    revoked_by_cluster: NotRequired[list[str]]  #: Those of them that the newest cluster map in its log names.
-    revoked_problems: NotRequired[list[str]]  #: The lines of its file `revoked` that it cannot understand.
+    revoked: NotRequired[list[str]]  #: The names whose certificates it refuses. A long list is cut off with a count.
+    revoked_by_file: NotRequired[list[str]]  #: Those listed in its `revoked` file.
+    revoked_by_cluster: NotRequired[list[str]]  #: Those listed in the latest cluster map in its log.
+    revoked_problems: NotRequired[list[str]]  #: The lines of its `revoked` file that it cannot parse.
     security_events: list[SecurityEvent]  #: The newest unusual events.
     last_event_ms: NotRequired[dict[str, int]]  #: When each kind last happened, as Unix time. Not in older releases.
-    last_fenced_ms: NotRequired[int | None]  #: When it last lost sessions unasked, as Unix time. Not in older releases.
+    last_fenced_ms: NotRequired[int | None]  #: When it was last fenced, as Unix time. Not in older releases.
     unreleased: list[UnreleasedSession]  #: The sessions that the program could not release.
-    drain: DrainProgress | None  #: How far the last drain is, or None if there was none.
-    stopped: str | None  #: Why this node has stopped serving for good, or None.
-    timing: NotRequired[dict[str, int]]  #: The leases and Raft's times in force, by key. Not in older releases.
+    drain: DrainProgress | None  #: The progress of the last drain, or None if there was none.
+    stopped: str | None  #: Why this node has permanently stopped serving, or None.
+    timing: NotRequired[dict[str, int]]  #: The lease and Raft timings in effect. Not in older releases.
     strategy: str  #: "shared" or "sticky".
     mapping: NotRequired[dict[str, object] | None]  #: Deprecated: the weights of a sticky cluster, for old routers.
 
 
 class BindingJson(TypedDict):
-    """A `Binding` in an answer."""
+    """A `Binding` in a response."""
 
-    transport_id: str  #: A name for the connection.
+    transport_id: str  #: An identifier for the connection.
     proto: str  #: The protocol, such as "udp".
     remote: str  #: The client's address.
 
 
 class SessionJson(TypedDict):
-    """A `Session` in an answer. Its times are cluster time."""
+    """A `Session` in a response. Its times are cluster time."""
 
-    session_id: str  #: Its name.
+    session_id: str  #: The session's id.
     state: str  #: "ATTACHED", "RECOVERING", "FROZEN" or "TERMINATED".
     owner: str  #: The only node that may act for it.
-    epoch: int  #: The fencing token. It grows with each change of owner.
-    state_version: int  #: Grows by one with each change. The next change has to name it.
+    epoch: int  #: The fencing token. It increases with each change of owner.
+    state_version: int  #: Incremented by each change. Pass it as `expected_version` to the next one.
     binding: BindingJson | None  #: The connection to the client, if there is one.
     created_at_ms: int  #: When it was created.
     expires_at_ms: int  #: When it expires unless it is renewed. Once it is TERMINATED, when it may be forgotten.
-    reattach_by_ms: int | None  #: Until when the client may reattach, in the state RECOVERING.
-    freeze_by_ms: int | None  #: Until when its new owner has to resume it, in the state FROZEN.
+    reattach_by_ms: int | None  #: The deadline for the client to reattach, in state RECOVERING.
+    freeze_by_ms: int | None  #: The deadline for the new owner to resume it, in state FROZEN.
     target: str | None  #: The node to which it is being moved.
-    reason: str | None  #: Why it is in this state, if somebody said so.
+    reason: str | None  #: Why it is in this state, if a reason was given.
     policy: str  #: "deny" or "terminate": what happens to it when its owner is lost.
     last_binding: BindingJson | None  #: `binding`, or the last one before it was lost.
-    preferred_owner: NotRequired[str | None]  #: The node where it had better be. Only the HTTP API adds it.
-    owner_address: NotRequired[str]  #: The public address of its owner, if it has one. Only the HTTP API adds it.
-    value: NotRequired[str]  #: Its value in Base64, if any. Only the HTTP API adds it, and not for the role `read`.
+    preferred_owner: NotRequired[str | None]  #: Its preferred node. HTTP API only.
+    owner_address: NotRequired[str]  #: The public address of its owner, if it has one. HTTP API only.
+    value: NotRequired[str]  #: Its value in Base64, if any. HTTP API only, and hidden from the `read` role.
 
 
 class Explanation(TypedDict):
@@ -261,37 +261,37 @@ class Explanation(TypedDict):
     session: SessionJson | None  #: The session, or None if this node does not know it.
     owner: str | None  #: The node that owns it.
     owner_address: NotRequired[str]  #: The public address of that node, if the cluster map has one.
-    owned_since_index: int | None  #: The log index since which that node owns it.
+    owned_since_index: int | None  #: The log index at which that node became the owner.
     owned_here: bool  #: Whether this node may act for it now.
-    unserved: NotRequired[str | None]  #: Why nobody acts for it although it is bound. Only its owner knows all causes.
-    reattach_here: str  #: Whether a reattach at this node would be accepted, in words.
+    unserved: NotRequired[str | None]  #: Why it is bound but not served. Only its owner knows all causes.
+    reattach_here: str  #: Whether a reattach at this node would be accepted, in plain English.
     reason: str | None  #: The reason code with which it would be refused, or None.
-    detail: str  #: A sentence for people about that reason.
+    detail: str  #: A human-readable explanation of that reason.
     replica_index: int  #: The last log index that this node has applied.
-    node: str  #: The id of the node that answers.
-    preferred_owner: NotRequired[str | None]  #: Where to create it. Only the HTTP API adds it, if there is no session.
+    node: str  #: The id of the responding node.
+    preferred_owner: NotRequired[str | None]  #: Where to create it. HTTP API only, if there is no session.
 
 
 class Ownership(TypedDict):
-    """Whether a node may act for a session, and for how long no other one does. `Node.promise` returns it."""
+    """Whether a node may act for a session, and for how long that is guaranteed. `Node.promise` returns it."""
 
-    owns: bool  #: Whether the node may act for the session, and under the epoch of the question if that named one.
+    owns: bool  #: Whether the node may act for the session, under the requested epoch if one was given.
     epoch: int | None  #: The epoch under which it may act, or None if it may not.
-    valid_ms: int  #: For so long no other node acts for the session, counted from before the question was sent.
+    valid_ms: int  #: How long no other node will act for the session, measured from before the request was sent.
 
 
 class Outcome(TypedDict):
-    """What became of an operation after `OutcomeUnknown`. `Node.outcome` returns it."""
+    """The result of an operation that raised `OutcomeUnknown`. `Node.outcome` returns it."""
 
-    op_id: NotRequired[str]  #: The id of the operation. Only the HTTP API adds it.
+    op_id: NotRequired[str]  #: The id of the operation. HTTP API only.
     outcome: OutcomeKind  #: "committed", "rejected" or "unavailable". It is "unknown" until that is decided.
     reason: str | None  #: The reason code, unless the operation was committed.
-    session: SessionJson | None  #: The session as the operation has left or found it.
+    session: SessionJson | None  #: The session as the operation left or found it.
     log_index: int | None  #: The log index of the operation, if it has reached the log.
 
 
 class FailoverResult(TypedDict):
-    """What became of the sessions of a lost node. `Node.failover_all` returns it."""
+    """The result of taking over a failed node's sessions. `Node.failover_all` returns it."""
 
     taken: dict[str, int]  #: How many sessions each node has taken over.
     refused: int  #: How many still belong to the lost node.
@@ -299,32 +299,32 @@ class FailoverResult(TypedDict):
 
 
 class DrainAnswer(DrainProgress):
-    """The answer to `POST /v1/node/drain`, which `Client.drain` returns."""
+    """The response to `POST /v1/node/drain`, which `Client.drain` returns."""
 
     outcome: Literal["draining", "drained"]  #: It is "drained" if no session remains.
 
 
 class UndrainAnswer(TypedDict):
-    """The answer to `POST /v1/node/undrain`, which `Client.undrain` returns."""
+    """The response to `POST /v1/node/undrain`, which `Client.undrain` returns."""
 
-    outcome: Literal["undrained"]  #: Always the same.
+    outcome: Literal["undrained"]  #: Always this value.
 
 
 class FailoverAnswer(FailoverResult):
-    """The answer to `POST /v1/failover`, which `Client.failover_all` returns."""
+    """The response to `POST /v1/failover`, which `Client.failover_all` returns."""
 
-    outcome: Literal["taken over"]  #: Always the same.
+    outcome: Literal["taken over"]  #: Always this value.
 
 
 class TransferAnswer(TypedDict):
-    """The answer to `POST /v1/leader/transfer`, which `Client.transfer_leadership` returns."""
+    """The response to `POST /v1/leader/transfer`, which `Client.transfer_leadership` returns."""
 
-    outcome: Literal["transferred"]  #: Always the same.
+    outcome: Literal["transferred"]  #: Always this value.
     leader: str  #: The id of the new leader.
 
 
 class IsolateAnswer(TypedDict):
-    """The answer to `POST /v1/debug/isolate`, which `Client.isolate` returns."""
+    """The response to `POST /v1/debug/isolate`, which `Client.isolate` returns."""
 
-    outcome: Literal["isolated"]  #: Always the same.
-    peers: list[str]  #: The nodes from which this one is cut off now.
+    outcome: Literal["isolated"]  #: Always this value.
+    peers: list[str]  #: The nodes that this node is now cut off from.

@@ -1,4 +1,4 @@
-"""The values that all parts of raftstore share: a session, its binding, its state, and the reasons of refusals."""
+"""The value types used throughout raftstore: a session, its binding, its state, and the reason codes."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from raftstore.status import BindingJson, SessionJson
 
 OP_ID_FORM: Final = re.compile(r"([a-z0-9-]{1,32}):([0-9a-f]{16}):([0-9]{1,19})\Z")
 
-POLICIES: Final = ("deny", "terminate")  # what becomes of a session when its owner is lost
+POLICIES: Final = ("deny", "terminate")  # what happens to a session when its owner is lost
 
 
 class SessionState(IntEnum):
-    """What may happen to a session now. Logs and snapshots hold the numbers, so never reuse one."""
+    """The state of a session. Logs and snapshots store the numbers, so never reuse one."""
 
     ATTACHED = 1  #: It has a binding, and its owner may act for it.
     RECOVERING = 2  #: It has no binding. Its client may reattach until `reattach_by_ms`.
-    FROZEN = 3  #: It is being moved to another node. Nobody may bind it.
+    FROZEN = 3  #: It is being moved to another node. It cannot be bound.
     TERMINATED = 4  #: It has ended. The cluster remembers it for a while.
 
 
 class Reason(StrEnum):
-    """Why an operation was refused. Programs may rely on the names. The manual's page "Troubleshooting" has each."""
+    """Why an operation was refused. The names are stable, and the manual's "Troubleshooting" page explains each."""
 
-    # The ownership machine refuses with these, and every replica with the same one. Snapshots hold their places in this
-    # list (`ownership/snapshot.py`), so a new one goes to the end of this group.
+    # Rejections by the ownership machine, identical on every replica. Snapshots store their positions in this list
+    # (`ownership/snapshot.py`), so add new ones at the end of this group.
     OWNERSHIP_CONFLICT = "OWNERSHIP_CONFLICT"
     VERSION_MISMATCH = "VERSION_MISMATCH"
     SESSION_NOT_FOUND = "SESSION_NOT_FOUND"
@@ -53,48 +53,48 @@ class Reason(StrEnum):
     OVERLOADED = "OVERLOADED"
     CHANGE_REFUSED = "CHANGE_REFUSED"
     NOT_RELEASED = "NOT_RELEASED"
-    # Only `attach` rejects with this. It makes the comparison by itself.
+    # Only `attach` rejects with this. It compares the epochs itself.
     EPOCH_MISMATCH = "EPOCH_MISMATCH"
-    # This is the reason of an `OutcomeUnknown` whose time has run out.
+    # This is the reason of an `OutcomeUnknown` after a timeout.
     DEADLINE_PASSED = "DEADLINE_PASSED"
-    # Nothing is refused with this any more. It is here for programs that name it.
+    # No longer used. Kept for programs that refer to it.
     MAPPING_UNSETTLED = "MAPPING_UNSETTLED"
 
 
 class Binding(NamedTuple):
-    """The connection over which a client can be reached now. Each field is 1 to 128 bytes of printable ASCII."""
+    """The connection over which a client can currently be reached. Each field is 1 to 128 bytes of printable ASCII."""
 
-    transport_id: str  #: A name for the connection that you choose.
+    transport_id: str  #: An identifier of your choice for the connection.
     proto: str  #: The protocol, such as "udp".
     remote: str  #: The client's address.
 
 
 class Session(NamedTuple):
-    """A session as one committed operation left it. Times are milliseconds of cluster time, not of the wall clock."""
+    """A session as of one committed operation. Times are in milliseconds of cluster time, not wall-clock time."""
 
-    session_id: str  #: Its name.
-    state: SessionState  #: What may happen to it now.
+    session_id: str  #: The session's id.
+    state: SessionState  #: Its current state.
     owner: str  #: The only node that may act for it.
-    epoch: int  #: Grows with each change of owner. Give it to receivers as a fencing token.
-    state_version: int  #: Grows by one with each change. The next change has to name it.
+    epoch: int  #: Increases with each change of owner. Pass it to receivers as a fencing token.
+    state_version: int  #: Incremented by each change. Pass it as `expected_version` to the next one.
     binding: Binding | None  #: The connection to the client, if there is one.
     created_at_ms: int  #: When it was created.
-    expires_at_ms: int  #: When it ends unless it is renewed. Once it is TERMINATED, when it may be forgotten.
-    reattach_by_ms: int | None = None  #: Until when the client may reattach, in the state RECOVERING.
-    freeze_by_ms: int | None = None  #: Until when its new owner has to resume it, in the state FROZEN.
+    expires_at_ms: int  #: When it expires unless it is renewed. Once it is TERMINATED, when it may be forgotten.
+    reattach_by_ms: int | None = None  #: The deadline for the client to reattach, in state RECOVERING.
+    freeze_by_ms: int | None = None  #: The deadline for the new owner to resume it, in state FROZEN.
     target: str | None = None  #: The node to which it is being moved.
-    reason: str | None = None  #: Why it is in this state, if somebody said so.
+    reason: str | None = None  #: Why it is in this state, if a reason was given.
     policy: str = "deny"  #: "deny" or "terminate": what happens to it when its owner is lost.
-    #: `binding`, or the last one before it was lost. Its client may still be there.
+    #: `binding`, or the last one before it was lost. The client may still be reachable there.
     last_binding: Binding | None = None
 
     @property
     def value(self) -> bytes | None:
-        """What the session carries for its next owner, or None. It is no field, so `repr` and `as_dict` lack it."""
+        """The value stored for the next owner, or None. It is not a field, so `repr` and `as_dict` omit it."""
         return None
 
     def as_dict(self) -> SessionJson:
-        """The session in plain JSON types, as the HTTP API shows it. The state is given by its name."""
+        """Return the session as plain JSON types, as in the HTTP API. The state is given by name."""
         return {
             "session_id": self.session_id,
             "state": self.state.name,
@@ -114,7 +114,7 @@ class Session(NamedTuple):
 
 
 class _SessionWithValue(Session):
-    """A session that carries a value. As a tuple it is like any other, because programs unpack and compare it."""
+    """A session that carries a value. It behaves as the same tuple, because programs unpack and compare it."""
 
     _value: bytes
 
@@ -130,7 +130,7 @@ class _SessionWithValue(Session):
 
 
 def with_value(session: Session, value: bytes | None) -> Session:
-    """Return a session that has no value yet with this one."""
+    """Return `session`, which has no value yet, with this value attached."""
     if value is None:
         return session
     carrier = _SessionWithValue(*session)
@@ -145,25 +145,25 @@ def _binding_as_dict(binding: Binding | None) -> BindingJson | None:
 
 
 class Table(NamedTuple):
-    """The table that all nodes of the cluster share, as one change left it. A later change makes a new `Table`."""
+    """An immutable snapshot of the table that all nodes share. Each change produces a new `Table`."""
 
-    version: int = 0  #: Grows by one with each change. The next change has to name it.
+    version: int = 0  #: Incremented by each change. Pass it as `expected_version` to the next one.
     entries: Mapping[str, bytes] = MappingProxyType({})  #: The value of each name.
 
 
 class OpId(NamedTuple):
-    """The name of one operation. No other operation ever has the same name."""
+    """The globally unique id of one operation."""
 
-    node_id: str  #: The node that was asked.
-    incarnation: int  #: A random number that the node's process chose at its start.
-    seq: int  #: Counts the operations of that process.
+    node_id: str  #: The node that handled the call.
+    incarnation: int  #: A random number that the node's process chose at startup.
+    seq: int  #: The sequence number of the operation within that process.
 
     @classmethod
     def parse(cls, text: str) -> OpId:
-        """Read the text that `str` makes of an OpId. Raises ValueError if the text has another form."""
+        """Parse the string form of an OpId. Raises ValueError if it is malformed."""
         match = OP_ID_FORM.match(text)
         if match is None:
-            raise ValueError("must have the form NODE:INCARNATION:SEQ, as the earlier answer named it")
+            raise ValueError("must have the form NODE:INCARNATION:SEQ, as given in the earlier response")
         return cls(match[1], int(match[2], 16), int(match[3]))
 
     def __str__(self) -> str:

@@ -4,12 +4,12 @@
 //
 // It reads commands from its standard input, where a VPN would read packets, and answers each with one line:
 //
-//	login ID               begins a session
+//	login ID               starts a session
 //	reconnect ID COUNTER   continues it here, wherever it was
 //	packet ID              "passed" or "dropped"
 //	logout ID              ends it
 //
-// It exits when the connection ends. A VPN would connect again, or leave that to its service manager.
+// It exits when the connection ends. A VPN would reconnect, or leave that to its service manager.
 package main
 
 import (

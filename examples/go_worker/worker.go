@@ -20,7 +20,7 @@ const (
 	upgrade       = "GET /v1/worker HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: raftstore-worker/1\r\n\r\n"
 	maxLine       = 16384 + 1 // with the line feed
 	minRenewal    = 20 * time.Millisecond
-	ioTimeout     = 30 * time.Second // A node that is silent for so long is given up.
+	ioTimeout     = 30 * time.Second // Give up on a node that is silent this long.
 	clockBoottime = 7                // CLOCK_BOOTTIME in <linux/time.h>
 )
 
@@ -136,7 +136,7 @@ func (w *Worker) send(request Fields) {
 	}
 }
 
-// renew follows rule 2. Call returns only after read has applied all earlier lines, so a deadline overtakes no event.
+// renew follows rule 2. Call returns only after read has applied all earlier lines, so no deadline overtakes an event.
 func (w *Worker) renew() {
 	for {
 		asked := boottime()
@@ -207,7 +207,7 @@ func (w *Worker) end(cause error) {
 	close(w.Done)
 }
 
-// boottime reads the clock that keeps running in a suspend, which time.Now does not.
+// boottime reads the clock that keeps running during suspend, which time.Now does not.
 func boottime() time.Duration {
 	var now syscall.Timespec
 	if _, _, errno := syscall.RawSyscall(syscall.SYS_CLOCK_GETTIME, clockBoottime, uintptr(unsafe.Pointer(&now)), 0); errno != 0 {

@@ -2,9 +2,9 @@
 
 | file | job |
 |---|---|
-| `server.py` | One node. **All that concerns raftstore is here.** |
+| `server.py` | One node. **All the raftstore code is here.** |
 | `tickets.py` | Session tickets that every node can open. |
-| `client.py` | aioquic's stock client. It knows nothing of raftstore, and only keeps its tickets. |
+| `client.py` | aioquic's stock client. It is unaware of raftstore, and only keeps its tickets. |
 
 It needs `pip install 'aioquic==1.10.*'`, a `public_address` for each node in `cluster.conf`, and three files in DIR:
 

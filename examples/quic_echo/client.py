@@ -27,7 +27,7 @@ ENDED = ("SESSION_TERMINATED", "SESSION_EXPIRED", "SESSION_NOT_FOUND", "TOKENS_E
 
 
 class Link(QuicConnectionProtocol):
-    """A connection that notes the server's greeting, and why it was closed."""
+    """A connection that records the server's greeting, and why it was closed."""
 
     def __init__(self, quic: QuicConnection, stream_handler: None) -> None:
         super().__init__(quic)

@@ -1,8 +1,8 @@
 """One node: python -m examples.quic_echo.server CLUSTER_CONF NODE_ID KEY_DIRECTORY
 
 A full handshake is a login, and a resumed one is a reconnect whose ticket is the single-use token. The server cannot
-call its clients, so it has no `on_arrival`: after a fault or a drain, the client resumes at any node. After 128
-reconnects the answer is TOKENS_EXHAUSTED, and the client needs a full handshake and gets a new session.
+initiate connections to its clients, so it has no `on_arrival`: after a fault or a drain, the client resumes at any
+node. After 128 reconnects the result is TOKENS_EXHAUSTED, and the client needs a full handshake and gets a new session.
 """
 
 import asyncio
@@ -22,14 +22,14 @@ from raftstore import Binding, ClusterConfig, Node, RaftstoreError, Reason, Reje
 
 from .tickets import Ticket, Tickets
 
-TICKETS = 2  # for each connection. The spare one saves a client whose reconnect was committed but never answered.
+TICKETS = 2  # per connection. The spare rescues a client whose reconnect was committed but never answered.
 NO_SESSION = 1  # the QUIC error code with which the server closes a connection. The reason phrase says why.
 
 log = logging.getLogger("quic_echo")
 
 
 class Connection(QuicConnectionProtocol):
-    """Sends the session's id as a greeting, for which the client must wait. Then it echoes the client's streams."""
+    """Sends the session's id as a greeting, which the client must wait for. Then it echoes the client's streams."""
 
     def __init__(self, quic: QuicConnection, host: SessionHost, seal: Seal) -> None:
         super().__init__(quic)

@@ -21,7 +21,7 @@ LIFETIME = timedelta(days=7)  # the most that TLS allows. A client with an older
 class Ticket(NamedTuple):
     session_id: str
     life: bytes  # the session's value, which differs for each login
-    sealed: bytes  # the ticket as the client has presented it
+    sealed: bytes  # the ticket as the client presented it
 
 
 class Tickets:
@@ -34,7 +34,7 @@ class Tickets:
         quic._session_ticket_fetcher = self._open
 
     def issue(self, session_id: str, life: bytes) -> None:
-        """Queue a new ticket for the client. It allows no 0-RTT data, which anybody could replay."""
+        """Queue a new ticket for the client. It allows no 0-RTT data, which anyone could replay."""
         context = self._quic.tls
         message = tls.NewSessionTicket(
             ticket_lifetime=int(LIFETIME.total_seconds()),

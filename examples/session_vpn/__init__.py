@@ -6,11 +6,11 @@
 
 | file | job |
 |---|---|
-| `server.py` | One node. **All that concerns raftstore is here.** |
-| `worker.py` | The same server as a worker beside `raftstore run`. The script `with-workers` starts a node with two. |
+| `server.py` | One node. **All the raftstore code is here.** |
+| `worker.py` | The same server as a worker alongside `raftstore run`. `with-workers` starts a node with two. |
 | `client.py` | Logs in, and keeps its session when its node or its own address changes. |
 | `protocol.py`, `channel.py` | The messages, and the traffic keys and counters of one binding. |
 | `cookies.py` | Proves that a request is fresh, and that its sender receives packets at its source address. |
-| `keys.py`, `tun.py` | The files with the keys, and the TUN device. |
+| `keys.py`, `tun.py` | The key files, and the TUN device. |
 | `__main__.py`, `demo.py`, `probe.py` | The commands, the demo, and the probe for `python -m jepsen_like check`. |
 """

@@ -1,4 +1,4 @@
-"""The commands of the example."""
+"""The example's command line."""
 
 import asyncio
 import itertools
@@ -22,17 +22,17 @@ from .tun import Tun
 ECHO_EVERY_S = 1.0
 FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
-tun_option = click.option("--tun", metavar="NAME", help="Pass IP packets through a new TUN device. Needs root rights.")
+tun_option = click.option("--tun", metavar="NAME", help="Pass IP packets through a new TUN device. Needs root.")
 
 
 @click.group()
 def commands() -> None:
-    """A small VPN on three nodes of raftstore. It is a teaching example, and its protocol has had no review."""
+    """A small VPN on three raftstore nodes. It is a teaching example, and its protocol has not been reviewed."""
 
 
 @commands.command()
 def demo() -> None:
-    """Run three nodes and a client on this machine, and break the client's node again and again."""
+    """Run three nodes and a client on this machine, and repeatedly disrupt the client's node."""
     from .demo import show  # Only nodes need most of raftstore, so clients start without it.
 
     asyncio.run(show())
@@ -81,7 +81,7 @@ async def run_node(node: "raftstore.Node", keys: NodeKeys, tun: str | None) -> N
 @click.argument("node_id")
 @click.argument("keys_file", type=FILE)
 def worker(config: Path, node_id: str, keys_file: Path) -> None:
-    """Run one of several workers beside `raftstore run`. It echoes each packet. SIGTERM passes its clients on."""
+    """Run one of several workers alongside `raftstore run`. It echoes each packet. SIGTERM hands off its clients."""
     from .worker import run_worker
 
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s, worker %(process)d: %(message)s")
@@ -98,7 +98,7 @@ def client(user_file: Path, nodes: Sequence[str], tun: str | None) -> None:
     for address in nodes:
         parse_address(address)
     user = read_user(user_file)
-    click.echo(f"Logging in as {user.name}. A node that does not know the key gives no answer.")
+    click.echo(f"Logging in as {user.name}. A node that does not know the key will not respond.")
     reason = asyncio.run(run_echo(user, nodes) if tun is None else run_tunnel(user, nodes, Tun(tun, user.address)))
     raise click.ClickException(f"the session has ended ({reason}); start the client again to log in")
 
@@ -122,7 +122,7 @@ async def run_echo(user: User, nodes: Sequence[str]) -> str:
 @commands.command()
 @click.argument("user_file", type=FILE)
 def probe(user_file: Path) -> None:
-    """Be a client that `python -m jepsen_like check` steers."""
+    """Run a client that is driven by `python -m jepsen_like check`."""
     asyncio.run(answer_the_check(read_user(user_file)))
 
 

@@ -1,10 +1,10 @@
 """The traffic keys and packet counters of one binding.
 
 A cipher is broken if one key is used twice with one counter. But the cluster does not replicate counters, because that
-would take a write for each packet. So each channel has keys of its own, one for each direction, and counts from 1:
+would take a write per packet. So each channel has keys of its own, one for each direction, and counts from 1:
 
-- A node puts a random salt into each `Bound`, and makes one channel from it.
-- A client makes a channel only from a `Bound` that is newer than its last one, so a replayed one restarts no counter.
+- A node puts a random salt into each `Bound`, and derives one channel from it.
+- A client makes a channel only from a `Bound` that is newer than its last one, so a replay cannot reset a counter.
 """
 
 from cryptography.exceptions import InvalidTag
@@ -12,19 +12,19 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from .protocol import BadPacket, Bound, Data, derive, encode
 
-WINDOW_PACKETS = 1_024  # A packet that so many later ones have overtaken is dropped.
+WINDOW_PACKETS = 1_024  # A packet that arrives more than this many packets late is dropped.
 NONCE_BYTES = 12
 
 
 class ReplayWindow:
-    """Accepts each counter once, also if packets arrive out of order."""
+    """Accepts each counter once, even if packets arrive out of order."""
 
     def __init__(self) -> None:
         self._highest = 0
         self._seen = 1  # Bit n stands for the counter `_highest - n`. No packet has the counter 0.
 
     def accept(self, counter: int) -> None:
-        """Note the counter of an authentic packet. Raises BadPacket if it was seen before, or may have been."""
+        """Record the counter of an authentic packet. Raises BadPacket if it was seen before, or may have been."""
         if counter > self._highest:
             step = min(counter - self._highest, WINDOW_PACKETS)
             self._seen = (self._seen << step) % (1 << WINDOW_PACKETS)

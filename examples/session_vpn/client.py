@@ -1,4 +1,4 @@
-"""The client of the VPN. It knows nothing of raftstore: it logs in once, and reconnects when its node is silent."""
+"""The client of the VPN. It is unaware of raftstore: it logs in once, and reconnects when its node is silent."""
 
 import asyncio
 import itertools
@@ -36,8 +36,8 @@ from .protocol import (
 )
 
 KEEPALIVE_S = 0.1  # short for the demo's sake
-SILENCE_S = 0.5  # A client that hears nothing for so long asks the next node.
-SILENCE_MAX_S = 4.0  # It waits longer each time, so that a slow cluster can finish one request before the next comes.
+SILENCE_S = 0.5  # A client that hears nothing for this long tries the next node.
+SILENCE_MAX_S = 4.0  # It backs off, so that a slow cluster can finish one request before the next comes.
 BACKOFF = 1.5
 ENDED = ("SESSION_TERMINATED", "SESSION_EXPIRED", "SESSION_NOT_FOUND")
 
@@ -45,7 +45,7 @@ log = logging.getLogger("vpn")
 
 
 class Client(asyncio.DatagramProtocol):
-    """Keeps one session. `nodes` are public addresses, and `deliver` gets each packet that comes out of the tunnel."""
+    """Keeps one session. `nodes` are public addresses, and `deliver` receives each packet from the tunnel."""
 
     def __init__(self, user: User, nodes: Sequence[str], deliver: Callable[[bytes], None]) -> None:
         self.channel: Channel | None = None
@@ -59,7 +59,7 @@ class Client(asyncio.DatagramProtocol):
         self._counter = 0
         self._private_key = X25519PrivateKey.generate()
         self._public_key = self._private_key.public_key().public_bytes_raw()
-        self._request: Request | None = None  # the one that waits for its answer
+        self._request: Request | None = None  # the request awaiting a response
         self._asked = ""  # the node that was asked last
         self._timeout_s = SILENCE_S
         self._ask_at_s = 0.0
@@ -79,14 +79,14 @@ class Client(asyncio.DatagramProtocol):
             self.close()
 
     async def open_socket(self) -> None:
-        """Take a new socket, and so a new address."""
+        """Open a new socket, which changes the client's address."""
         previous = self._udp
         await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, local_addr=("0.0.0.0", 0))
         if previous is not None:
             previous.close()
 
     async def roam(self) -> None:
-        """Go on from a new address, as a phone does that leaves its Wi-Fi."""
+        """Continue from a new address, like a phone leaving its Wi-Fi."""
         await self.open_socket()
         self.ask(self.node or self._next_node())
 
@@ -96,7 +96,7 @@ class Client(asyncio.DatagramProtocol):
 
     @property
     def node(self) -> str:
-        """The public address of the node that has bound the session last."""
+        """The public address of the node that last bound the session."""
         return "" if self.channel is None else self.channel.bound.node
 
     @property
@@ -113,7 +113,7 @@ class Client(asyncio.DatagramProtocol):
             self.transmit(self.channel.encrypt(packet), self.channel.bound.tunnel)
 
     def ask(self, node: str) -> None:
-        """Ask this node to serve the session, or to begin one if there is none yet."""
+        """Ask this node to serve the session, or to start one if there is none yet."""
         self._asked = node
         self._send_request(Hello(self._user.name, secrets.token_bytes(HELLO_NONCE_BYTES)))
 
@@ -126,7 +126,7 @@ class Client(asyncio.DatagramProtocol):
         if self._udp is not None and not self._udp.get_write_buffer_size():
             self._udp.sendto(encode(message), parse_address(node))
 
-    # --- what the nodes say -------------------------------------------------------------------------------------------
+    # --- messages from nodes ------------------------------------------------------------------------------------------
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._udp = cast(asyncio.DatagramTransport, transport)
 
@@ -147,7 +147,7 @@ class Client(asyncio.DatagramProtocol):
             log.debug("dropped a datagram, because %s", problem)
 
     def on_data(self, data: Data) -> None:
-        """Only the newest binding counts, so the client fences a former owner out."""
+        """Only the newest binding counts, so the client fences off a previous owner."""
         if self.channel is not None:
             packet = self.channel.decrypt(data)
             self._note_heard()
@@ -176,7 +176,7 @@ class Client(asyncio.DatagramProtocol):
         verify(bound, self._session_key)
         last = None if self.channel is None else self.channel.bound
         if last is not None and (bound.epoch, bound.version, bound.serial) <= (last.epoch, last.version, last.serial):
-            raise BadPacket("it is a replay")  # A new channel would use its counters again under the same keys.
+            raise BadPacket("it is a replay")  # A new channel would reuse its counters under the same keys.
         self.channel = Channel(self._user.name, self._session_key, bound, is_client=True)
         self._asked = bound.node
         self._request = None

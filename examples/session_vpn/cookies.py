@@ -2,7 +2,7 @@
 
 A signature does not prove that a request is fresh, or where it came from. That matters twice:
 
-- `login` always replaces the living session, so a replayed login would throw the user out.
+- `login` always replaces the live session, so a replayed login would disconnect the user.
 - The node sends the session's traffic to the address of the request, and a copy can come from any address.
 
 So each request carries a cookie that this process has just sent to that address. An attacker who relays all packets in
@@ -15,12 +15,12 @@ from collections import Counter
 
 from .protocol import KEY_BYTES, Address, BadPacket, derive
 
-COOKIE_LIFE_MS = 5_000  # A request that was held back for longer is dropped, and its client asks again.
+COOKIE_LIFE_MS = 5_000  # A request delayed for longer is dropped, and its client retries.
 STAMP_BYTES = 8
 
 
 class Cookies:
-    """Keeps one number for each user and nothing for each cookie, so replayed `Hello` messages fill no table."""
+    """Keeps one number per user and nothing per cookie, so replayed `Hello` messages cannot exhaust memory."""
 
     def __init__(self) -> None:
         self._secret = secrets.token_bytes(KEY_BYTES)  # Neither another node nor the next process accepts our cookies.
@@ -30,7 +30,7 @@ class Cookies:
         return self._cookie(user, remote, now_ms().to_bytes(STAMP_BYTES))
 
     def redeem(self, cookie: bytes, user: str, remote: Address) -> None:
-        """Accept a cookie once, and void all others of this user. Raises BadPacket."""
+        """Accept a cookie once, and invalidate this user's other cookies. Raises BadPacket."""
         stamp = cookie[:STAMP_BYTES]
         if not secrets.compare_digest(cookie, self._cookie(user, remote, stamp)):
             raise BadPacket("its cookie was used already, or was not sent to this address")

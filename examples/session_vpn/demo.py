@@ -23,7 +23,7 @@ from .keys import NODES_FILE, read_user, write_keys
 
 LEASE_MS = 1_500
 PACKET_EVERY_S = 0.01
-ECHOES = 20  # After each step the client must get so many packets back under new keys.
+ECHOES = 20  # After each step the client must get this many packets back under new keys.
 STEP_WAIT_S = 60.0
 
 
@@ -50,7 +50,7 @@ class LocalVpn(LocalProcesses):
 
 
 class Demo:
-    """A client that sends all the time, and notes when its packets come back."""
+    """A client that sends continuously, and records when its packets come back."""
 
     def __init__(self, vpn: LocalVpn) -> None:
         self.client = Client(vpn.alice, list(vpn.node_at), self._echoed)
@@ -86,7 +86,7 @@ class Demo:
 
 
 async def show() -> None:
-    print("Three nodes start. This is a teaching example, and its protocol has had no review.")
+    print("Three nodes start. This is a teaching example, and its protocol has not been reviewed.")
     async with LocalVpn(takeover="auto") as vpn:
         demo = Demo(vpn)
         session = asyncio.create_task(demo.client.run())

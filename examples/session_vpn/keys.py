@@ -1,4 +1,4 @@
-"""The files with the keys: one for all nodes, and one for each user. A witness needs none of them."""
+"""The key files: one for all nodes, and one for each user. A witness needs none of them."""
 
 import json
 import os
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from .protocol import KEY_BYTES
 
 NODES_FILE = "nodes.keys"
-GATEWAY = IPv4Interface("10.9.0.1/24")  # the address of each node inside the tunnel. Those of the users follow it.
+GATEWAY = IPv4Interface("10.9.0.1/24")  # the address of each node inside the tunnel. The users' addresses follow it.
 USERS_MAX = 253
 USER_NAME = re.compile(r"[a-z0-9-]{1,32}")
 
@@ -29,7 +29,7 @@ class NodeKeys(NamedTuple):
 
 
 def write_keys(directory: Path, names: Sequence[str]) -> None:
-    """Make new keys for the nodes and for these users. Raises ValueError, or OSError if the nodes have keys already."""
+    """Generate keys for the nodes and for these users. Raises ValueError, or OSError if the nodes already have keys."""
     if len(names) > USERS_MAX or not all(USER_NAME.fullmatch(name) for name in names):
         raise ValueError(f"name at most {USERS_MAX} users, each with up to 32 lower-case letters, digits and hyphens")
     users = [

@@ -1,4 +1,4 @@
-"""The probe for `python -m jepsen_like check`: one client, which the check steers through its standard input."""
+"""The probe for `python -m jepsen_like check`: one client, which the check drives through its standard input."""
 
 import asyncio
 import secrets
@@ -15,7 +15,7 @@ PING_WAIT_S = 0.15
 
 
 class Probe(Client):
-    """Never asks by itself. It keeps the keys of former bindings, to find out whether those are still served."""
+    """Never reconnects on its own. It keeps the keys of previous bindings, to test whether those are still served."""
 
     def __init__(self, user: User) -> None:
         super().__init__(user, [], lambda packet: None)

@@ -12,7 +12,7 @@ A client that already has a session answers the `Challenge` with `Reconnect`, an
 has taken a session over sends `Bound` without a request.
 
 `Data` is encrypted with a traffic key, `Bound` is signed with the session key, and all other messages are signed with
-the user's key. Each answer names its request, so a recorded answer fits no other request.
+the user's key. Each response identifies its request, so it cannot be replayed for another.
 
 There is no forward secrecy. The sealed session key stays in Raft logs and backups after the session has ended, and
 those files together with the sealing key decrypt recorded traffic.
@@ -29,18 +29,18 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 KEY_BYTES = 32
-HELLO_NONCE_BYTES = 96  # makes a Hello larger than its Challenge, so a replay with a spoofed source amplifies nothing
+HELLO_NONCE_BYTES = 96  # makes a Hello larger than its Challenge, to prevent amplification with a spoofed source
 
 Address = tuple[str, int]
 
 
 class BadPacket(Exception):  # noqa: N818 - says what it is
-    """A datagram is malformed, forged or replayed. It gets no answer."""
+    """A datagram is malformed, forged or replayed. It gets no response."""
 
 
 @dataclass(frozen=True)
 class Signed:
-    """A message that proves its sender by a message authentication code."""
+    """A message that authenticates its sender with a message authentication code."""
 
     mac: bytes = field(default=b"", kw_only=True)
 
@@ -79,7 +79,7 @@ class Welcome(Signed):
 @dataclass(frozen=True)
 class Reconnect(Request):
     cookie: bytes
-    counter: int  # greater than in each earlier request
+    counter: int  # greater than in any earlier request
     proof: bytes  # of the session key; see `prove`
 
 
@@ -132,7 +132,7 @@ def decode(datagram: bytes) -> Message:
 
 
 def derive(key: bytes, *context: str | bytes) -> bytes:
-    """Return 32 bytes that only somebody with `key` can compute, and that differ for each context."""
+    """Return 32 bytes that only a holder of `key` can compute, and that differ for each context."""
     return HKDF(SHA256(), KEY_BYTES, salt=None, info=msgpack.packb(context)).derive(key)
 
 
@@ -146,7 +146,7 @@ def verify(message: Signed, key: bytes) -> None:
 
 
 def agree(user_key: bytes, mine: X25519PrivateKey, theirs: bytes, session_id: str) -> bytes:
-    """Return the key of a new session. The client and the node compute the same."""
+    """Return the key of a new session. The client and the node compute the same key."""
     try:
         shared = mine.exchange(X25519PublicKey.from_public_bytes(theirs))
     except ValueError:

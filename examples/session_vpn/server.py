@@ -1,4 +1,4 @@
-"""One node of the VPN. raftstore decides whether it serves a session, and keeps what the next node needs to go on.
+"""One node of the VPN. raftstore decides whether it serves a session, and keeps what the next node needs to continue.
 
 | what | where it is kept |
 |---|---|
@@ -6,8 +6,9 @@
 | the session key, which is new for each login | sealed in the session's value |
 | traffic keys and packet counters | in this process only. Each binding gets new ones. |
 
-**The session id must name what may not be shared,** because raftstore makes nothing else exclusive. Here that is the
-inner address. Each user has exactly one, so the id is the user's name, and a second login replaces the first.
+**The session id must name the resource that must not be shared,** because raftstore makes nothing else exclusive. Here
+that is the inner address. Each user has exactly one, so the id is the user's name, and a second login replaces the
+first.
 """
 
 import asyncio
@@ -60,13 +61,14 @@ from .protocol import (
 )
 from .tun import DESTINATION, SOURCE, Tun, is_ipv4
 
-IDLE_S = 180.0  # A client that is silent for so long is detached. Its session ends unless it reconnects in time.
-REQUESTS_MAX = 256  # logins and reconnects at once. More are dropped, and their clients ask again.
+IDLE_S = 180.0  # A client that is silent for this long is detached. Its session ends unless it reconnects in time.
+REQUESTS_MAX = 256  # concurrent logins and reconnects. More are dropped, and their clients retry.
 SALT_BYTES = 16
-# These refusals say that another node was faster, or that this one takes no sessions. So the client goes to the owner.
+# These refusals mean that another node won a race, or that this one accepts no sessions. So the client goes to the
+# owner.
 REDIRECTS = (Reason.OWNERSHIP_CONFLICT, Reason.NODE_DRAINING, Reason.NODE_NOT_LIVE)
 
-MakeHost = Callable[..., SessionHost | WorkerHost]  # gets the options that both take
+MakeHost = Callable[..., SessionHost | WorkerHost]  # takes the options common to both
 
 log = logging.getLogger("vpn")
 
@@ -126,7 +128,7 @@ class Server(asyncio.DatagramProtocol):
             log.debug("dropped a datagram, because %s", problem)
 
     def _send(self, message: Message, remote: Address) -> None:
-        if not self._udp.get_write_buffer_size():  # A full socket loses datagrams, so that no queue grows.
+        if not self._udp.get_write_buffer_size():  # Drop datagrams if the socket is full, so no queue grows.
             self._udp.sendto(encode(message), remote)
 
     # --- packets ------------------------------------------------------------------------------------------------------
@@ -150,9 +152,9 @@ class Server(asyncio.DatagramProtocol):
         if is_ipv4(packet) and tunnel is not None and self.may_pass(tunnel):
             self._send(tunnel.channel.encrypt(packet), tunnel.remote)
 
-    # --- requests of clients ------------------------------------------------------------------------------------------
+    # --- client requests ----------------------------------------------------------------------------------------------
     def _on_request(self, request: Request, remote: Address) -> None:
-        """Authenticate first, so that a stranger gets no answer. Only a fresh request reaches the cluster."""
+        """Authenticate first, so that an unknown sender gets no response. Only a fresh request reaches the cluster."""
         user = self._users.get(request.user)
         if user is None:
             raise BadPacket("it names no user")
@@ -173,14 +175,15 @@ class Server(asyncio.DatagramProtocol):
                 self.serve(await self.reconnect(request, user, remote))
         except (Rejected, Unavailable) as refusal:
             self._send(sign(refused(request, refusal), user.key), remote)
-        except (BadPacket, RaftstoreError) as problem:  # The client hears nothing, and so asks again.
+        except (BadPacket, RaftstoreError) as problem:  # The client gets no response, so it retries.
             log.info("a request of %s has failed: %s", user.name, problem)
 
     async def login(self, request: Login, user: User, remote: Address) -> SessionHandle:
-        """Begin a new life of the user's session, with a new key. The previous life ends, on whichever node."""
+        """Start a new life of the user's session, with a new key. The previous life ends, whichever node has it."""
         mine = X25519PrivateKey.generate()
         session_key = agree(user.key, mine, request.public_key, user.name)
-        # The value reaches the witness and backups, so it is sealed. With the id as context it fits no other session.
+        # The value reaches the witness and backups, so it is sealed. With the id as context it is useless for any other
+        # session.
         value = self._seal.seal(session_key, user.name)
         handle = await self.host.login(user.name, binding=binding(remote), value=value)
         welcome = Welcome(request.public_key, mine.public_key().public_bytes_raw(), handle.epoch)
@@ -195,7 +198,7 @@ class Server(asyncio.DatagramProtocol):
             raise Rejected(Reason.SESSION_TERMINATED)  # A later login has replaced the life that this client knows.
         return await self.host.reconnect(session, binding=binding(remote), counter=request.counter)
 
-    # --- tunnels come and go ------------------------------------------------------------------------------------------
+    # --- opening and closing tunnels ----------------------------------------------------------------------------------
     def serve(self, handle: SessionHandle) -> None:
         """Open a tunnel with new traffic keys, and tell the client. Its address was validated when it was bound."""
         if not handle:
@@ -212,7 +215,7 @@ class Server(asyncio.DatagramProtocol):
         log.info("serving %s at %s, epoch %d", user.name, handle.binding.remote, handle.epoch)
 
     async def take_up(self, handle: SessionHandle) -> None:
-        """Serve a session that has come here without its client, or that is still here after an outage."""
+        """Serve a session that has arrived without its client, or that is still here after an outage."""
         if handle.session_id in self._users:
             self.serve(handle)
         else:  # The user has been removed from this node's keys.

@@ -1,4 +1,4 @@
-"""A TUN device, through which the kernel and this program pass IP packets to each other. It needs root rights."""
+"""A TUN device, through which the kernel and this program pass IP packets to each other. It needs root."""
 
 import asyncio
 import fcntl
@@ -33,12 +33,12 @@ class Tun:
             subprocess.run(["ip", "address", "add", f"{address}/{GATEWAY.network.prefixlen}", "dev", name], check=True)
             subprocess.run(["ip", "link", "set", name, "mtu", str(MTU), "up"], check=True)
         except (OSError, subprocess.CalledProcessError) as problem:
-            raise OSError(f"cannot make the TUN device {name}, which needs root rights and `ip`: {problem}") from None
+            raise OSError(f"cannot create the TUN device {name}, which needs root and `ip`: {problem}") from None
 
     def on_packet(self, callback: Callable[[bytes], None]) -> None:
         """Call `callback(packet)` for each packet that the kernel routes into the device."""
         asyncio.get_running_loop().add_reader(self._descriptor, lambda: callback(os.read(self._descriptor, MTU)))
 
     def write(self, packet: bytes) -> None:
-        with suppress(OSError):  # The kernel drops what is no IP packet, as a router would.
+        with suppress(OSError):  # The kernel drops anything that is not an IP packet, as a router would.
             os.write(self._descriptor, packet)

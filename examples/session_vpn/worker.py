@@ -1,4 +1,4 @@
-"""The server as one of several worker processes beside `raftstore run`. Only its host and its sockets differ.
+"""The server as one of several worker processes alongside `raftstore run`. Only its host and its sockets differ.
 
 All workers of a node listen at its public address, where the kernel picks one for each client. But a session that
 arrives without its client can go to any worker. So each worker also has a port of its own for `Data`, and names it in
@@ -17,7 +17,7 @@ from .server import Server, public_address
 
 
 class WorkerServer(Server):
-    """Shares the public address with the other workers, and passes packets at a port of its own."""
+    """Shares the public address with the other workers, and passes packets on its own port."""
 
     async def listen(self, *, reuse_port: bool = True) -> None:
         host, _ = parse_address(self.address)
@@ -39,7 +39,7 @@ class WorkerServer(Server):
 
 
 async def run_worker(config: ClusterConfig, node_id: str, keys: NodeKeys) -> None:
-    """Serve until SIGTERM. The host connects whenever the node runs, so a worker outlives a restart of its node."""
+    """Serve until SIGTERM. The host connects whenever the node is running, so a worker outlives a node restart."""
     socket = str(config.node(node_id).api)
     server = WorkerServer(partial(WorkerHost, socket), public_address(config, node_id), keys)
     await server.listen()

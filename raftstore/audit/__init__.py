@@ -1,1 +1,1 @@
-"""The public names of the results of an audit. They live in `raftstore.store.audit`."""
+"""Public aliases for the audit result types, which live in `raftstore.store.audit`."""

@@ -1,4 +1,4 @@
-"""The public name of what `raftstore.manage.find_owner` finds."""
+"""Public alias for the result type of `raftstore.manage.find_owner`."""
 
 from raftstore.store.audit.search import OwnerFound
 

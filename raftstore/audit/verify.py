@@ -1,4 +1,4 @@
-"""The public name of what `raftstore.manage.verify_audit` says about one trail."""
+"""Public alias for the per-trail result type of `raftstore.manage.verify_audit`."""
 
 from raftstore.store.audit.verify import VerifyReport
 

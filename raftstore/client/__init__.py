@@ -1,7 +1,7 @@
-"""The client of a node's HTTP API. It has the methods of `Node` and raises the same errors, from any other process.
+"""A client for a node's HTTP API. It offers `Node`'s methods and errors to any other process.
 
-A client can steer sessions, but it cannot act for them, because it holds no lease. A process that serves sessions
-uses `worker/` instead.
+A client can manage sessions, but it cannot act for them, because it holds no lease. A process that serves sessions uses
+`worker/` instead.
 """
 
 from typing import TYPE_CHECKING
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Import the client when somebody first asks for it, because it needs aiohttp and the outcomes do not."""
+        """Import `Client` on first use, because it needs aiohttp and the error classes do not."""
         if name != "Client":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         value = globals()[name] = import_name("raftstore.client.client", name)

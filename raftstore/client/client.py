@@ -1,10 +1,10 @@
-"""`Client` speaks to one node over its HTTP API.
+"""`Client` talks to one node over its HTTP API.
 
-The client sends each change once and never repeats it by itself, because only the caller can decide what to do when the
-outcome is unknown. The caller may repeat it with the same `expected_version`: if the first attempt has happened, the
-cluster rejects the second. A `create` without an id is different, because a second one makes a second session.
+The client sends each change once and never retries, because only the caller can decide what to do when the outcome is
+unknown. It is safe to retry with the same `expected_version`: if the first attempt took effect, the cluster rejects the
+second. The exception is a `create` without an id, where a retry creates a second session.
 
-Answers are cast to the types of `raftstore.status`. `CheckedAnswer` checks their fields when somebody reads them.
+Responses are cast to the types in `raftstore.status`. `CheckedAnswer` validates each field when it is read.
 """
 
 from __future__ import annotations
@@ -69,27 +69,27 @@ from raftstore.types import Binding, OpId, Session, SessionState, Table
 
 TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 3.0
-CALLS_AT_ONCE_MAX = 256  # each has a connection of its own; further calls wait for their turn
+CALLS_AT_ONCE_MAX = 256  # each uses its own connection; further calls queue
 ANSWER_BYTES_MAX = 4 << 20  # the rest is not read; the longest page of sessions is about 2 MiB
-AFTER_MOST_NAMES = "~"  # A page of the table that begins here is short.
-# Answers for one `read_table`, which then raises RequestFailed. 64 are enough if nobody changes the table in the
-# meantime.
+AFTER_MOST_NAMES = "~"  # A page of the table that starts here is short.
+# The most pages that one `read_table` fetches before it raises RequestFailed. 64 are enough unless the table changes in
+# the meantime.
 TABLE_PAGES_MAX = 1_000
 LINE_BYTES_MAX = 1 << 20  # the longest audit event
-ANSWER_MARGIN_S = 1.0  # at its deadline the node answers "unknown" with an op id, so wait a little longer for that
+ANSWER_MARGIN_S = 1.0  # at its deadline the node returns "unknown" with an op id, so wait a little longer
 
-QUERY_CHARS_MAX = 1_024  # of one parameter. No right one is as long, and the node would not read the request.
+QUERY_CHARS_MAX = 1_024  # per parameter. No valid one is this long, and the node would reject the request.
 
-# The fields by the name of the operation. `create` stands for all its forms.
+# The fields of each operation, by name. `create` covers all its variants.
 _FIELDS = {name: op.fields for name, op in SESSION_OPS.items()} | {"create": revive_with_value.fields}
 _BINDING_PARTS = [Text(f"binding.{name}") for name in Binding._fields]
 _TIMEOUT_MS = Number("timeout_ms", 1)  # Only the node knows its limit.
 
-_Query = Mapping[str, str | int | None]  # None leaves the parameter out.
+_Query = Mapping[str, str | int | None]  # None omits the parameter.
 
 
 class Client(SessionOps):
-    """Asks one node over its HTTP API. For example::
+    """A client for one node's HTTP API. For example::
 
         async with Client("unix:run/vpn-1.sock") as node:
             session = await node.create("alice")
@@ -97,13 +97,13 @@ class Client(SessionOps):
     `endpoint` is "unix:PATH" or "https://HOST:PORT". The latter needs `tls`, a client context with a certificate from
     the cluster's CA (`raftstore cert client` writes one).
 
-    Each call may take `timeout_s` seconds, or longer if its own `timeout_ms` says so. `events` may take any time. Give
-    `node_id` if you know it. Then error messages name the node, and with `tls` no other node gets your requests. A node
-    whose certificate is in `revoked`, the list that `read_revoked` returns, gets none either.
+    Each call times out after `timeout_s` seconds, or later if its own `timeout_ms` is longer. `events` has no timeout.
+    Pass `node_id` if you know it: error messages then name the node, and with `tls`, requests are never sent to a
+    different node. Nor are they sent to a node whose certificate is in `revoked`, the list that `read_revoked` returns.
 
-    The methods return and raise what those of `Node` do. In addition they raise `Unreachable` if the request was not
-    sent, `NoAnswer` if it was sent and nothing came back, `Forbidden` if the certificate's role does not allow it, and
-    `RequestFailed` if something else than a node answered.
+    The methods have the same results and errors as those of `Node`. In addition they raise `Unreachable` if the request
+    was not sent, `NoAnswer` if it was sent and no response arrived, `Forbidden` if the certificate's role does not
+    allow it, and `RequestFailed` if the response did not come from a node.
     """
 
     def __init__(
@@ -148,9 +148,9 @@ class Client(SessionOps):
         return (await self.op(name, **arguments, timeout_ms=timeout_ms)).session
 
     async def op(self, name: str, session_id: str | None, **arguments: object) -> Placed:
-        """Carry out the operation of SessionOps that has this name.
+        """Perform the `SessionOps` operation with this name.
 
-        Returns the session, and the node where it had better be.
+        Returns the session and its preferred node.
         """
         given = {key: value for key, value in arguments.items() if value is not None}
         body = {key: value._asdict() if isinstance(value, Binding) else value for key, value in given.items()}
@@ -166,43 +166,44 @@ class Client(SessionOps):
     async def look(
         self, session_id: str, consistency: str = "linearizable", *, timeout_ms: int | None = None
     ) -> Placed:
-        """Read the session as `get` does, and also the node where it had better be."""
+        """Like `get`, but also return the session's preferred node."""
         query = {"consistency": consistency, "timeout_ms": timeout_ms}
         return self._placed(await self._json("GET", _of(session_id), query=query))
 
     async def get(
         self, session_id: str, consistency: str = "linearizable", *, timeout_ms: int | None = None
     ) -> Session:
-        """Read the session. With `consistency="local"` the node answers from its own copy, which may be old."""
+        """Read the session. With `consistency="local"` the node reads its local copy, which may be stale."""
         return (await self.look(session_id, consistency=consistency, timeout_ms=timeout_ms)).session
 
     async def owns(self, session_id: str, epoch: int | None = None) -> bool:
         """Whether the node may act for the session.
 
-        This was true when the node answered and may be over when you read it. Whoever forwards packets needs `promise`.
+        The result may already be stale by the time you read it. To forward packets, use `promise` instead.
         """
         return (await self._ownership(session_id, epoch))["owns"]
 
     async def owned_epoch(self, session_id: str) -> int | None:
         """The epoch under which the node may act for the session, or None if it may not.
 
-        The answer ages like that of `owns`.
+        The result can be stale, as with `owns`.
         """
         return (await self._ownership(session_id, None))["epoch"]
 
     async def _ownership(self, session_id: str, epoch: int | None) -> Ownership:
-        """Ask for no promise, because a move of the session would wait for it."""
+        """Do not request a promise, because it would delay a move of the session."""
         try:
             return await self.promise(session_id, epoch, for_ms=0)
         except InvalidArgument as problem:
             if problem.field != "for_ms":
                 raise
-        return await self.promise(session_id, epoch)  # This node is of an earlier release, and makes none.
+        return await self.promise(session_id, epoch)  # This node runs an earlier release, which makes no promises.
 
     async def promise(self, session_id: str, epoch: int | None = None, *, for_ms: int = PROMISE_MS) -> Ownership:
-        """Whether the node may act for the session, and for how long no other one does. See `Node.promise`.
+        """Whether the node may act for the session, and for how long that is guaranteed. See `Node.promise`.
 
-        Count `valid_ms` from before this call. A node of an earlier release promises nothing, and refuses `for_ms`.
+        Measure `valid_ms` from before this call. A node running an earlier release promises nothing, and refuses
+        `for_ms`.
         """
         query = {"epoch": epoch, "for_ms": None if for_ms == PROMISE_MS else for_ms}
         return cast(Ownership, {"valid_ms": 0, **await self._json("GET", _of(session_id, "/owns"), query=query)})
@@ -212,12 +213,12 @@ class Client(SessionOps):
         return cast(Explanation, await self._json("GET", _of(session_id, "/explain")))
 
     async def preferred_owner(self, session_id: str) -> str | None:
-        """The node that the id names. For any other id it is the node where the session had better begin."""
+        """The node that the id names, or for any other id, the best node on which to create the session."""
         found = await self.explain(session_id)
         return (found["session"] or found)["preferred_owner"]
 
     async def public_address(self, node_id: str) -> str | None:
-        """Where the clients of the VPN reach that node, or None if the cluster map does not say."""
+        """The address at which VPN clients reach that node, or None if the cluster map has none."""
         cluster_map = await self.cluster_map()
         return None if cluster_map is None else cluster_map.public_address(node_id)
 
@@ -228,9 +229,9 @@ class Client(SessionOps):
         limit: int = 100,
         after: str | None = None,
     ) -> list[Session]:
-        """A page of at most `limit` sessions, in the order of their ids.
+        """A page of at most `limit` sessions, sorted by id.
 
-        For the next page, give the last id as `after`.
+        For the next page, pass the last id as `after`.
         """
         found = await self.list_placed(owner=owner, state=state, limit=limit, after=after)
         return [placed.session for placed in found]
@@ -242,14 +243,14 @@ class Client(SessionOps):
         limit: int = 100,
         after: str | None = None,
     ) -> list[Placed]:
-        """The same page as `list_sessions`, with the node where each session had better be."""
+        """Like `list_sessions`, but with each session's preferred node."""
         state = state.name if isinstance(state, SessionState) else state
         query = {"owner": owner, "state": state, "limit": limit, "after": after}
         body = await self._json("GET", "/v1/sessions", query=query)
         try:
             return [placed_from(item) for item in body["sessions"]]
         except (KeyError, TypeError, ValueError):
-            raise RequestFailed(self.endpoint, 200, "the answer holds no sessions") from None
+            raise RequestFailed(self.endpoint, 200, "the response contains no sessions") from None
 
     # ---- node
 
@@ -258,56 +259,56 @@ class Client(SessionOps):
         return cast(Status, await self._json("GET", "/v1/status"))
 
     async def drain(self, *, end_in_ms: int | None = None, force: bool = False) -> DrainAnswer:
-        """Take no new sessions at the node and move all to the other nodes, or let them end with strategy "sticky".
+        """Stop accepting sessions on the node and move its sessions away, or let them end if the strategy is "sticky".
 
-        The answer comes when all sessions have moved. For very many sessions, make the client with a longer
-        `timeout_s`. With `force` a working gateway is emptied even if no other one can serve its clients.
+        This returns once all sessions have moved, so for a large number of sessions, create the client with a longer
+        `timeout_s`. With `force`, a working gateway is drained even if no other gateway can serve its clients.
         """
         body: dict[str, object] = {"end_in_ms": end_in_ms}
         if force:
             try:
                 return cast(DrainAnswer, await self._json("POST", "/v1/node/drain", body | {"force": force}))
             except InvalidArgument as problem:
-                # An earlier release does not know the field, and forces each drain.
+                # An earlier release does not know the field, and forces every drain.
                 if problem.field != "force" or force is not True:
                     raise
         return cast(DrainAnswer, await self._json("POST", "/v1/node/drain", body))
 
     async def undrain(self) -> UndrainAnswer:
-        """Take a drain back, as `Node.undrain` does, so that the node takes sessions again."""
+        """Cancel a drain, so that the node accepts sessions again. See `Node.undrain`."""
         return cast(UndrainAnswer, await self._json("POST", "/v1/node/undrain", {}))
 
     async def failover_all(self, owner: str) -> FailoverAnswer:
-        """Take over all sessions of a node that is gone. The answer comes when that is done, as for `drain`.
+        """Take over all sessions of a failed node. Like `drain`, this returns when it is done.
 
-        If the node is a gateway without a gate, stop its VPN first. Nothing checks that.
+        If the node is a gateway without a gate, stop its VPN first. raftstore cannot verify this.
         """
         return cast(FailoverAnswer, await self._json("POST", "/v1/failover", {"owner": owner}))
 
     async def bootstrap(self) -> ClusterMap:
-        """Bootstrap the cluster. All nodes must run on empty data directories. A second call changes nothing."""
+        """Bootstrap the cluster. All nodes must be running with empty data directories. This is idempotent."""
         return self._map_in(await self._json("POST", "/v1/bootstrap", {}))
 
     async def cluster_map(self, *, consistency: str = "local") -> ClusterMap | None:
-        """Who belongs to the cluster and the shared settings, or None before the bootstrap.
+        """The cluster's members and shared settings, or None before bootstrap.
 
-        A node that is cut off tells an old map. With `consistency="linearizable"` you get Unavailable from it instead,
-        and also before the bootstrap.
+        A partitioned node returns a stale map. With `consistency="linearizable"` it raises Unavailable instead, as does
+        any node before bootstrap.
         """
         if consistency != "local":
-            # After this read the node's copy holds all that was finished before. Nodes of every release offer it.
+            # After this read, the node's copy includes every change completed before it. All releases support it.
             await self._json("GET", "/v1/table", query={"consistency": consistency, "after": AFTER_MOST_NAMES})
         body = await self._json("GET", "/v1/map")
         return None if body.get("map") is None else self._map_in(body)
 
     async def change_map(self, wanted: ClusterMap) -> ClusterMap:
-        """Bring a changed cluster map into force. The version of `wanted` is one more than that of the present map."""
+        """Apply a new cluster map. The version of `wanted` must be one higher than that of the current map."""
         return self._map_in(await self._json("POST", "/v1/map", {"map": map_as_dict(wanted)}))
 
     def _map_in(self, body: dict[str, object]) -> ClusterMap:
         found = map_from_dict(body.get("map"))
         if found is None:
-            raise RequestFailed(self.endpoint, 200, "the answer holds no cluster map")
+            raise RequestFailed(self.endpoint, 200, "the response contains no cluster map")
         return found
 
     async def read_table(self, *, consistency: str = "linearizable") -> Table:
@@ -317,7 +318,7 @@ class Client(SessionOps):
         after = ""
         for _ in range(TABLE_PAGES_MAX):
             body = await self._json("GET", "/v1/table", query={"consistency": consistency, "after": after})
-            if after and body["version"] != version:  # Somebody has changed the table since the last page.
+            if after and body["version"] != version:  # The table has changed since the last page.
                 entries = {}
                 after = ""
                 continue
@@ -329,7 +330,7 @@ class Client(SessionOps):
         raise RequestFailed(self.endpoint, 200, "the table changes faster than it can be read")
 
     async def change_table(self, expected_version: int, changes: Mapping[str, bytes | None]) -> int:
-        """Change some entries of the table at once, and return its new version. `Node.change_table` says more."""
+        """Atomically change entries in the table, and return its new version. See `Node.change_table`."""
         for name, value in changes.items():
             if not isinstance(name, str):
                 raise InvalidArgument("changes", f"a name has the type {type(name).__name__}, but must be str")
@@ -340,14 +341,14 @@ class Client(SessionOps):
         return int((await self._json("POST", "/v1/table", body))["version"])
 
     async def transfer_leadership(self, to: str | None = None) -> TransferAnswer:
-        """Hand the leadership of the cluster to the node `to`, or to the best candidate.
+        """Transfer leadership to the node `to`, or to the best candidate.
 
-        Only the node that leads now can do this.
+        Only the current leader can do this.
         """
         return cast(TransferAnswer, await self._json("POST", "/v1/leader/transfer", {"to": to}))
 
     async def outcome(self, op_id: OpId) -> Outcome | None:
-        """What became of an operation whose outcome was unknown. None means that this node does not know it."""
+        """Return the result of an operation whose outcome was unknown, or None if this node has no record of it."""
         status, body = await self._call("GET", f"/v1/ops/{op_id}")
         if status == 404 and body.get("outcome") == "not known here":
             return None
@@ -358,33 +359,33 @@ class Client(SessionOps):
         return cast(IsolateAnswer, await self._json("POST", "/v1/debug/isolate", {"peers": list(peers)}))
 
     async def events(self, after: int = 0, *, follow: bool = True) -> AsyncIterator[dict[str, Any]]:
-        """The audit events after number `after`. With `follow` it waits for new ones and goes on."""
+        """The audit events after number `after`. With `follow`, keep waiting for new ones."""
         async with self._stream("/v1/audit", {"after": str(after), "follow": "1" if follow else "0"}) as lines:
             async for line in lines:
                 yield _object(line)
 
     async def audit_files(self) -> dict[str, int]:
-        """The names of the node's audit files and their lengths. Those in its archive end in ".gz"."""
+        """The names of the node's audit files and their sizes. Archived files end in ".gz"."""
         files = (await self._json("GET", "/v1/audit/files"))["files"]
         if not isinstance(files, dict) or not all(type(size) is int and size >= 0 for size in files.values()):
-            raise RequestFailed(self.endpoint, 200, "the answer holds no list of files")
+            raise RequestFailed(self.endpoint, 200, "the response contains no list of files")
         return dict(files)
 
     async def audit_piece(self, name: str, offset: int) -> bytes:
-        """A piece of an audit file as it is on the node's disk. It is empty behind the end of the file."""
+        """A raw chunk of an audit file on the node's disk. It is empty past the end of the file."""
         status, raw = await self._exchange("GET", f"/v1/audit/files/{quote(name, safe='')}", query={"offset": offset})
         if status != 200:
             raise_outcome(self.endpoint, status, self._checked(status, raw))
         return raw
 
     async def audit_head(self) -> str:
-        """The newest chain head in the node's audit files, as a line that the node has signed. It is not checked."""
+        """The newest chain head in the node's audit files, as a line signed by the node. It is not verified."""
         return str((await self._json("GET", "/v1/audit/head"))["signed"])
 
     async def snapshot(self, *, consistency: str = "linearizable") -> AsyncIterator[bytes]:
-        """The bytes of a file that holds the state of the whole cluster, as a backup. Its end proves that it is whole.
+        """Stream a backup of the whole cluster's state. The file's trailer proves that it is complete.
 
-        With `consistency="local"` the node answers from its own copy, which may be old.
+        With `consistency="local"` the node reads its local copy, which may be stale.
         """
         async with self._stream("/v1/snapshot", {"consistency": consistency}) as content:
             async for piece in content.iter_any():
@@ -399,7 +400,7 @@ class Client(SessionOps):
 
     @asynccontextmanager
     async def _stream(self, path: str, query: _Query) -> AsyncIterator[aiohttp.StreamReader]:
-        """The content of an answer that may take any time."""
+        """The body of a streaming response, which has no overall timeout."""
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
         try:
             async with self._session_for_http().get(
@@ -450,14 +451,14 @@ class Client(SessionOps):
         try:
             return _checked_object(raw, self._who)
         except (ValueError, RecursionError):
-            raise RequestFailed(self.endpoint, status, "the answer is not a JSON object") from None
+            raise RequestFailed(self.endpoint, status, "the response is not a JSON object") from None
 
     @asynccontextmanager
     async def _turn(self, total_s: float) -> AsyncIterator[float]:
-        """Wait until fewer than CALLS_AT_ONCE_MAX calls are under way. Yields the seconds that are left for this call.
+        """Wait until fewer than CALLS_AT_ONCE_MAX calls are in progress. Yields the seconds left for this call.
 
-        Raises Unreachable if no time is left. The connector of aiohttp could limit the connections too, but it is not
-        fair: a caller that comes back at once would starve the others.
+        Raises Unreachable if no time is left. aiohttp's connector could limit the connections too, but it is not fair:
+        a caller that calls again immediately would starve the others.
         """
         loop = asyncio.get_running_loop()
         until = loop.time() + total_s
@@ -465,7 +466,7 @@ class Client(SessionOps):
             async with asyncio.timeout(total_s):
                 await self._turns.acquire()
         except TimeoutError:
-            detail = f"{CALLS_AT_ONCE_MAX} other calls were under way for {total_s:g} s (CALLS_AT_ONCE_MAX)"
+            detail = f"{CALLS_AT_ONCE_MAX} other calls were in progress for {total_s:g} s (CALLS_AT_ONCE_MAX)"
             raise Unreachable(self.endpoint, detail) from None
         try:
             yield max(until - loop.time(), 0.001)
@@ -481,7 +482,7 @@ class Client(SessionOps):
         try:
             return placed_from(body["session"])
         except (KeyError, TypeError, ValueError):
-            raise RequestFailed(self.endpoint, 200, "the answer holds no session") from None
+            raise RequestFailed(self.endpoint, 200, "the response contains no session") from None
 
     def _session_for_http(self) -> aiohttp.ClientSession:
         if self._http is None:
@@ -496,12 +497,12 @@ class Client(SessionOps):
         return self._http
 
     def _url(self, path: str, query: _Query | None = None) -> URL:
-        url = URL(self._base + path, encoded=True)  # yarl must not touch "/" and ".." in ids, which are quoted already
+        url = URL(self._base + path, encoded=True)  # yarl must not touch "/" and ".." in ids, which are already quoted
         given = {key: _parameter(key, value) for key, value in (query or {}).items() if value is not None}
         return url.update_query(given)
 
     def _problem(self, problem: Exception, *, changes: bool = False) -> Exception:
-        """What to raise for a problem of the connection. It matters whether the request can have reached the node."""
+        """Map a connection error to our own, according to whether the request may have reached the node."""
         match problem:
             case InvalidArgument():
                 return problem
@@ -512,7 +513,7 @@ class Client(SessionOps):
             case aiohttp.ClientConnectorCertificateError() | aiohttp.ClientSSLError():
                 return Unreachable(self.endpoint, f"the TLS handshake failed: {problem}")
             case aiohttp.ClientConnectorError():
-                from raftstore.store.transport.sockets import in_words  # Commands that reach their node do without it.
+                from raftstore.store.transport.sockets import in_words  # imported only on failure
 
                 return Unreachable(self.endpoint, in_words(problem.os_error))
             case aiohttp.ConnectionTimeoutError():
@@ -520,19 +521,19 @@ class Client(SessionOps):
             case TimeoutError():
                 return NoAnswer(self.endpoint, "no answer in time", may_have_happened=changes)
             case ValueError():
-                return RequestFailed(self.endpoint, 200, "a line of the answer is not a JSON object")
+                return RequestFailed(self.endpoint, 200, "a line of the response is not a JSON object")
             case _:
                 detail = f"the connection broke: {str(problem) or type(problem).__name__}"
-                if self._tls is not None:  # With TLS 1.3 the node judges a certificate after the client has connected.
-                    detail += " (if the node refuses your certificate, its log says so)"
+                if self._tls is not None:  # With TLS 1.3 the node checks a certificate after the client has connected.
+                    detail += " (if the node rejected your certificate, its log has the reason)"
                 return NoAnswer(self.endpoint, detail, may_have_happened=changes)
 
 
 class _NodeConnector(aiohttp.TCPConnector):
-    """Connects with one node, and with no other that answers at its address. Without a `node_id` any node will do.
+    """Connects only to the expected node, even if another listens at its address. Without `node_id`, any node.
 
-    Every node has a certificate of the cluster. So without this, a stolen one would be enough to answer for all nodes.
-    Once it is revoked, it is not even enough for its own node.
+    Every node has a certificate from the cluster's CA, so without this check, one stolen certificate could impersonate
+    all nodes. Once revoked, it cannot even impersonate its own node.
     """
 
     def __init__(self, endpoint: str, node_id: str, tls: ssl.SSLContext, revoked: Mapping[str, float]) -> None:
@@ -543,7 +544,7 @@ class _NodeConnector(aiohttp.TCPConnector):
 
     async def connect(self, *args: Any, **more: Any) -> Connection:
         """Return a connection, before anything is sent on it."""
-        from raftstore.store.transport import tls  # Whoever has made the TLS context has imported this already.
+        from raftstore.store.transport import tls  # Already imported by whoever created the TLS context.
 
         connection = await super().connect(*args, **more)
         transport = connection.transport
@@ -551,10 +552,10 @@ class _NodeConnector(aiohttp.TCPConnector):
         found = tls.peer_node_id(shown)
         who = "no node" if found is None else found.name
         if self._node_id not in ("", who):
-            problem = f"{who} answers there, and not {self._node_id} (check its address)"
+            problem = f"{who} answers there instead of {self._node_id} (check its address)"
         elif tls.is_revoked(shown, who, self._revoked):
             renewal = shell_command("raftstore cert renew", who)
-            problem = f"the certificate of {who} is revoked ('{renewal}' makes a new one)"
+            problem = f"the certificate of {who} is revoked ('{renewal}' issues a new one)"
         else:
             return connection
         if transport is not None:
@@ -564,7 +565,7 @@ class _NodeConnector(aiohttp.TCPConnector):
 
 
 def _check(field: Field, value: object) -> None:
-    """Raise InvalidArgument as the node would. It judges what JSON makes of the value, such as the text of an enum."""
+    """Raise InvalidArgument as the node would. This validates the value's JSON form, such as an enum's string."""
     if isinstance(field, Transport) and isinstance(value, dict):  # That is how the HTTP API takes a binding.
         for part in _BINDING_PARTS:
             _check(part, value.get(part.name.removeprefix("binding.")))
@@ -575,7 +576,7 @@ def _check(field: Field, value: object) -> None:
 
 
 def _payload(body: dict[str, object]) -> aiohttp.JsonPayload:
-    """Return the body of a request. Raises InvalidArgument for a value that JSON cannot hold."""
+    """Return the body of a request. Raises InvalidArgument for a value that JSON cannot represent."""
     try:
         return aiohttp.JsonPayload(body)
     except (TypeError, ValueError):

@@ -1,7 +1,7 @@
-"""Turns the JSON answers of a node into what `Node` itself would return or raise: a `Session`, or an error.
+"""Turns a node's JSON responses into what `Node` itself would return or raise: a `Session`, or an error.
 
-Every answer is checked before the client believes it. An answer that makes no sense raises RequestFailed, which names
-the node. The other errors of this file say what went wrong on the way to the node.
+Every response is validated before use. A malformed one raises RequestFailed, which names the node. The other errors in
+this file describe failures in reaching the node.
 """
 
 from __future__ import annotations
@@ -15,8 +15,7 @@ from raftstore.errors import ChangeUnknown, InvalidArgument, OutcomeUnknown, Raf
 from raftstore.status import SessionJson
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, with_value
 
-# The types of those fields with which the client and the command line compute. A field has the same type in every
-# answer that has it.
+# The types of the fields that the client and the command line depend on. A field has the same type in every response.
 _KINDS: dict[str, type | UnionType] = {
     **dict.fromkeys(("cluster_time_ms", "event_seq", "lease_remaining_ms"), int),
     **dict.fromkeys(("chain_index", "epoch", "freeze_by_ms", "lag", "last_contact_ms", "reattach_by_ms"), int | None),
@@ -30,7 +29,7 @@ _KINDS: dict[str, type | UnionType] = {
 
 
 class Unreachable(RaftstoreError):  # noqa: N818 - an outcome, not a failure
-    """The client got no connection to the node. The request was never sent, so it has certainly not happened."""
+    """The client could not connect to the node. The request was never sent, so it did not take effect."""
 
     def __init__(self, endpoint: str, detail: str) -> None:
         super().__init__(f"cannot reach {endpoint}: {detail}")
@@ -39,13 +38,13 @@ class Unreachable(RaftstoreError):  # noqa: N818 - an outcome, not a failure
 
 
 class CertificateEnded(Unreachable):
-    """The certificate of the node has expired, so nothing was sent."""
+    """The node's certificate has expired, so nothing was sent."""
 
 
 class NoAnswer(RaftstoreError):  # noqa: N818 - an outcome, not a failure
-    """The request was sent, but then the connection broke or the time ran out.
+    """The request was sent, but then the connection broke or the call timed out.
 
-    `may_have_happened` is true if the request asked for a change. Then look at the session before you go on.
+    `may_have_happened` is true if the request asked for a change. In that case, read the session before you continue.
     """
 
     def __init__(self, endpoint: str, detail: str, *, may_have_happened: bool) -> None:
@@ -56,14 +55,14 @@ class NoAnswer(RaftstoreError):  # noqa: N818 - an outcome, not a failure
 
 
 class Forbidden(RaftstoreError):  # noqa: N818 - an outcome, not a failure
-    """The role in the client's certificate does not allow the request, so nothing has happened."""
+    """The role in the client's certificate does not allow the request, so it had no effect."""
 
 
 class RequestFailed(RaftstoreError):  # noqa: N818 - an outcome, not a failure
-    """Something answered, but not as a node of this release does.
+    """The response was not what a node of this release would send.
 
-    It may be a proxy, another program, a node of another release, or a bug in the node. `status` is the status of the
-    HTTP answer.
+    The cause may be a proxy, another program, a node running another release, or a bug in the node. `status` is the
+    HTTP status code.
     """
 
     def __init__(self, endpoint: str, status: int, detail: str) -> None:
@@ -74,10 +73,10 @@ class RequestFailed(RaftstoreError):  # noqa: N818 - an outcome, not a failure
 
 
 class CheckedAnswer(dict[str, Any]):
-    """An object in a node's answer, which checks each field when somebody reads it.
+    """An object in a node's response. Each field is validated when it is read.
 
-    A node of another release may leave out a field or give it another type. Then reading the field raises
-    RequestFailed, which names the node and the field. `who` is the node as an operator knows it.
+    A node running another release may omit a field or change its type. Reading the field then raises RequestFailed,
+    which names the node and the field. `who` identifies the node in messages.
     """
 
     def __init__(self, fields: Mapping[str, object], who: str) -> None:
@@ -89,7 +88,7 @@ class CheckedAnswer(dict[str, Any]):
             raise self._unusable(f"has no field {field!r}")
         value = super().__getitem__(field)
         if not isinstance(value, _KINDS.get(field, object)):
-            raise self._unusable(f"has a field {field!r} of another kind than expected")
+            raise self._unusable(f"has a field {field!r} of an unexpected type")
         return value
 
     def get(self, field: str, default: object = None) -> Any:
@@ -98,13 +97,13 @@ class CheckedAnswer(dict[str, Any]):
         return self[field]
 
     def _unusable(self, problem: str) -> RequestFailed:
-        return RequestFailed(self._who, 200, f"the answer {problem} (does this node run another release of raftstore?)")
+        return RequestFailed(self._who, 200, f"the response {problem} (does this node run another raftstore release?)")
 
 
 def session_from(data: Mapping[str, Any]) -> Session:
-    """The session that `Session.as_dict` has described.
+    """Parse the output of `Session.as_dict`.
 
-    Raises KeyError, TypeError or ValueError if the data are no session.
+    Raises KeyError, TypeError or ValueError if the data is not a session.
     """
     session = Session(
         session_id=_text(data["session_id"]),
@@ -130,18 +129,18 @@ def _binding(shown: Mapping[str, object] | None) -> Binding | None:
 
 
 class Placed(NamedTuple):
-    """A session, and the node where the session had better be. The latter is only advice and no part of the session."""
+    """A session and its preferred node. The preferred node is only a hint, and is not part of the session."""
 
     session: Session
     preferred_owner: str | None  # None if all nodes have the weight 0, so that none takes new sessions
 
     def as_dict(self) -> SessionJson:
-        """Both in plain JSON types, in the form of the HTTP API."""
+        """Return both as plain JSON types, in the HTTP API's format."""
         return {**self.session.as_dict(), "preferred_owner": self.preferred_owner}
 
 
 def placed_from(data: Mapping[str, Any]) -> Placed:
-    """The same from the form of the HTTP API. Raises KeyError, TypeError or ValueError if the data are no session."""
+    """Parse a session in the HTTP API's format. Raises KeyError, TypeError or ValueError if it is malformed."""
     return Placed(session_from(data), node_from(data.get("preferred_owner")))
 
 
@@ -151,11 +150,11 @@ def node_from(value: object) -> str | None:
 
 
 def raise_outcome(endpoint: str, status: int, body: Mapping[str, Any]) -> NoReturn:
-    """Raise what an answer with another status than 200 means."""
+    """Raise the error that corresponds to a non-200 response."""
     try:
         match body.get("outcome"):
             case None:
-                raise RequestFailed(endpoint, status, "the answer is not that of a raftstore node")
+                raise RequestFailed(endpoint, status, "the response is not from a raftstore node")
             case "rejected":
                 raise _rejected(body)
             case "unavailable":
@@ -176,7 +175,7 @@ def raise_outcome(endpoint: str, status: int, body: Mapping[str, Any]) -> NoRetu
     except InvalidArgument:
         raise  # it is a ValueError as well, but not one that the next lines should replace
     except (KeyError, TypeError, ValueError):
-        raise RequestFailed(endpoint, status, "the answer is not that of a raftstore node") from None
+        raise RequestFailed(endpoint, status, "the response is not from a raftstore node") from None
 
 
 def _rejected(body: Mapping[str, Any]) -> Rejected:
@@ -196,7 +195,7 @@ def _rejected(body: Mapping[str, Any]) -> Rejected:
 
 def _text(value: object) -> str:
     if not isinstance(value, str):
-        raise TypeError(f"{value!r} is not a text")
+        raise TypeError(f"{value!r} is not a string")
     return value
 
 

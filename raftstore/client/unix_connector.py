@@ -1,4 +1,4 @@
-"""Connects the client with a Unix socket, however deep its directory is."""
+"""Connects the client to a Unix socket, however long its path is."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from raftstore.system.socket_paths import Shortcut, is_long
 
 
 def unix_connector(path: str) -> aiohttp.UnixConnector:
-    """Return a connector for this socket. It has no limit of connections, because the client has its own."""
+    """Return a connector for this socket. It has no connection limit, because the client has its own."""
     return _LongPathConnector(path) if is_long(path) else aiohttp.UnixConnector(path, limit=0)
 
 
 class _LongPathConnector(aiohttp.UnixConnector):
-    """Looks the directory up for each request, because a node makes it only when it starts."""
+    """Resolves the directory for each request, because a node creates it only when it starts."""
 
     def __init__(self, path: str) -> None:
         self._shortcut = Shortcut(path)

@@ -1,4 +1,4 @@
-"""The class from which a gateway with its own data path derives. It holds only what a user calls or fills in."""
+"""The base class for gateways with a custom data path. It contains only what users call or override."""
 
 from __future__ import annotations
 
@@ -16,23 +16,24 @@ from raftstore.types import Session
 
 
 class Gateway(ABC):
-    """Serves clients with a data path of yours. Fill in `carry`, `release` and `endpoints`. For example::
+    """Serves clients through your own data path. Implement `carry`, `release` and `endpoints`. For example::
 
         async with Node(config, "vpn-1") as node, MyGateway(node) as gateway:
             print(await gateway.wait_failed())
 
-    The clients are the entries of the shared table whose names begin with `prefix`. The rest of the name is the id of
-    the client's session. The gateway ends sessions of its node that are no clients. If a removed client comes back,
-    give it an entry that it never had, for example with a random number. Otherwise a gateway that was cut off in
-    between goes on to serve the client, although another one may still serve it under another name.
+    The clients are the shared table entries whose names start with `prefix`. The rest of the name is the client's
+    session id. The gateway terminates any session on its node that does not belong to a client. If you re-add a removed
+    client, give it an entry that it has never had before, for example by including a random number. Otherwise a gateway
+    that was partitioned in the meantime keeps serving the client, although another gateway may still serve it under a
+    different name.
 
-    `gate` opens the gate in the kernel. A data path in this process can have a `UserSpaceGate` instead. With None this
-    gateway has no gate, and when it is lost, its clients wait until an operator orders the others to take over.
+    `gate` opens the kernel gate. A data path inside this process can use a `UserSpaceGate` instead. With None the
+    gateway has no gate, and if it fails, its clients wait until an operator orders a takeover.
 
-    A subclass may use every name that is not described here, because the library keeps its state elsewhere.
+    A subclass is free to use any attribute name not documented here, because the library keeps its state elsewhere.
     """
 
-    prefix: ClassVar[str] = "client/"  #: How the names of the clients begin in the shared table.
+    prefix: ClassVar[str] = "client/"  #: The prefix of client entries in the shared table.
 
     def __init__(self, node: Node, *, gate: GateChoice = Gate.open, _mode: ModeMaker = Mode) -> None:
         self.node = node  #: The node whose clients this gateway serves.
@@ -40,51 +41,53 @@ class Gateway(ABC):
         # Only the library's own data paths have a mode. A subclass may still set `prefix` after this call.
         self.__engine = Engine(node, data_path, lambda: self.prefix, gate, _mode, self.why_not_serving)
 
-    # --- what a subclass fills in -------------------------------------------------------------------------------------
+    # --- methods to override ------------------------------------------------------------------------------------------
     @abstractmethod
     async def carry(self, session: Session, entry: bytes) -> None:
-        """Let this client's packets pass. If `session.binding.remote` is not "none", call the client there.
+        """Start forwarding this client's packets.
 
-        For one session this never runs at the same time as `release`. It may be called again.
+        Unless `session.binding.remote` is "none", initiate a handshake to that address. This never runs concurrently
+        with `release` for the same session. It may be called more than once.
         """
 
     @abstractmethod
     async def release(self, session_id: str) -> None:
-        """Return when no packet of this client passes any more. It may be called for clients that are not there."""
+        """Stop forwarding this client's packets, and return once none can pass. Must tolerate unknown clients."""
 
     @abstractmethod
     async def endpoints(self) -> Mapping[str, str | None]:
-        """Ask the data path itself which sessions it carries, and from where each client has sent last.
+        """Query the data path for the sessions that it carries, and each client's latest source address.
 
-        The address is None if the client has sent nothing here, or nothing for minutes. What belongs to no client needs
-        a name with a space, by which `release` removes it.
+        The address is None if the client has not sent anything here, or has been silent for minutes. Report anything
+        that does not belong to a client under a name containing a space, and `release` will be called with that name to
+        remove it.
         """
 
-    async def prepare(self) -> None:  # noqa: B027 - a subclass need not fill it in
-        """Make the device, and attach `self.gate` to it. This is called again when the data path has a problem."""
+    async def prepare(self) -> None:  # noqa: B027 - a subclass need not override it
+        """Create the device and attach `self.gate` to it. Called again whenever the data path has a problem."""
 
-    async def close(self) -> None:  # noqa: B027 - a subclass need not fill it in
-        """Close what `prepare` has opened. The data path may stay as it is."""
+    async def close(self) -> None:  # noqa: B027 - a subclass need not override it
+        """Close whatever `prepare` opened. The data path itself may be left in place."""
 
     def problem(self) -> str | None:
-        """Return why clients cannot be served here, or None. This is asked ten times a second and must not block.
+        """Return why clients cannot be served here, or None. Called ten times a second, so it must not block.
 
-        The clients leave if another gateway is known to be fitter. Otherwise this one goes on, and warns.
+        The clients move if another gateway is known to be healthier. Otherwise this one keeps serving, with a warning.
         """
         return None
 
     def warnings(self) -> Sequence[str]:
-        """Return sentences about what an operator should mend, although clients can be served here.
+        """Return messages about problems that an operator should fix, but that do not prevent serving clients.
 
-        The gateway logs them when they change, and `status()` has them under "warnings". They move no client, and the
-        gateway stays ready. This is asked once a second and must not block.
+        The gateway logs them when they change, and `status()` lists them under "warnings". They do not move clients or
+        affect readiness. Called once a second, so it must not block.
         """
         return ()
 
-    # --- what a subclass reads ----------------------------------------------------------------------------------------
+    # --- attributes for subclasses ------------------------------------------------------------------------------------
     @property
     def clients(self) -> Mapping[str, bytes]:
-        """The entry of each client in the shared table, by the id of its session."""
+        """Each client's entry in the shared table, by session id."""
         return self.__engine.table.entries
 
     @clients.setter
@@ -102,9 +105,9 @@ class Gateway(ABC):
 
     @property
     def old_gate(self) -> Gate | None:
-        """The gate that an earlier run has left, if this one has none. Set it before `start`.
+        """The gate left by a previous run, if this run has none. Set it before `start`.
 
-        It opens for good when all nodes know that they cannot rely on it any more.
+        It is opened permanently once all nodes know that they can no longer rely on it.
         """
         return self.__engine.deadline.old_gate
 
@@ -112,7 +115,7 @@ class Gateway(ABC):
     def old_gate(self, gate: Gate | None) -> None:
         self.__engine.deadline.old_gate = gate
 
-    # --- what a program calls -----------------------------------------------------------------------------------------
+    # --- methods for the program --------------------------------------------------------------------------------------
     async def __aenter__(self) -> Self:
         await self.start()
         return self
@@ -121,7 +124,7 @@ class Gateway(ABC):
         await self.stop()
 
     async def start(self) -> None:
-        """Begin to serve clients. The node must run."""
+        """Start serving clients. The node must be running."""
         await self.__engine.start()
 
     async def stop(self, *, drain: bool = False) -> None:
@@ -129,26 +132,26 @@ class Gateway(ABC):
         await self.__engine.lifecycle.stop(drain=drain)
 
     async def wait_failed(self) -> str:
-        """Return when the gateway or its node has stopped serving for good, and say why."""
+        """Wait until the gateway or its node has permanently stopped serving, and return the reason."""
         return await self.__engine.lifecycle.wait_failed()
 
     @property
     def has_given_up(self) -> bool:
-        """Whether the gateway has stopped because of its data path, and not because its node has failed.
+        """Whether the gateway stopped because of its data path rather than a node failure.
 
-        The node's data is whole then, so a new process may succeed. Ask when `wait_failed` has returned.
+        If so, the node's data is intact and a restart may help. Check this after `wait_failed` returns.
         """
         return bool(self.__engine.lifecycle.failure)
 
     def why_not_serving(self) -> str | None:
-        """Return why clients cannot be served here now, or None. `/readyz` and `status()` tell it."""
+        """Return why clients cannot be served here now, or None. `/readyz` and `status()` report this."""
         return self.__engine.health.why_not_serving()
 
 
 def engine_of(gateway: Gateway) -> Engine:
-    """Return what runs behind a gateway. This is for the library's own data paths and tests, and may change.
+    """Return a gateway's engine. This is for the library's own data paths and tests, and may change.
 
-    It is no method, so that it takes no name away from subclasses.
+    It is a function rather than a method, so that it does not reserve a name in subclasses.
     """
     engine: Engine = vars(gateway)["_Gateway__engine"]
     return engine

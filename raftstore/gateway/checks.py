@@ -1,4 +1,4 @@
-"""The one shape of a gateway's health checks, and the faults that they find."""
+"""The type shared by all of a gateway's health checks, and the faults that they find."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from raftstore.store.gateway_api import Fitness
 
 
 class Fault(NamedTuple):
-    """Something that is wrong with this gateway itself. Only such a fault lowers its rank."""
+    """A problem with this gateway itself. Only such faults lower its rank."""
 
     why: str
     rank: Fitness = Fitness.DOUBTFUL
-    is_way_in: bool = False  # whether it is a failed probe of the path from the clients into the tunnel
+    is_way_in: bool = False  # whether it is a failed probe of the inbound path, from clients into the tunnel
 
 
 class HealthCheck:
-    """Turns single attempts into a result, so that one lost packet or a firewall reload moves no client.
+    """Debounces individual attempts, so that one lost packet or a firewall reload does not move clients.
 
-    The check fails after `fall` consecutive failed attempts, and passes again after `rise` consecutive good ones.
+    The check fails after `fall` consecutive failed attempts, and passes again after `rise` consecutive successes.
     """
 
     def __init__(self, *, fall: int, rise: int = 1, rank: Fitness = Fitness.DOUBTFUL) -> None:
         self._fall = fall
         self._rise = rise
         self._rank = rank
-        self.failures = 0  # consecutive ones
-        self._successes = 0  # likewise
-        self.fault: Fault | None = None  # while the check fails. Any thread may read it.
+        self.failures = 0  # consecutive
+        self._successes = 0  # consecutive
+        self.fault: Fault | None = None  # set while the check is failing. Any thread may read it.
 
     @property
     def is_unsure(self) -> bool:

@@ -1,13 +1,13 @@
-"""The clients in the shared table, and from when on each of them may be served here.
+"""The clients in the shared table, and when each of them may first be served here.
 
-**A client may get another name**, and so another session, whose owner nobody has to ask. So each gateway serves a new
-or changed entry only when all leases have ended that the others had before (`is_settled`). By then the former owner has
-either released the client, or its gate has shut.
+**A client can be renamed,** which gives it a new session that can be created without asking the previous owner. So each
+gateway serves a new or changed entry only after all leases that existed before the change have expired (`is_settled`).
+By then the previous owner has either released the client or had its gate close.
 
-**Without a gate** nobody can know that a lost gateway has stopped. So no other gateway begins by itself to serve its
-clients. A client whom the cluster does not know may be among them, so such a client waits, too. While a gateway without
-a gate lives, it reports when it has released all clients that were changed or removed, and the others wait for that
-report (`all_have_released`). They go on waiting if it is removed from the cluster.
+**Without a gate,** there is no way to know that a lost gateway has stopped, so no other gateway starts serving its
+clients automatically. A client unknown to the cluster might be one of them, so it has to wait too. A live gateway
+without a gate reports when it has released all changed or removed clients, and the others wait for that report
+(`all_have_released`). They keep waiting even if it is removed from the cluster.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ from raftstore.types import Table
 
 
 class ClientTable:
-    """The newest table that this gateway has read. `own_entries` are those of its mode, which count as clients."""
+    """The newest table that this gateway has read. The mode's `own_entries` count as clients."""
 
     def __init__(self, store: GatewayApi, own_entries: Mapping[str, bytes]) -> None:
         self._store = store
         self._own_entries = own_entries
         self.version = -1
-        self.entries: Mapping[str, bytes] = {}  # by the id of each client's session
+        self.entries: Mapping[str, bytes] = {}  # by session id
         self._checksum: str | None = None
-        self.settled_ns: dict[str, int] = {}  # from when on each client may be served here
-        self.waits_for: list[str] = []  # gateways that may still serve clients whom this one would have to begin with
-        self._changed: set[str] = set()  # clients whose entry a lost gateway without a gate may not know yet
+        self.settled_ns: dict[str, int] = {}  # when each client may first be served here
+        self.waits_for: list[str] = []  # gateways that may still serve clients that this one is waiting to serve
+        self._changed: set[str] = set()  # clients whose entry a lost gateway without a gate may not have seen
         self._without_gate: dict[str, GatewayReport] = {}
-        self._has_ungated_entries = False  # Whether one of them is a report depends on the nodes too.
+        self._has_ungated_entries = False  # Whether such an entry is a report also depends on the nodes.
 
     def update(self, table: Table, prefix: str) -> list[str]:
-        """Take a table if it is newer. Returns the clients that were added, changed or removed."""
+        """Adopt a table if it is newer. Returns the clients that were added, changed or removed."""
         if table.version <= self.version:
             return []
         leases = self._store.leases()
@@ -55,7 +55,7 @@ class ClientTable:
         return list(changes)
 
     def _changes(self, table: Table, prefix: str, names: Iterable[str] | None) -> dict[str, bytes | None]:
-        """Return the new entry of each client that differs. Only these names can, and with None all."""
+        """Return the new entry of each client that has changed. Only `names` are compared, or all if it is None."""
         if names is None:
             names = chain((prefix + session_id for session_id in self.entries), table.entries)
         found: dict[str, bytes | None] = dict(self._own_entries)  # They come first, because all others wait for them.
@@ -72,41 +72,41 @@ class ClientTable:
                 self.settled_ns.pop(session_id, None)
             else:
                 self.settled_ns[session_id] = settled_ns
-        self.entries = with_changes(self.entries, changes.items())  # A subclass may be reading the former ones.
+        self.entries = with_changes(self.entries, changes.items())  # A subclass may be reading the old mapping.
         self._checksum = None
 
     @property
     def checksum(self) -> str:
-        """What tells one state of `entries` from all others. Only gateways without a gate make it necessary."""
+        """A fingerprint of `entries`. It is needed only if some gateway has no gate."""
         if self._checksum is None:
             self._checksum = blake2b(repr(sorted(self.entries.items())).encode(), digest_size=8).hexdigest()
         return self._checksum
 
     def _end_of_all(self, leases: Leases) -> int:
-        """Return when all these leases have ended. Whoever gets a longer one has seen the present table.
+        """Return the time by which all these leases have expired. Any later lease holder has seen the current table.
 
-        This node's own lease counts too, because a former process of it may run on another machine. Two clocks may
-        drift in opposite directions.
+        This node's own lease counts too, because a previous process of it may be running on another machine. Two clocks
+        may drift in opposite directions.
         """
         longest_ms = max((lease.may_act_ms for lease in leases.by_node.values()), default=0)
         drift_ppm = self._store.clock_drift_ppm()
         return SystemClock.now_ns() + longest_ms * (1_000_000 + 2 * drift_ppm)
 
     def is_settled(self, session_id: str) -> bool:
-        """Return whether nobody can serve the client under another name any more.
+        """Return whether it is impossible for any gateway to still serve the client under another name.
 
-        All leases have ended that there were when this process saw the present entry of the client. And if it saw
-        the entry change, no gateway without a gate has been lost in the meantime.
+        That requires all leases to have expired that existed when this process saw the client's current entry. If it
+        saw the entry change, no gateway without a gate may have been lost since.
         """
         is_over = SystemClock.now_ns() >= self.settled_ns[session_id]
         return is_over and (session_id not in self._changed or self.all_have_released())
 
     def all_have_released(self) -> bool:
-        """Return whether nobody can serve clients under former names, or whose sessions the cluster has forgotten."""
+        """Return whether no gateway can still serve clients under old names or with forgotten sessions."""
         return not self._unsure_gateways()
 
     def review_changes(self) -> None:
-        """Note for whom this gateway waits, and forget the changes that all gateways have followed."""
+        """Record which gateways this one is waiting for, and forget the changes that all of them have applied."""
         self.waits_for = self._unsure_gateways()
         if not self.waits_for:
             now_ns = SystemClock.now_ns()
@@ -118,9 +118,9 @@ class ClientTable:
         return [n for n, checksum in found.items() if checksum != self.checksum and n != self._store.node.node_id]
 
     def unstoppable_gateways(self) -> dict[str, str | None]:
-        """Return the gateways without a gate that have not shut down gracefully, even if they are no members any more.
+        """Return the gateways without a gate that have not shut down gracefully, even if they are no longer members.
 
-        For a gateway that lives, the value is what it has reported as `GatewayReport.clients`. For others it is None.
+        The value is the reported `GatewayReport.clients` for a live gateway, and None otherwise.
         """
         if not self._without_gate:
             return {}

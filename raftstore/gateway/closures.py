@@ -1,7 +1,7 @@
-"""Records when a gateway's gate was shut although it had clients, so that `raftstore status` can tell afterwards.
+"""Records when a gateway's gate was closed while it had clients, so that `raftstore status` can report it.
 
-A paused process sees nothing while its gate is shut. So a closure is computed from the deadline that the gate had, and
-not from samples of its state. No promise depends on this file.
+A paused process cannot observe its gate closing, so closures are computed from the gate's deadline rather than by
+sampling its state. No safety guarantee depends on this file.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ log = logging.getLogger("raftstore.gateway")
 
 
 class Closure(NamedTuple):
-    """A time in which the gate was shut. One that still lasts ends at the last look."""
+    """An interval during which the gate was closed. An ongoing closure ends at the latest check."""
 
     start_ns: int
     end_ns: int
@@ -33,14 +33,14 @@ class ClosureLog:
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
         self._closures: deque[Closure] = deque(maxlen=CLOSURES_MAX)
-        self._serves_until_ns = 0  # the deadline at the last look, if the gate was open for clients then
-        self._is_shut = False  # whether the newest closure still lasts
+        self._serves_until_ns = 0  # the deadline at the last check, if the gate was open for clients then
+        self._is_shut = False  # whether the newest closure is ongoing
 
     def note(self, now_ns: int, deadline_ns: int, *, has_clients: bool) -> None:
-        """Record the gate's deadline, at each look and after each move.
+        """Record the gate's deadline, on each check and whenever it advances.
 
-        A closure begins when the deadline passes. It ends when the gate opens, when the last client has left, or when
-        the gateway shuts the gate on purpose, which makes the deadline 0.
+        A closure starts when the deadline passes. It ends when the gate opens, when the last client has left, or when
+        the gateway closes the gate deliberately, which sets the deadline to 0.
         """
         is_open = now_ns < deadline_ns
         if 0 < self._serves_until_ns <= now_ns:
@@ -53,10 +53,10 @@ class ClosureLog:
         if is_open or not has_clients or not deadline_ns:
             self._is_shut = False
             shut_ms = (closure.end_ns - closure.start_ns) // _NS_PER_MS
-            log.warning("the gate of %s was shut for %d ms while it had clients", self._node_id, shut_ms)
+            log.warning("the gate of %s was closed for %d ms while it had clients", self._node_id, shut_ms)
 
     def summary(self, now_ns: int) -> GateClosures:
-        """Return the closures of the last hour. Of one that began earlier, only the part in that hour counts."""
+        """Return the closures of the last hour. One that started earlier is clipped to that hour."""
         since_ns = now_ns - WINDOW_NS
         recent = [closure for closure in self._closures.copy() if closure.end_ns > since_ns]
         lengths_ms = [(closure.end_ns - max(closure.start_ns, since_ns)) // _NS_PER_MS for closure in recent]

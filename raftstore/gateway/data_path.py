@@ -1,7 +1,7 @@
-"""The one interface through which the engine of a `Gateway` uses its data path.
+"""The interface through which the engine of a `Gateway` uses its data path.
 
-A user's subclass of `Gateway` fills in the first part, and `SubclassPath` adapts it. The library's own gateways derive
-from `DataPath` as well, and so can override the second part. That part may change between releases.
+A user's subclass of `Gateway` implements the first part, and `SubclassPath` adapts it. The library's own gateways
+derive from `DataPath` as well, and so can override the second part. That part may change between releases.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 
 
 class DataPath(ABC):
-    """All that the engine asks of a data path. The engine calls it on its event loop."""
+    """Everything that the engine needs from a data path. All methods are called on the engine's event loop."""
 
-    # --- what `Gateway` describes for its subclasses ------------------------------------------------------------------
+    # --- the methods that `Gateway` documents -------------------------------------------------------------------------
     @abstractmethod
     async def carry(self, session: Session, entry: bytes) -> None:
         """See `Gateway.carry`."""
@@ -71,37 +71,37 @@ class DataPath(ABC):
         return self.is_disputed()
 
     async def run_checks(self, poll: Work) -> None:
-        """Return when `faults` has all that was wrong at the call. `poll` lets the engine call `endpoints` again."""
+        """Run all checks, so that `faults` covers everything wrong at call time. `poll` re-runs `endpoints`."""
         await poll()
 
     def traffic(self) -> Traffic | None:
-        """Return whether clients get answers, or None if this data path does not measure that."""
+        """Return whether clients get replies, or None if this data path does not measure that."""
         return None
 
     async def is_gated(self, gate: Gate) -> bool:
-        """Return whether the gate is still attached to all devices. This is asked once a second."""
+        """Return whether the gate is still attached to all devices. Called once a second."""
         return await asyncio.to_thread(gate.is_attached)
 
     # --- clients ------------------------------------------------------------------------------------------------------
     def warm_path(self) -> WarmPath | None:
-        """Return what holds the clients of a warm standby, or None if this data path cannot be one."""
+        """Return the object that holds a warm standby's clients, or None if this data path does not support that."""
         return None
 
     def has_expired(self, session_id: str) -> bool:
-        """Return whether a client's date has come. Then it is neither installed nor fetched, despite its entry."""
+        """Return whether a client has expired. If so, it is neither installed nor fetched, despite its entry."""
         return False
 
     def why_withdrawn(self, session_id: str) -> str:
-        """Return the reason with which the session of a client ends that has no entry any more."""
+        """Return the termination reason for the session of a client whose entry has been removed."""
         return "REMOVED"
 
-    # --- what others learn --------------------------------------------------------------------------------------------
+    # --- reporting ----------------------------------------------------------------------------------------------------
     def peer_info(self) -> DataPathInfo:
-        """Return what the next report tells the data paths of the other gateways."""
+        """Return the information that the next report passes to the other gateways' data paths."""
         return DataPathInfo()
 
     def status(self) -> GatewayStatus:
-        """Return what the data path adds to the node's status. Any thread may ask."""
+        """Return what the data path adds to the node's status. Thread-safe."""
         return GatewayStatus()
 
 
@@ -112,29 +112,29 @@ class SubclassPath(DataPath):
         self._gateway = gateway
 
     async def carry(self, session: Session, entry: bytes) -> None:
-        """Call the subclass."""
+        """Delegate to the subclass."""
         await self._gateway.carry(session, entry)
 
     async def release(self, session_id: str) -> None:
-        """Call the subclass."""
+        """Delegate to the subclass."""
         await self._gateway.release(session_id)
 
     async def endpoints(self) -> Mapping[str, str | None]:
-        """Call the subclass."""
+        """Delegate to the subclass."""
         return await self._gateway.endpoints()
 
     async def prepare(self) -> None:
-        """Call the subclass."""
+        """Delegate to the subclass."""
         await self._gateway.prepare()
 
     async def close(self) -> None:
-        """Call the subclass."""
+        """Delegate to the subclass."""
         await self._gateway.close()
 
     def problem(self) -> str | None:
-        """Call the subclass."""
+        """Delegate to the subclass."""
         return self._gateway.problem()
 
     def warnings(self) -> Sequence[str]:
-        """Call the subclass."""
+        """Delegate to the subclass."""
         return self._gateway.warnings()

@@ -1,51 +1,56 @@
-"""The deadline of the gate, and why it may move.
+"""The gate's deadline, and why it is safe to advance it.
 
-The gate is an eBPF filter that drops the data path's packets after a deadline (`raftstore/gate.py`). It works while the
-process is dead or hangs. Only `GateDeadline.advance` moves the deadline on. Ten times a second a gateway does this:
+The gate is an eBPF filter that drops the data path's packets after a deadline (`raftstore/gate.py`). It works even if
+the process has crashed or hangs. Only `GateDeadline.advance` extends the deadline. Ten times a second, a gateway runs
+this check:
 
-1. It reads the end of its node's lease. The node has applied all that stands before that lease in the log.
-2. It finds the clients that are in its data path, but do not belong to this node. They must leave.
-3. It gives both to `cleared`, which returns the newest lease for which all those clients have left.
-4. It gives that lease to `advance`.
+1. It reads the expiry time of its node's lease. The node has applied everything that precedes that lease in the log.
+2. It finds the clients that are in its data path, but do not belong to this node. These must be removed.
+3. It passes both to `cleared`, which returns the newest lease for which all such clients have been removed.
+4. It passes that lease to `advance`.
 
-**Why the deadline may move to the end of that lease.** Whatever took a client away stands before the lease in the log,
-or behind it. If it stands before, step 2 has found the client, and it has left. If it stands behind, either this
-gateway has released the client first, or the others wait for the end of this very lease, when the gate shuts. This
-needs step 1 to come before step 2.
+**Why the deadline may advance to that lease's expiry.** Any log entry that took a client away either precedes the lease
+or follows it. If it precedes the lease, step 2 found the client, and the client has been removed. If it follows, either
+this gateway released the client first, or the others wait for this very lease to expire, which is when the gate closes.
+This argument requires step 1 to come before step 2.
 
-**Why a client that is found later need not be waited for.** The node had applied all that stands before the renewal in
-the log when the gateway read the lease. So whatever takes that client away stands behind the renewal, and the other
-gateways wait for the end of this very lease before they serve it. The client holds back the later leases only.
+**Why a client that is found later does not block that lease.** When the gateway read the lease, the node had applied
+everything that precedes the renewal in the log. So whatever takes that client away follows the renewal, and the other
+gateways wait for this very lease to expire before they serve it. The client blocks only later leases.
 
-So the gate stays open while clients leave without a pause, as long as each one leaves before the lease ends that the
-gate has. That leaves each of them about two thirds of `timing.lease_ttl_ms`.
+The gate therefore stays open during a continuous stream of departures, as long as each client is removed before the
+gate's current lease expires. That gives each one about two thirds of `timing.lease_ttl_ms`.
 
-**With a short lease** the deadline is the earlier of two ends, and moves with each promise of the voters. A client that
-is found later holds back only the later *logged* leases, because the others wait for the logged one or for its early
-end. So the gate goes on with the short lease until the logged lease of the cleared look is over, unless that was ended
-early (`GatewayApi.until_ns_within`).
+**With a short lease,** the deadline is the earlier of two expiry times, and advances with each promise from the voters.
+A client that is found later blocks only later *logged* leases, because the others wait for the logged lease to expire
+or to be ended early. So the gate keeps following the short lease until the logged lease of the cleared check expires,
+unless that lease was ended early (`GatewayApi.until_ns_within`).
 
-**A warm standby** holds its gate shut (`standby.py`). The same steps then move a deadline that only probes have. Its
-clients came without belonging to this node, so a look from before the end of the hold says nothing about them.
+**A warm standby** holds its gate closed (`standby.py`). The same steps then advance a deadline that applies only to
+probes. Its clients were added without belonging to this node, so a check made before the hold ended says nothing about
+them.
 
-**Without a gate** the same steps tell what this gateway has released, and its report tells that to the others.
+**Without a gate,** the same steps determine what this gateway has released, and its report passes that on to the
+others.
 
-**A bypassed gate counts as none.** If a foreign program stays ahead of it, the gateway goes on as one without a gate.
-Nothing can stop packets that such a program accepts. So the aim is that nobody relies on the gate any longer:
+**A bypassed gate counts as no gate.** If a third-party program keeps running ahead of it, the gateway continues as if
+it had none. Nothing can block the packets that such a program accepts, so the goal is to stop everyone from relying on
+the gate:
 
-1. In one step `has_gate` becomes false and `guarded_ns` 0. From then on no client is installed until the shared table
-   says so (`is_reported`), and a client stays only while the node acts for it. So even a gateway that is cut off, and
-   cannot report, releases its clients when its lease ends. It never resigns, and says goodbye only when empty.
-2. The report passes through the log. A takeover that stands before it has ended this node's lease, so step 1 removes
-   those clients. Behind it, `ownership/ungated.py` allows none without an operator's order.
-3. The report claims no release until a later look has found it. While the gate is held shut there is no such look, so
-   the warm clients have left by then.
+1. `has_gate` becomes false and `guarded_ns` becomes 0 in one step. From then on, no client is installed until the
+   shared table reflects this (`is_reported`), and a client stays only while the node acts for it. So even a partitioned
+   gateway, which cannot report, releases its clients when its lease expires. It never resigns, and leaves the cluster
+   only when it is empty.
+2. The report goes through the log. A takeover that precedes it has ended this node's lease, so step 1 removes those
+   clients. After it, `ownership/ungated.py` allows no takeover without an operator's order.
+3. The report claims no release until a later check has confirmed it. No such check happens while the gate is held
+   closed, so the warm clients are gone by then.
 
-A process that dies before step 2 leaves a gate on which the others rely. No gate can do better, because a foreign
-program can also go first after that death.
+A process that dies before step 2 leaves a gate that the others still rely on. No gate can do better, because a
+third-party program could just as well jump ahead after the crash.
 
-**The way back** needs no wait. The deadline has moved by the usual steps all along, so the gate is right as soon as it
-runs first. Only then does the report say that there is one.
+**Recovery** needs no delay. The deadline has been advancing by the usual steps all along, so the gate is correct as
+soon as it runs first again. Only then does the report say that there is a gate.
 """
 
 from __future__ import annotations
@@ -71,7 +76,7 @@ log = logging.getLogger("raftstore.gateway")
 
 
 class Observation(NamedTuple):
-    """What a gateway has read before it looked for clients that must leave. A hook reads no table."""
+    """The state that a gateway read before checking for clients to remove. A hook does not read the table."""
 
     lease_until_ns: int
     table_version: int = 0
@@ -80,18 +85,18 @@ class Observation(NamedTuple):
 
 
 class Departures(Generic[Seen]):
-    """The clients that must leave a data path. `Seen` is what a look has read first, such as the end of the lease."""
+    """The clients to remove from a data path. `Seen` is what a check reads first, such as the lease's expiry."""
 
     def __init__(self) -> None:
         self._checks = 0
         self._last_seen: Seen | None = None
-        # For each client the number of the last look that did not find it, and what that look has read.
+        # For each client, the number of the last check that did not find it, and what that check read.
         self._before: dict[str, tuple[int, Seen | None]] = {}
-        self.overdue: list[str] = []  # the clients that hold the gate back, because they were found first
-        self.checks_without_progress = 0  # how many looks in a row have found that none of these has left
+        self.overdue: list[str] = []  # the clients that block the deadline, because they were found first
+        self.checks_without_progress = 0  # consecutive checks in which none of these was removed
 
     def check(self, seen: Seen, must_leave: Iterable[str]) -> Seen | None:
-        """Take note of a look. Returns what the newest look has read whose clients have all left, or None."""
+        """Record a check. Returns what was read by the newest check whose clients are all gone, or None."""
         previous = self._checks, self._last_seen
         self._before = {client: self._before.get(client, previous) for client in must_leave}
         self._checks += 1
@@ -104,40 +109,41 @@ class Departures(Generic[Seen]):
         return cleared
 
     def reset_stall_count(self) -> None:
-        """Begin anew to count the looks without progress."""
+        """Restart the count of checks without progress."""
         self.checks_without_progress = 0
 
 
 class GateDeadline:
-    """The gate of one gateway, if it has one, and how far that may open."""
+    """A gateway's gate, if it has one, and how long it may stay open."""
 
     def __init__(self, store: GatewayApi, open_gate: GateChoice) -> None:
         node = store.node
         if isinstance(open_gate, UserSpaceGate) and open_gate.node is not node:
-            raise InvalidArgument("gate", f"was made for another node; give {node.node_id} a UserSpaceGate of its own")
+            raise InvalidArgument("gate", f"belongs to another node; give {node.node_id} its own UserSpaceGate")
         self._node = node
         self._store = store
         self.open_gate = open_gate
         self.gate: Gate | None = None
-        # What an earlier run has left in the kernel, if this one has no gate. Only `raftstore run` looks for it. A test
-        # cluster may have a node of the same name, and must not open the gate of a lost gateway on this machine.
+        # The gate that a previous run left in the kernel, if this run has none. Only `raftstore run` looks for it,
+        # because a test cluster may have a node with the same name, and must not open a lost gateway's gate on this
+        # machine.
         self.old_gate: Gate | None = None
         self._why_bypassed: str | None = None  # as of the last `follow_bypass`
-        self.guarded_ns = 0  # the end of the last lease for which the gate was open, or 0 if it never was
+        self.guarded_ns = 0  # the expiry of the last lease for which the gate was open, or 0 if it never was
         self.departures: Departures[Observation] = Departures()
-        self._pass_probes: Callable[[int], None] | None = None  # gets the deadline while the gate is held shut
+        self._pass_probes: Callable[[int], None] | None = None  # receives the deadline while the gate is held closed
         self._probes_until_ns = 0
         self._closures = ClosureLog(node.node_id)
         self._has_clients = False  # as of the last `watch_closures`
 
     @property
     def has_gate(self) -> bool:
-        """Whether the packets stop by themselves when the lease ends."""
+        """Whether forwarding stops automatically when the lease expires."""
         return self.gate is not None and self._why_bypassed is None
 
     @property
     def is_in_kernel(self) -> bool:
-        """Whether there is a gate that also stops the packets which the data path has accepted already."""
+        """Whether there is a gate that also blocks packets that the data path has already accepted."""
         return self.has_gate and not isinstance(self.gate, UserSpaceGate)
 
     @property
@@ -147,9 +153,9 @@ class GateDeadline:
         return is_of_kernel and self._why_bypassed is None
 
     async def take_gate(self) -> None:
-        """Get the gate. The node must run, because only the holder of its lock may touch the data path."""
+        """Acquire the gate. The node must be running, because only the holder of its lock may touch the data path."""
         node_id = self._node.node_id
-        self._node.table()  # raises Unavailable if the node does not run
+        self._node.table()  # raises Unavailable if the node is not running
         if self.open_gate is None:
             self._store.declare_no_gate()
             return
@@ -157,44 +163,44 @@ class GateDeadline:
             self.gate = self.open_gate
             return
         if self.gate is not None:
-            return  # from a start that has failed
+            return  # left over from a failed start
         try:
             self.gate = await asyncio.to_thread(self.open_gate, node_id)
         except GateError as problem:
-            advice = "Without a gate (--no-gate), others take its clients over only when an operator orders it"
+            advice = "Without a gate (--no-gate), others take over its clients only when an operator orders it"
             raise GateError(f"{node_id} cannot be a gateway, because {problem}. {advice}") from None
 
     def inherit(self) -> None:
-        """Go on with the deadline that the process before this one has left, so that its clients notice nothing."""
-        self.guarded_ns = 0  # A start that has failed has shut the gate.
+        """Keep the deadline left by the previous process, so that its clients are not interrupted."""
+        self.guarded_ns = 0  # A failed start has closed the gate.
         if self.gate is None:
             return
         if self.gate.deadline_ns == FOR_GOOD:
-            self.gate.shut()  # That process had no gate. So its clients must prove to be ours.
+            self.gate.shut()  # That process had no gate, so its clients must first be verified as ours.
         elif self.gate.deadline_ns > SystemClock.now_ns():
-            self.guarded_ns = self.gate.deadline_ns  # It has ended a moment ago.
+            self.guarded_ns = self.gate.deadline_ns  # That process exited moments ago.
 
     def follow_bypass(self) -> None:
-        """Count as a gateway without a gate while a foreign program stays ahead of it. Call this before each look."""
+        """Act as an ungated gateway while a third-party program bypasses the gate. Call this before each check."""
         why: str | None = getattr(self.gate, "why_bypassed", None)  # A user's stand-in for `Gate` may not have it.
         previous, self._why_bypassed = self._why_bypassed, why
         if why is not None and previous is None:
             self.guarded_ns = 0
             self._store.declare_no_gate()
-            self._store.report.note_clean(0, "")  # A checksum from an earlier bypass says nothing about today.
-            log.error("%s goes on without a gate, because %s", self._node.node_id, why)
+            self._store.report.note_clean(0, "")  # A checksum from an earlier bypass says nothing about this one.
+            log.error("%s continues without a gate, because %s", self._node.node_id, why)
         elif why is None and previous is not None:
             self._store.declare_no_gate(lacks_gate=False)
             log.info("the gate of %s runs first again", self._node.node_id)
 
     def warnings(self) -> list[str]:
-        """Report a bypassed gate. Any thread may ask."""
+        """Report a bypassed gate. Thread-safe."""
         why = self._why_bypassed
         effect = "Others take over from it only on an operator's order. Make that program attach last"
         return [] if why is None else [f"it has no gate, because {why}. {effect}"]
 
     def watch_closures(self, *, has_clients: bool) -> None:
-        """Record whether the deadline has passed while the gateway had clients. Call this at each look."""
+        """Record whether the deadline has passed while the gateway had clients. Call this on each check."""
         self._has_clients = has_clients
         self._note_deadline()
 
@@ -204,19 +210,19 @@ class GateDeadline:
             self._closures.note(self._store.now_ns(), self.gate.deadline_ns, has_clients=is_guarding)
 
     def status(self) -> GatewayStatus:
-        """Report the closures of the last hour. Any thread may ask."""
+        """Report the closures of the last hour. Thread-safe."""
         return {} if self.gate is None else {"gate_closures": self._closures.summary(self._store.now_ns())}
 
     def cleared(self, seen: Observation, must_leave: Iterable[str]) -> Observation | None:
-        """Return the newest look whose clients have all left, or None. Those found later do not hold it back."""
+        """Return the newest observation whose clients are all gone, or None. Clients found later do not block it."""
         return self.departures.check(seen, must_leave)
 
     def advance(self, cleared: Observation) -> None:
-        """Move the deadline to the end of the lease of a look that `cleared` has returned.
+        """Advance the deadline to the lease expiry in an observation that `cleared` returned.
 
-        If this run has no gate, the one of an earlier run opens for good. By then the shared table says that this node
-        has no gate. So nobody takes its clients over any more without an operator's order. Those that were taken over
-        before are in the data path no more.
+        If this run has no gate, a gate left by a previous run is opened permanently. By then the shared table says that
+        this node has no gate, so its clients are no longer taken over without an operator's order. Clients that were
+        taken over earlier are no longer in the data path.
         """
         until_ns = cleared.lease_until_ns
         if self._pass_probes is not None:
@@ -235,7 +241,7 @@ class GateDeadline:
             self.old_gate = None
 
     def hold_shut(self, pass_probes: Callable[[int], None]) -> None:
-        """Shut the gate, and keep it shut until `end_hold`. Meanwhile `pass_probes` gets the deadline."""
+        """Close the gate and keep it closed until `end_hold`. Meanwhile `pass_probes` receives the deadline."""
         assert self.gate is not None
         self._pass_probes = pass_probes
         self._move_probes(self.gate.deadline_ns)
@@ -244,7 +250,7 @@ class GateDeadline:
         self.guarded_ns = 0
 
     def end_hold(self) -> None:
-        """Let the gate open again, when a later look has found that all in the data path belongs to this node."""
+        """Let the gate reopen once a later check finds that every client in the data path belongs to this node."""
         self.departures = Departures()
         self._move_probes(0)
         self._pass_probes = None
@@ -255,7 +261,7 @@ class GateDeadline:
         self._pass_probes(until_ns)
 
     def why_shut(self) -> str | None:
-        """Return a sentence if the gate lets no packet pass, or None. That of a warm standby passes probes."""
+        """Return why the gate blocks all packets, or None. A warm standby's gate still passes probes."""
         if self.gate is None or self._store.now_ns() < max(self.gate.deadline_ns, self._probes_until_ns):
             return None
-        return "its gate is shut, and opens when the node has a lease and all clients that it has lost are released"
+        return "its gate is closed, and opens once the node has a lease and has released all clients that it lost"

@@ -1,4 +1,4 @@
-"""What a `Gateway` does next for one client. These functions read nothing but their arguments, and change nothing."""
+"""Decides what a `Gateway` does next for one client. These are pure functions."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from raftstore.gateway.installed import InstalledClient
 from raftstore.gateway_names import ASLEEP, NOWHERE, UNANSWERED
 from raftstore.types import Binding, Session, SessionState
 
-ASLEEP_NS = 180 * 10**9  # A client that does not answer for so long sleeps, and says nothing about the gateway.
+ASLEEP_NS = 180 * 10**9  # A client that is silent this long is idle, and says nothing about the gateway.
 
 
 class Action(Enum):
     """What can be done for a client. The first two change the data path, and the others the session."""
 
-    RELEASE = auto()  # take it out of the data path
-    INSTALL = auto()  # put it into the data path
+    RELEASE = auto()  # remove it from the data path
+    INSTALL = auto()  # add it to the data path
     CREATE = auto()
     FETCH = auto()  # from another node, because the client's packets arrive here
     TERMINATE = auto()
@@ -29,7 +29,7 @@ class Action(Enum):
 
 
 class NextAction(NamedTuple):
-    """An action with what it needs beside the session."""
+    """An action, with any arguments that it needs besides the session."""
 
     action: Action
     binding: Binding = NOWHERE
@@ -41,20 +41,20 @@ class Facts(NamedTuple):
 
     node_id: str  # of this gateway
     session: Session | None
-    entry: bytes | None  # in the shared table, or None if this is no client
+    entry: bytes | None  # in the shared table, or None if this is not a client
     installed: InstalledClient | None = None
     must_leave: bool = False  # It is installed, and `may_stay` is false.
-    is_owned: bool = False  # what `Node.owns` says
+    is_owned: bool = False  # the result of `Node.owns`
     is_being_given_up: bool = False  # The node has asked for the release of this version of the session.
-    may_install: bool = False  # Nobody can serve it under another name, and the others know this gateway's report.
-    awaits_turn: bool = False  # It has just been added or changed, or another gateway is fitter. That will pass.
-    creator: str | None = None  # who may create the session, if there is none or it has ended
+    may_install: bool = False  # No gateway can serve it under another name, and our report is published.
+    awaits_turn: bool = False  # It has just been added or changed, or another gateway is healthier. This is temporary.
+    creator: str | None = None  # the node that may create the session, if it is missing or has ended
     left_at: Binding = NOWHERE  # where it was when it last left this data path
     fetch_with: Binding | None = None  # where it is, if this gateway should fetch it from its owner
-    evacuate_to: str | None = None  # who should get it, because that gateway is fitter
-    leaves_in_silence: bool = False  # That one is fitter only because no client answers here.
-    is_answered: bool = False  # It is a session of the mode, and a client was heard here since it came.
-    renew_before_ms: int = 0  # A session that ends before this cluster time is renewed.
+    evacuate_to: str | None = None  # the healthier gateway that should get it
+    leaves_in_silence: bool = False  # That gateway is healthier only because no client replies here.
+    is_answered: bool = False  # It is the mode's own session, and a client has been heard since it arrived.
+    renew_before_ms: int = 0  # A session that expires before this cluster time is renewed.
     now_ns: int = 0
 
 
@@ -69,10 +69,10 @@ def may_stay(
 ) -> bool:
     """Return whether a client may stay in the data path. `was_guarded` says whether the gate has ever been open.
 
-    It is enough that the session belongs to this node. The node may have just started, or had no lease for a moment, so
-    that it does not act for the session yet. Another node can take such a session only after its release here, or when
-    the lease has ended and the gate has shut. This does not hold without a gate. It does not hold either if the gate
-    was shut when this process began, because the node may have run on another machine since.
+    It is enough that the session belongs to this node. The node may have just started, or briefly lost its lease, and
+    so not be acting for the session yet. Another node can take such a session only after it is released here, or after
+    the lease has expired and the gate has closed. This does not hold without a gate. Nor does it hold if the gate was
+    closed when this process started, because the node may have run on another machine in the meantime.
     """
     if entry is None or entry != installed.entry:
         return False
@@ -84,7 +84,7 @@ def may_stay(
 
 
 def next_step(facts: Facts) -> NextAction | None:
-    """Return what to do for this client now, or None if all is well or somebody else has to act."""
+    """Return what to do for this client now, or None if there is nothing for this gateway to do."""
     session = facts.session
     if facts.must_leave:
         return NextAction(Action.RELEASE)
@@ -92,7 +92,7 @@ def next_step(facts: Facts) -> NextAction | None:
         is_our_turn = facts.entry is not None and facts.creator == facts.node_id
         return NextAction(Action.CREATE, facts.left_at) if is_our_turn else None
     if session.owner != facts.node_id:
-        if facts.fetch_with is None or session.state is SessionState.FROZEN:  # A move that is under way ends first.
+        if facts.fetch_with is None or session.state is SessionState.FROZEN:  # Let a move in progress finish.
             return None
         return NextAction(Action.FETCH, facts.fetch_with)
     if facts.is_being_given_up:
@@ -104,9 +104,9 @@ def next_step(facts: Facts) -> NextAction | None:
         return NextAction(Action.RESUME, last) if session.target == facts.node_id else None
     if not facts.is_owned:
         return NextAction(Action.BIND_AGAIN, last)
-    # This comes before all that needs the data path, which may keep failing. A client whose session ended would have to
-    # leave, and would hold the gate back. That of a client who has to wait is renewed too, because it tells where it
-    # is.
+    # Renew before anything that needs the data path, which may keep failing. A client whose session expired would have
+    # to be removed, and would block the deadline. A waiting client's session is renewed too, because it records the
+    # client's endpoint.
     if session.expires_at_ms < facts.renew_before_ms:
         return NextAction(Action.RENEW)
     if facts.installed is not None and facts.installed.is_half_done:
@@ -124,7 +124,7 @@ def next_step(facts: Facts) -> NextAction | None:
 
 
 def is_at_rest(facts: Facts) -> bool:
-    """Return whether a client without a next step needs none until something happens to it, or much time passes."""
+    """Return whether a client with no next step can be skipped until an event occurs or a long time passes."""
     session = facts.session
     if session is None or session.state is SessionState.TERMINATED:
         return facts.entry is None
@@ -134,7 +134,7 @@ def is_at_rest(facts: Facts) -> bool:
 
 
 def _current_binding(client: InstalledClient, last: Binding, now_ns: int) -> Binding:
-    """Return from where the client sends, and whether it sleeps. Then its silence says nothing about a gateway."""
+    """Return the client's endpoint, marked if it is idle. An idle client's silence says nothing about a gateway."""
     if (binding := client.binding()) is not None:
         return binding
     sleeps = now_ns - client.handshake_started_ns > ASLEEP_NS

@@ -1,7 +1,7 @@
-"""What runs behind a `Gateway`: it puts the parts together, starts their loops, and keeps the gate open.
+"""The implementation behind a `Gateway`. It wires the parts together, starts their loops, and keeps the gate open.
 
-Before the deadline of the gate may move, the engine finds the clients that must leave the data path. `deadline.py` has
-the steps, and says why their order makes this safe.
+Before the gate's deadline may advance, the engine finds the clients that must be removed from the data path.
+`deadline.py` lists the steps and explains why their order is safe.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from raftstore.status import ClientStatus, GatewayStatus
 from raftstore.store.gateway_api import GatewayApi, Node
 from raftstore.system.clock import SystemClock
 
-START = "its start"  # what that is called in the log
-SHOWN_MAX = 1_000  # how many clients the status names
+START = "its startup"  # the task's name in the log
+SHOWN_MAX = 1_000  # how many clients the status lists
 
 
 class Engine:
@@ -57,14 +57,14 @@ class Engine:
         self.reconciler = Reconciler(
             store, data_path, prefix, mode, loops, sessions, deadline, lifecycle, *parts, self.standby
         )
-        self._matched_entries: Mapping[str, bytes] | None = None  # with which all clients agreed at the last look
+        self._matched_entries: Mapping[str, bytes] | None = None  # the entries that all clients matched last time
         self._matched_revision = 0
-        self._all_held_at: tuple[object, int] | None = None  # as of the last look, if the node held all clients then
+        self._all_held_at: tuple[object, int] | None = None  # as of the last check, if the node held all clients then
         store.attach(status=self._status, why_not_serving=why_not_serving)
         node.on_release(self.reconciler.release_session)
 
     def _mode_context(self) -> ModeContext:
-        """Return all that the mode gets. Its functions look the parts up, because some are made after the mode."""
+        """Build the mode's context. Its functions bind late, because some parts are created after the mode."""
         node = self.node
         return ModeContext(
             node_id=node.node_id,
@@ -97,9 +97,9 @@ class Engine:
             last_error=lambda name: self.loops.last_errors.get(name),
         )
 
-    # --- life ---------------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
     async def start(self) -> None:
-        """Begin to serve clients. The node must run. If this fails, a gateway that may resign keeps trying."""
+        """Start serving clients. The node must be running. On failure, a gateway that may resign keeps retrying."""
         if not self.lifecycle.may_resign:
             await self._start()
         elif not await self.loops.attempt(START, self._start_or_resign):
@@ -108,7 +108,7 @@ class Engine:
     async def _start_or_resign(self) -> None:
         try:
             await self._start()
-        except Exception as problem:  # Whatever it is, the others need this node's vote.
+        except Exception as problem:  # Whatever the error, the other nodes need this node's vote.
             self.lifecycle.give_up(f"it cannot start: {problem}")
             raise
         self.lifecycle.resume()
@@ -123,7 +123,7 @@ class Engine:
         self.loops.repeat(GATE, self.check_gate, GUARD_S)
         self.store.on_lease(self._note_lease)
         self.loops.repeat(DATA_PATH, self.reconciler.compare_data_path, COMPARE_S)
-        self.loops.repeat(CLIENTS, self.reconciler.reconcile_all, 2 * COMPARE_S)  # Each comparison hurries it.
+        self.loops.repeat(CLIENTS, self.reconciler.reconcile_all, 2 * COMPARE_S)  # Each comparison wakes it.
         self.loops.repeat("its health", self.reconciler.follow_health, GUARD_S)
         self.loops.repeat("its warnings", self.health.note_warnings, COMPARE_S)
         self.health.start()
@@ -141,7 +141,7 @@ class Engine:
         await self.data_path.close()
 
     def _status(self) -> GatewayStatus:
-        installed = self.installed.clients.copy()  # Another thread may ask.
+        installed = self.installed.clients.copy()  # This may run on another thread.
         errors = list(self.loops.last_errors.copy().items())[-SHOWN_MAX:]
         served = {session_id: client.notes.copy() for session_id, client in list(installed.items())[-SHOWN_MAX:]}
         refused = {s: ClientStatus(problem=why) for s, why in errors if s not in installed and self.node.owns(s)}
@@ -159,29 +159,29 @@ class Engine:
 
     # --- the gate -----------------------------------------------------------------------------------------------------
     def _note_lease(self) -> None:
-        """Look at once, or the gate would shut long before a lease ends that a process has renewed as its last act.
+        """Check immediately. If the process stopped right after this renewal, the gate would close far too early.
 
-        While clients are overdue the looks keep their pace, because `_is_stuck` counts them.
+        While clients are overdue, the checks keep their regular interval, because `_is_stuck` counts them.
         """
         if not self.deadline.departures.overdue:
             self.loops.hurry(GATE)
 
     async def check_gate(self) -> None:
-        """Move the deadline of the gate to the end of the newest lease for which no foreign client is left.
+        """Advance the gate's deadline to the expiry of the newest lease for which no foreign client remains.
 
-        Give up if a client that must leave does not, and take that back when all have left.
+        Give up if a client cannot be removed, and resume once all such clients are gone.
         """
         deadline = self.deadline
         deadline.follow_bypass()
         deadline.watch_closures(has_clients=any(s not in self.mode.own_entries for s in self.installed.clients))
         logged = self.store.logged_lease()
-        until_ns = self.node.lease_until_ns  # both before all that follows
+        until_ns = self.node.lease_until_ns  # Both must be read before anything below.
         now_ns = SystemClock.now_ns()
         has_lease = until_ns > now_ns
         self.reconciler.read_table(self.node.table())
         has_resigned = self.lifecycle.resignation is not None
         if has_lease and until_ns == deadline.guarded_ns and not has_resigned:
-            return  # The deadline is right. If a client is lost meanwhile, the node says so.
+            return  # The deadline is up to date. If a client is lost meanwhile, the node notifies us.
         foreign = await self._find_foreign()
         for session_id in foreign:
             self.reconciler.enqueue(session_id)
@@ -195,17 +195,17 @@ class Engine:
         clients_sum = "" if deadline.has_gate else self.table.checksum
         cleared = deadline.cleared(Observation(until_ns, self.table.version, clients_sum, logged), foreign)
         if not has_lease:
-            deadline.departures.reset_stall_count()  # Without a lease, this gateway keeps nobody from taking over.
+            deadline.departures.reset_stall_count()  # Without a lease, this gateway is not blocking a takeover.
         if self._is_stuck():
-            # All clients of this node are cut off by now. So others had better take them over.
+            # All of this node's clients are cut off by now, so other gateways should take them over.
             stuck = deadline.departures.overdue[0]
-            self.lifecycle.give_up(f"{stuck} is not served here any more, but cannot be removed from the data path")
+            self.lifecycle.give_up(f"{stuck} is no longer served here, but cannot be removed from the data path")
         elif cleared is not None and self.lifecycle.resignation is None:
             deadline.advance(cleared)
             self.standby.note_gate_check()
 
     async def _find_foreign(self) -> list[str]:
-        """Return the clients that must leave. This never waits, so no client is installed meanwhile."""
+        """Return the clients that must leave. This never yields, so no client is installed meanwhile."""
         foreign = []
         for session_id in self._suspects():
             session = None if self.node.owns(session_id) else await self.sessions.get(session_id)
@@ -214,11 +214,12 @@ class Engine:
         return foreign
 
     def _suspects(self) -> list[str]:
-        """Return the installed clients for which `may_stay` can be false. This is asked often, and must be quick.
+        """Return the installed clients for which `may_stay` can be false. This runs often, so it must be fast.
 
-        Behind a gate that was open, a client may stay if it has come by its present entry and its session is attached
-        to this node. The latter holds for each session on the node's list: the node takes a session off the list before
-        it counts a lease that stands later in the log (`Replica.apply`), and `check_gate` has read the lease first.
+        Behind a gate that has been open, a client may stay if it was installed with its current entry and its session
+        is attached to this node. The latter holds for every session on the node's list: the node removes a session from
+        the list before it counts a lease that comes later in the log (`Replica.apply`), and `check_gate` reads the
+        lease first.
         """
         installed = self.installed.clients
         if not self.deadline.guarded_ns:
@@ -228,8 +229,9 @@ class Engine:
     def _not_held(self) -> list[str]:
         """Return the installed clients whose sessions are not on the node's list.
 
-        If there were none, there can be one only after a client has come or a session has left the list. The node tells
-        of the latter before it counts a later lease. Both are read before the search, so nothing falls in between.
+        If there were none last time, one can appear only after a client is installed or a session leaves the list. The
+        node reports the latter before it counts a later lease. Both are read before the search, so nothing can be
+        missed.
         """
         state = (self.store.last_loss(), self.installed.revision)
         if state == self._all_held_at:
@@ -239,9 +241,9 @@ class Engine:
         return found
 
     def _with_other_entry(self) -> list[str]:
-        """Return the installed clients that have not come by their present entries.
+        """Return the installed clients that were not installed with their current entries.
 
-        If there were none, there can be one only after a change of the table or of `InstalledClients.revision`.
+        If there were none last time, one can appear only after the table or `InstalledClients.revision` changes.
         """
         entries = self.table.entries
         if entries is self._matched_entries and self.installed.revision == self._matched_revision:
@@ -253,9 +255,10 @@ class Engine:
         return found
 
     def _is_stuck(self) -> bool:
-        """Return whether none of the clients that hold the gate back has left for as long as a lease lasts.
+        """Return whether a whole lease period has passed without any of the blocking clients being removed.
 
-        While clients are coming, a release may only be waiting behind them. Then it gets as long as a poll.
+        While clients are being installed, a release may just be queued behind them, so it gets the same timeout as a
+        poll.
         """
         checks = self.deadline.departures.checks_without_progress
         may_be_busy = self.installed.carrying > 0 and checks <= STALLED_POLLS_MAX

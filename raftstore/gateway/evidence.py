@@ -1,22 +1,25 @@
-"""What real clients show of a gateway: they are heard there, or they leave its handshakes unanswered.
+"""Health evidence from real clients: either the gateway hears them, or they do not answer its handshakes.
 
-A gateway takes itself for cut off if it hears no client, and
+A gateway considers itself cut off if it hears no client, and
 
-- `SILENT_CLIENTS` that were awake do not answer its handshake initiations, or
-- `STUCK_CLIENTS` repeat their own initiations and complete no handshake, so that its responses seem to get lost.
+- `SILENT_CLIENTS` clients that were active do not answer its handshake initiations, or
+- `STUCK_CLIENTS` clients keep sending initiations without completing a handshake, which suggests that its responses are
+  lost.
 
-Both are called *silence* here. One client that is heard ends it, so the trouble of some clients stays with them.
-While initiations wait in the data path's queue, nobody owes an answer yet.
+Both are called *silence* here. Hearing any one client ends it, so a problem with a few clients does not affect the
+rest. No reply is expected while initiations are still in the data path's queue.
 
-**Silence moves clients at most once,** because they may simply have gone. A session that leaves for this reason gets
-the mark `UNANSWERED` in its binding first. Silence moves no session that has arrived with the mark, and the silence of
-such clients only warns. The mark goes when the client is heard. It is in the cluster's log, so it outlasts restarts. If
-all clients follow a session of the mode, such as the virtual IP, that one bears the mark for them all.
+**Silence moves clients at most once,** because they may simply have gone offline. A session that moves for this reason
+is first marked `UNANSWERED` in its binding. Silence never moves a session that arrived with the mark, and the silence
+of such clients only causes a warning. The mark is cleared when the client is heard. It is stored in the cluster's log,
+so it survives restarts. If all clients follow one of the mode's sessions, such as the virtual IP, that session carries
+the mark for all of them.
 
-**In a mode that tries other gateways by itself, silence lowers no rank.** Silent clients then count as asking.
+**In a mode that tries other gateways on its own, silence does not lower the rank.** Silent clients then count as
+waiting for a reply.
 
-**A gateway without clients learns nothing more from them.** So it stays doubtful for `CUT_OFF_NS`, unless it hears a
-client, or another of its troubles ends that would explain the silence, or the next gateway meets the same silence.
+**A gateway that has lost its clients gets no more evidence.** So it stays doubtful for `CUT_OFF_NS`, unless it hears a
+client, another fault clears that would explain the silence, or the next gateway sees the same silence.
 """
 
 from __future__ import annotations
@@ -33,14 +36,14 @@ from raftstore.gateway_names import has_no_answer
 from raftstore.system.clock import SystemClock
 from raftstore.types import Session
 
-HEARD_NS = 30 * 10**9  # For so long a client counts as heard. An idle one sends a keepalive every 25 s, if any.
-SILENT_CLIENTS = 10  # So many clients that do not answer mean that the gateway is cut off from them ...
-SILENT_NS = 5 * 10**9  # ... after this time.
-REPEATED_NS = 5 * 10**9  # WireGuard repeats an initiation after so long. The gate may have dropped the former answer.
-STUCK_CLIENTS = 3  # Fewer will do here, because these clients are known to be there.
-CUT_OFF_NS = 600 * 10**9  # for how long a gateway stays doubtful after its silent clients have left
+HEARD_NS = 30 * 10**9  # How long a client counts as heard. An idle one sends a keepalive every 25 s, if at all.
+SILENT_CLIENTS = 10  # The gateway counts as cut off if this many clients do not reply ...
+SILENT_NS = 5 * 10**9  # ... within this time.
+REPEATED_NS = 5 * 10**9  # WireGuard's retransmit interval. The gate may have dropped the previous reply.
+STUCK_CLIENTS = 3  # Fewer are enough here, because these clients are known to be online.
+CUT_OFF_NS = 600 * 10**9  # how long a gateway stays doubtful after its silent clients have left
 ANSWER_ELSEWHERE_NS = 15 * 10**9  # how long the clients that have left may take to answer the next gateway
-SESSIONS_READ_MAX = 1_000  # The marks of so many sessions are read in one review. The others play no part.
+SESSIONS_READ_MAX = 1_000  # The most sessions whose marks are read in one review. The rest are ignored.
 
 
 class ClientEvidence:
@@ -55,41 +58,41 @@ class ClientEvidence:
         self._deadline = deadline
         self._heard_ns = 0  # when a client was last heard, or 0
         self._excused_ns = 0  # Handshake initiations from before this time say nothing about the gateway.
-        self._shut_ns = 0  # when a poll last found that the awaited answers could not arrive
-        self._delayed_ns = 0  # until when initiations have waited in the data path
-        self._silent: dict[str, int] = {}  # the clients that owe an answer, with the times of their initiations
+        self._shut_ns = 0  # when a poll last found that replies could not arrive
+        self._delayed_ns = 0  # the last time that initiations were still queued in the data path
+        self._silent: dict[str, int] = {}  # clients that have not replied, and when each initiation was sent
         self._stuck: Collection[str] = ()
         self._polled_ns = 0
-        self.asking: Collection[str] = ()  # the silent clients that were awake a moment ago. Any thread may read it.
-        self._silence: str | None = None  # what the last review has found
-        self._cut_off: str | None = None  # the silence because of which the gateway is doubtful
-        self._cut_off_ns = 0  # when that was last found
-        self._marked: dict[str, int] = {}  # the sessions that have got the mark here, with their epochs
-        self._marked_ns = 0  # when the last one has got it, until it is known what has become of them
+        self.asking: Collection[str] = ()  # the silent clients that were recently active. Any thread may read it.
+        self._silence: str | None = None  # the result of the last review
+        self._cut_off: str | None = None  # the silence that makes the gateway doubtful
+        self._cut_off_ns = 0  # when it was last detected
+        self._marked: dict[str, int] = {}  # the sessions marked here, with their epochs
+        self._marked_ns = 0  # when the last one was marked, until their outcome is known
 
-    # --- what the gateway has seen ------------------------------------------------------------------------------------
+    # --- observations -------------------------------------------------------------------------------------------------
     def note_heard(self) -> None:
-        """Take note that authentic packets of a real client have arrived."""
+        """Record that authenticated packets from a real client have arrived."""
         self._heard_ns = SystemClock.now_ns()
         self.excuse()
 
     def note_stuck(self, session_ids: Collection[str]) -> None:
-        """Take note of the clients that keep repeating their initiations. There are none while others get through."""
+        """Record the clients that keep retransmitting initiations. This is empty while other clients get through."""
         self._stuck = session_ids
 
     def note_calls_delayed(self, until_ns: int) -> None:
-        """Take note that handshake initiations have waited until this time. Any of them may have left only then."""
+        """Record that handshake initiations were queued until this time, so any may have been sent that late."""
         self._delayed_ns = until_ns
 
     def excuse(self) -> None:
-        """Hold no silence up to now against the gateway."""
+        """Disregard all silence so far."""
         self._excused_ns = SystemClock.now_ns()
         self._silence = self._cut_off = None
         self._silent = {}
         self._stuck = self.asking = ()
 
     def note_poll(self, begun_ns: int) -> None:
-        """See which clients have answered their handshake initiations, by a poll of the data path that began then."""
+        """Update which clients have answered their handshake initiations, from a poll that started at `begun_ns`."""
         now_ns = SystemClock.now_ns()
         awaited = {s: client for s, client in self._installed.clients.items() if client.handshake_started_ns}
         for client in filter(_has_answered, awaited.values()):
@@ -104,9 +107,9 @@ class ClientEvidence:
         sent = ((s, max(at_ns, self._delayed_ns)) for s, at_ns in started if at_ns > self._excused_ns)
         self._silent = {s: at_ns for s, at_ns in sent if at_ns <= begun_ns - SILENT_NS}
 
-    # --- what follows from it -----------------------------------------------------------------------------------------
+    # --- conclusions --------------------------------------------------------------------------------------------------
     async def review(self) -> None:
-        """Judge the last poll. This reads sessions, and never waits."""
+        """Evaluate the last poll. This reads sessions, but never yields."""
         due_ns = self._polled_ns - SILENT_NS - self._mode.detour_ns
         overdue = [session_id for session_id, at_ns in self._silent.items() if at_ns <= due_ns]
         recent = await self._read(s for s in overdue if self._silent[s] > due_ns - ASKING_NS)
@@ -136,7 +139,7 @@ class ClientEvidence:
         return sum(map(self.may_move, await self._read(session_ids)))
 
     async def _is_silent_elsewhere(self) -> bool:
-        """Return whether the sessions that have left still have the mark. This is asked once, when they had time."""
+        """Return whether the sessions that left are still marked. Checked once, after allowing time for a reply."""
         if not self._marked_ns or SystemClock.now_ns() < self._marked_ns + ANSWER_ELSEWHERE_NS:
             return False
         self._marked_ns = 0
@@ -147,7 +150,7 @@ class ClientEvidence:
         return [session for session in found if session is not None]
 
     def is_heard(self) -> bool:
-        """Return whether a client was heard lately."""
+        """Return whether a client was heard recently."""
         return self._heard_ns > 0 and SystemClock.now_ns() < self._heard_ns + HEARD_NS
 
     def has_heard_since(self, since_ns: int) -> bool:
@@ -159,10 +162,10 @@ class ClientEvidence:
         return self._cut_off
 
     def warnings(self) -> list[str]:
-        """Tell of a silence that moves nobody."""
+        """Warn about silence that does not move any client."""
         if self._silence is None or self._cut_off is not None:
             return []
-        return [f"{self._silence}; they may have gone, or else check the way between them and the gateways"]
+        return [f"{self._silence}; they may be offline; if not, check the network path between them and the gateways"]
 
     # --- the mark -----------------------------------------------------------------------------------------------------
     def may_move(self, session: Session) -> bool:
@@ -170,7 +173,7 @@ class ClientEvidence:
         return not has_no_answer(session.last_binding) or self._marked.get(session.session_id) == session.epoch
 
     def note_mark(self, session: Session) -> None:
-        """Take note that a session is about to get the mark here."""
+        """Record that a session is about to be marked here."""
         self._marked[session.session_id] = session.epoch
         self._marked_ns = SystemClock.now_ns()
 

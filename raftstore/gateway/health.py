@@ -1,17 +1,17 @@
-"""How fit a gateway is. Health chooses between gateways, and never ends the service.
+"""A gateway's health. It is used to choose between gateways, and never to stop serving altogether.
 
-A gateway in trouble hands its clients over, and fails the balancer's check, only if another one is known to be fitter
-now. Otherwise it goes on to serve and to take clients, and warns. So a check that fails at all gateways at once stops
-no packet.
+An unhealthy gateway hands over its clients, and fails the load balancer's check, only if another gateway is known to be
+healthier right now. Otherwise it keeps serving and accepting clients, with a warning. So a check that fails on all
+gateways at once does not drop any packets.
 
-**Known to be fitter now.** Checks take seconds, so each gateway notices a common trouble at another time, and a healthy
-report may be older than the trouble. Therefore the report of a trouble is also a question. Each gateway that takes
-itself for fitter runs all its checks anew, and says in its own report which question it has answered. One whose data
-path hangs never answers.
+**Known to be healthier right now.** Checks take seconds, so gateways notice a shared fault at different times, and a
+healthy report may predate the fault. A report of a fault therefore doubles as a question. Each gateway that considers
+itself healthier reruns all its checks, and states in its own report which question it has answered. A gateway whose
+data path hangs never answers.
 
-**Evidence excuses only the path that it took.** A client that is heard proves the way in, and says nothing about
-forwarding or the inner network. So it excuses a failed check of the way in and no other, and only for the clients that
-are already here. `evidence.py` says what else follows from real clients.
+**Evidence counts only for the path that it took.** Hearing a client proves that the inbound path works, but says
+nothing about forwarding or the internal network. So it overrides only a failed inbound check, and only for the clients
+that are already here. `evidence.py` describes what else real clients reveal.
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ from raftstore.status import GatewayStatus
 from raftstore.store.gateway_api import DataPathInfo, Fitness, GatewayApi
 from raftstore.system.clock import SystemClock
 
-# A data path that fails or is silent for so many checks, or 10 s, is given up if another gateway is fitter.
+# If the data path fails or hangs for this many checks (10 s) and another gateway is healthier, the gateway gives up.
 STALLED_POLLS_MAX = 100
 NEVER_NS = 1 << 63
 NOBODY = Placement({})
 
-# What the loops are called in the log
+# The loops' names in the log
 DATA_PATH = "the data path"
 REPORT = "its report"
-EXAMINATION = "its examination"
+EXAMINATION = "its health checks"
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -52,10 +52,10 @@ class Trouble(NamedTuple):
     """Why a gateway is not healthy."""
 
     why: str
-    serves: Fitness  # how good a place it is for the clients that it has
+    serves: Fitness  # its rank for the clients that it already has
     can_change: bool = True  # whether it can install and release clients
-    lowest_rank: Fitness = Fitness.HEALTHY  # of all its faults, including those that its clients excuse
-    is_silence: bool = False  # whether nothing but the silence of its clients speaks for that rank
+    lowest_rank: Fitness = Fitness.HEALTHY  # of all its faults, including those that client traffic overrides
+    is_silence: bool = False  # whether client silence is the only reason for that rank
 
     @classmethod
     def of(cls, fault: Fault, *, is_heard: bool) -> Trouble:
@@ -65,12 +65,12 @@ class Trouble(NamedTuple):
 
     @property
     def fitness(self) -> Fitness:
-        """How good a place it is for further clients."""
+        """Its rank for new clients."""
         return min(self.serves, self.lowest_rank) if self.can_change else Fitness.UNABLE
 
 
 class GatewayHealth(ABC):
-    """What both kinds of gateway tell the other nodes and their operators. Each kind has its own checks."""
+    """The health reporting that both kinds of gateway share. Each kind has its own checks."""
 
     def __init__(self, store: GatewayApi, loops: Loops, deadline: GateDeadline, lifecycle: Lifecycle) -> None:
         self._store = store
@@ -78,18 +78,18 @@ class GatewayHealth(ABC):
         self._loops = loops
         self._deadline = deadline
         self._lifecycle = lifecycle
-        self.trouble: Trouble | None = None  # what the last check has found
-        self.fitter = NOBODY  # the gateways that should get the clients of this one because of that
-        self._answered_ms = 0  # the last question of another gateway after which all checks have run
+        self.trouble: Trouble | None = None  # the result of the last check
+        self.fitter = NOBODY  # the healthier gateways that should take over this one's clients
+        self._answered_ms = 0  # the latest question from another gateway for which all checks were rerun
         self._table_version = -1
 
     @abstractmethod
     def find_trouble(self) -> Trouble | None:
-        """Return the worst that is wrong now, or None. This does not wait."""
+        """Return the most severe current problem, or None. This does not block."""
 
     @abstractmethod
     async def examine(self) -> bool:
-        """Run all checks anew that take time. Returns False if one has given no clear answer."""
+        """Rerun all slow checks. Returns False if any was inconclusive."""
 
     def why_waiting(self) -> str | None:
         """Return why this gateway cannot serve every client yet, although nothing is wrong."""
@@ -97,27 +97,27 @@ class GatewayHealth(ABC):
 
     @abstractmethod
     def why_refusing(self) -> str | None:
-        """Return why no client is served here, whether or not another gateway is fitter."""
+        """Return why no client is served here, whether or not another gateway is healthier."""
 
     def peer_info(self) -> DataPathInfo:
         """Return what the data path adds to the report."""
         return DataPathInfo()
 
     def start(self) -> None:
-        """Begin to report, and to answer the questions of others."""
+        """Start publishing reports and answering other gateways' questions."""
         self._loops.repeat(REPORT, self._publish_report, COMPARE_S)
         self._loops.repeat(EXAMINATION, self._answer_question, COMPARE_S)
 
     # --- this gateway and the others ----------------------------------------------------------------------------------
     def check(self) -> bool:
-        """Look for a trouble, and for fitter gateways. Returns whether either has changed."""
+        """Check for problems and for healthier gateways. Returns whether either has changed."""
         previous, previous_fitter = self.trouble, self.fitter
         self.trouble = trouble = self.find_trouble()
         if trouble is None:
             self.fitter = NOBODY
         else:
             if previous is not None and trouble.serves < previous.serves and trouble.fitness == previous.fitness:
-                self._store.report.ask_again()  # The others have answered when its clients had less reason to leave.
+                self._store.report.ask_again()  # The others answered when its clients had less reason to leave.
                 self._loops.hurry(REPORT)
             self.fitter = self._store.fitter_others(trouble.serves, own=self.fitness())
         if trouble is None and previous is not None:
@@ -132,7 +132,7 @@ class GatewayHealth(ABC):
         return trouble != previous or self.fitter.weights != previous_fitter.weights
 
     def fitness(self) -> Fitness:
-        """Return how good a place for further clients this gateway is."""
+        """Return this gateway's rank for new clients."""
         return self.rank()[0]
 
     def rank(self) -> tuple[Fitness, str | None]:
@@ -143,18 +143,18 @@ class GatewayHealth(ABC):
         return (Fitness.HEALTHY, None) if trouble is None else (trouble.fitness, trouble.why)
 
     def takes_clients(self) -> bool:
-        """Return whether this gateway is healthy, or none is known to be fitter."""
+        """Return whether this gateway is healthy, or no other is known to be healthier."""
         return self.why_waiting() is None and not self.fitter.weights
 
     def is_reported(self) -> bool:
-        """Return whether the others know if this gateway has a gate. They must before a client passes without one."""
+        """Return whether the others know if this gateway has a gate. Required before serving clients without one."""
         return self._store.report.is_known(has_gate=self._deadline.has_gate)
 
     def _is_report_right(self) -> bool:
         return self._store.report.is_known(has_gate=self._deadline.has_gate, fitness=self.fitness())
 
     async def _publish_report(self) -> None:
-        """Tell the other nodes how this gateway is. Nothing here waits for the data path."""
+        """Publish this gateway's health to the other nodes. This never waits for the data path."""
         if self._store.node.lease_until_ns:
             await self._store.report.publish(
                 has_gate=self._deadline.has_gate,
@@ -168,13 +168,13 @@ class GatewayHealth(ABC):
         asked_ms = self._store.newest_question(self.fitness())
         if asked_ms <= self._answered_ms or not await self.examine():
             return
-        if self.find_trouble() == self.trouble:  # Otherwise the answer would leave with an older fitness.
+        if self.find_trouble() == self.trouble:  # Otherwise the answer would go out with a stale fitness.
             self._answered_ms = asked_ms
             self._loops.hurry(REPORT)
 
-    # --- what operators and balancers are told ------------------------------------------------------------------------
+    # --- status for operators and load balancers ----------------------------------------------------------------------
     def why_not_serving(self) -> str | None:
-        """Return why clients cannot be served here now, or None. Raises Unavailable if the node does not run."""
+        """Return why clients cannot be served here now, or None. Raises Unavailable if the node is not running."""
         is_report_right = self._is_report_right()
         trouble = self.trouble
         if self._lifecycle.failure:
@@ -190,22 +190,22 @@ class GatewayHealth(ABC):
         return None
 
     def status(self) -> GatewayStatus:
-        """Return what the node's status tells of the fitness. Any thread may ask."""
+        """Return the fitness fields of the node's status. Thread-safe."""
         fitness, why = self.rank()
         return {"fitness": fitness.name.lower(), "trouble": why}
 
     def own_warnings(self) -> list[str]:
-        """Tell of a trouble in spite of which this gateway goes on. Any thread may ask."""
+        """Warn about a problem despite which this gateway keeps serving. Thread-safe."""
         trouble = self.trouble
         if trouble is None or self.fitter.weights or self._lifecycle.resignation is not None:
             return []
         if trouble.serves is Fitness.HEALTHY:
-            return [f"it goes on, because it hears its clients, although {trouble.why}"]
-        return [f"it goes on, because no other gateway is known to be fitter, although {trouble.why}"]
+            return [f"it keeps serving because it hears its clients, although {trouble.why}"]
+        return [f"it keeps serving because no other gateway is known to be healthier, although {trouble.why}"]
 
 
 class DataPathHealth(GatewayHealth):
-    """The health of a `Gateway`, judged by its data path, its disk and the answers of its clients."""
+    """The health of a `Gateway`, judged by its data path, its disk and its clients' replies."""
 
     def __init__(
         self,
@@ -224,16 +224,16 @@ class DataPathHealth(GatewayHealth):
         self._installed = installed
         self.evidence = evidence
         self.warnings: list[str] = []
-        self._ready_ns = NEVER_NS  # from when on this gateway could serve every client. Before, it waits for a lease.
-        self._stalled_polls = 0  # how many checks have passed since the data path last answered
-        self._polls = HealthCheck(fall=2)  # One failure may come from a change by another program.
-        self._changes = 0  # how many the data path had finished at the last check
+        self._ready_ns = NEVER_NS  # when this gateway can first serve every client. Until then it waits out a lease.
+        self._stalled_polls = 0  # how many checks have passed since the data path last responded
+        self._polls = HealthCheck(fall=2)  # A single failure may be caused by another program's change.
+        self._changes = 0  # how many changes the data path had completed at the last check
         self._fault_count = 0  # of the data path, at the last check
 
     def why_waiting(self) -> str | None:
-        """Tell of a gateway that has just started."""
+        """Report a gateway that has just started."""
         if SystemClock.now_ns() < self._ready_ns or not self._installed.is_known:
-            return "the gateway has just started, and waits for the lease of whoever served its clients before"
+            return "the gateway has just started, and is waiting for the previous owner's lease to expire"
         return None
 
     def why_refusing(self) -> str | None:
@@ -241,12 +241,12 @@ class DataPathHealth(GatewayHealth):
         return self._mode.why_not_serving()
 
     def rank(self) -> tuple[Fitness, str | None]:
-        """Let no client come to a gateway whose mode is forbidden."""
+        """Keep clients away from a gateway whose mode is not allowed."""
         why = self._mode.why_forbidden()
         return (Fitness.UNABLE, why) if why else super().rank()
 
     async def examine(self) -> bool:
-        """Ask the data path anew."""
+        """Rerun the data path's checks."""
         await self._data_path.run_checks(partial(self._loops.once_more, DATA_PATH))
         return not self._polls.failures
 
@@ -255,10 +255,10 @@ class DataPathHealth(GatewayHealth):
         return self._data_path.peer_info()
 
     def find_trouble(self) -> Trouble | None:
-        """Look at all that is known. Of troubles with the same rank the first one counts, so silence comes last.
+        """Consider all known problems. Among those of equal rank the first wins, so silence comes last.
 
-        The clients in a data path that cannot be changed most likely still pass. So they leave for a doubtful gateway
-        only if a check fails here too.
+        If the data path cannot be modified, its clients most likely still work. So they move to a doubtful gateway only
+        if a check fails here too.
         """
         faults = self._data_path.faults()
         is_heard = self.evidence.is_heard()
@@ -280,7 +280,7 @@ class DataPathHealth(GatewayHealth):
         return worst._replace(can_change=failure is None, lowest_rank=lowest_rank)
 
     def _excuse_silence_if_fixed(self) -> None:
-        """A fault that has ended may have been the cause of a silence, and the clients may have left meanwhile."""
+        """A fault that has cleared may have caused the silence, and the clients may have moved in the meantime."""
         previous_count = self._fault_count
         self._fault_count = len(self._data_path.faults())
         if self._fault_count < previous_count:
@@ -292,8 +292,8 @@ class DataPathHealth(GatewayHealth):
         return "its data path does not answer" if self._stalled_polls > STALLED_POLLS_MAX else None
 
     def check(self) -> bool:
-        """Look for a trouble, and give up if the clients would have to leave a data path that cannot release them."""
-        self._stalled_polls += 1  # This counts checks and not time, because the whole process may have been stopped.
+        """Check for problems, and give up if the clients need to move but the data path cannot release them."""
+        self._stalled_polls += 1  # Count checks rather than time, because the whole process may have been paused.
         if self._changes != self._installed.changes:
             self._changes = self._installed.changes
             self.note_progress()
@@ -304,7 +304,7 @@ class DataPathHealth(GatewayHealth):
         return has_changed
 
     def traffic(self) -> Traffic | None:
-        """Return whether clients get answers, or None if that is not measured. Any thread may ask."""
+        """Return whether clients get replies, or None if that is not measured. Thread-safe."""
         traffic = self._data_path.traffic()
         return traffic and traffic._replace(asking={*traffic.asking, *self.evidence.asking})
 
@@ -320,46 +320,46 @@ class DataPathHealth(GatewayHealth):
         )
 
     def status(self) -> GatewayStatus:
-        """Add whether clients get answers. Any thread may ask."""
+        """Add whether clients get replies. Thread-safe."""
         traffic = self.traffic()
         if traffic is None or self._why_unchangeable() is not None:  # The counters would be out of date.
             return super().status()
         return {**super().status(), "traffic": traffic.status()}
 
     def why_give_up(self) -> str | None:
-        """Return why only the end of this node's lease can bring its clients to a fitter gateway, or None."""
+        """Return why the clients can reach a healthier gateway only by letting this node's lease expire, or None."""
         if self._stalled_polls <= STALLED_POLLS_MAX or not self.fitter.weights:
             return None
         if self._lifecycle.may_resign and not self._store.would_be_taken_over():
-            return None  # Nobody would be served better.
-        return "the data path does not answer, and other gateways are well"
+            return None  # No client would be better off.
+        return "the data path does not answer, and other gateways are healthy"
 
-    # --- what the gateway has seen of its data path -------------------------------------------------------------------
+    # --- observations of the data path --------------------------------------------------------------------------------
     def ready_by(self, ready_ns: int) -> None:
-        """Take note that all leases from before this gateway's start have ended by this time."""
+        """Record the time by which all leases from before this gateway's start have expired."""
         self._ready_ns = min(self._ready_ns, ready_ns)
 
     def note_progress(self) -> None:
-        """Take note that the data path has finished some work, or owes no answer. One that is busy does not hang."""
+        """Record that the data path has made progress or has nothing pending. A busy data path is not hung."""
         if not self._polls.failures:
             self._stalled_polls = 0
 
     def note_heard(self) -> None:
-        """Take note that authentic packets of a real client have arrived."""
+        """Record that authenticated packets from a real client have arrived."""
         self.evidence.note_heard()
 
     def note_failed_poll(self, error: str) -> None:
-        """Take note that the data path could not be prepared or asked."""
+        """Record that the data path could not be prepared or polled."""
         self._polls.note(error)
 
     def note_poll(self, begun_ns: int) -> None:
-        """Take note that the data path has answered a poll that began at this time."""
+        """Record a successful poll of the data path that started at this time."""
         self._polls.note(None)
         self._stalled_polls = 0
         self.evidence.note_poll(begun_ns)
 
     async def note_warnings(self) -> None:
-        """Judge the clients' answers, gather all warnings, and log those that have come or gone."""
+        """Evaluate the clients' replies, collect all warnings, and log those that are new or resolved."""
         await self.evidence.review()
         previous = self.warnings
         self.warnings = [*self._data_path.warnings(), *self._mode.warnings(), *self.evidence.warnings()]

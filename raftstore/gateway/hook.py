@@ -1,39 +1,41 @@
-"""`raftstore run --hook`: a program of yours lets any VPN serve the sessions that this node owns, and no others.
+"""`raftstore run --hook`: your program makes any VPN serve exactly the sessions that this node owns.
 
-The VPN's own scripts bring the clients that arrive here with `raftstore session attach`. The program is called with one
-of these words, and with the session as JSON on its standard input:
+The VPN's own scripts register arriving clients with `raftstore session attach`. The program is called with one of these
+arguments, and with the session as JSON on standard input:
 
-- `acquire`: the session has come from another node, or it stays here after a release. Let its client pass. If that
-  fails, the session goes to the other gateways, to each one once.
-- `release`: end with status 0 when no packet of this client passes any more, and none of an attempt to connect.
-- `reset`: do the same for all clients. There is no session then. It also stands in for the releases of many sessions,
-  if no client may stay.
-- `check`, only if the program declares it: change nothing, and end with status 0 if the VPN answers. A failure is only
-  a warning, because the clients most likely still pass, and moving them would need the VPN to answer.
+- `acquire`: the session has arrived from another node, or is staying here after a release. Allow its client's traffic.
+  If that fails, the session is offered to each of the other gateways once.
+- `release`: exit with status 0 once no packet of this client can pass, including those of a connection attempt.
+- `reset`: do the same for all clients. No session is passed. It also replaces many individual releases when no client
+  may stay.
+- `check`, only if the program declares it: change nothing, and exit with status 0 if the VPN responds. A failure is
+  only a warning, because the clients most likely still work, and moving them would require the VPN to respond.
 
-**Why no other gateway carries a client while this one does.** Others may begin in four cases:
+**Why no other gateway carries a client while this one does.** Another gateway may start in four cases:
 
 - **The session is moved, detached or ended here.** The node awaits `_release_session` before it proposes that. A
-  program that fails or hangs keeps the session here. An `acquire` that is under way ends before, and no later one
-  begins, because `owns()` is false.
-- **This node's lease ends**, because it was killed, hangs or is cut off. The gate in the kernel has shut by then. The
-  clients stay in the VPN behind it for a while. `_guard` reads the end of the next lease, and then looks each of their
-  sessions up. If one is still attached to this node under the same epoch, nobody else has had it, and nobody can get it
-  before that lease ends. All others count as lost.
-- **Somebody else ends the session**, and it begins again elsewhere. The cluster waits until the lease that this node
-  had at that time is over. `_guard` reads the end of a later lease first, and then waits for the news of all that came
-  before that lease. It moves the gate's deadline to that end only when all sessions are released that were lost by then
-  (`deadline.py`).
-- **This process ends.** In a graceful shutdown the gate shuts before the node says goodbye (`lifecycle.py`). After a
-  crash the deadline ends with the lease. The next process does not know the clients that the VPN still has. So it shuts
-  the gate, and opens it only when `reset` has removed them. The API serves the VPN's scripts after that.
+  program that fails or hangs keeps the session here. Any `acquire` in progress finishes first, and no new one starts,
+  because `owns()` is false.
+- **This node's lease expires,** because it was killed, hangs or is partitioned. The kernel gate has closed by then. The
+  clients stay in the VPN behind it for a while. `_guard` reads the expiry of the next lease, and then looks up each of
+  their sessions. If a session is still attached to this node under the same epoch, no other node has had it, and none
+  can get it before that lease expires. All other sessions count as lost.
+- **Another node ends the session,** and it is recreated elsewhere. The cluster waits for the lease that this node held
+  at the time to expire. `_guard` first reads the expiry of a later lease, and then waits for the notifications of
+  everything that preceded that lease. It advances the gate's deadline to that expiry only after all sessions lost up to
+  then have been released (`deadline.py`).
+- **This process exits.** In a graceful shutdown, the gate closes before the node leaves the cluster (`lifecycle.py`).
+  After a crash, the deadline expires with the lease. The next process does not know which clients the VPN still has, so
+  it closes the gate and reopens it only after `reset` has removed them. Only then does the API serve the VPN's scripts.
 
-**If `reset` fails at the start, or a lost session cannot be released,** the gateway resigns (`lifecycle.py`). Its gate
-is shut and its node asks for no lease, so to the others it looks like a lost gateway that still votes. Only `_guard`
-opens the gate. It does not run before a `reset` has succeeded, and it opens nothing while a lost session is left.
+**If `reset` fails at startup, or a lost session cannot be released,** the gateway resigns (`lifecycle.py`). Its gate is
+closed and its node requests no lease, so to the others it looks like a lost gateway that still votes. Only `_guard`
+opens the gate. It does not run until a `reset` has succeeded, and it keeps the gate closed while any lost session
+remains.
 
-**Without a gate** a VPN whose node is killed or hangs goes on. So this node reports that before it is ready, and others
-take its sessions over only when an operator orders it. Such a node releases all clients when its lease ends.
+**Without a gate,** the VPN keeps running when its node is killed or hangs. So the node reports that it has no gate
+before it becomes ready, and the others take over its sessions only on an operator's order. Such a node releases all
+clients when its lease expires.
 """
 
 from __future__ import annotations
@@ -56,23 +58,23 @@ from raftstore.status import GatewayStatus
 from raftstore.store.gateway_api import LEASE_LAPSED, Fitness, GatewayApi, Node, take_up
 from raftstore.types import Session, SessionState
 
-PROGRAMS_AT_ONCE = 32  # of `acquire`, and as many of `release`. The other calls wait for their turn.
-LOST_AT_ONCE = 256  # first attempts to release lost sessions. The gate shuts if they take longer than the lease lasts.
-RELEASE_TRIES = 3  # If a lost session is not released by then, the gateway gives up, so that others take over.
-CHECK_INTERVAL_S = 10.0  # between two calls of `check`. A VPN may write lines to its log for each one.
+PROGRAMS_AT_ONCE = 32  # concurrent `acquire` calls, and as many `release` calls. Further calls queue.
+LOST_AT_ONCE = 256  # concurrent first attempts to release lost sessions. The gate closes if they outlast the lease.
+RELEASE_TRIES = 3  # attempts to release a lost session before the gateway gives up and lets others take over
+CHECK_INTERVAL_S = 10.0  # between `check` calls, each of which may add lines to the VPN's log
 CHECK_FALL = 2  # Consecutive failures of `check` before the node warns.
-KEEP_S = 15.0  # for how long clients stay behind a shut gate. Then they have given up, and their detach was refused.
-OUTAGES = (LEASE_LAPSED, "LOOP_STALLED")  # With these reasons of `on_fenced`, a session may still belong to this node.
-NOT_ACQUIRED = "NOT_ACQUIRED"  # why a session that no gateway could serve is detached
-DEVICES = "the devices"  # what `_maintain` is called in the log
+KEEP_S = 15.0  # how long clients stay behind a closed gate. By then they have given up, and their detach has failed.
+OUTAGES = (LEASE_LAPSED, "LOOP_STALLED")  # `on_fenced` reasons after which a session may still belong to this node
+NOT_ACQUIRED = "NOT_ACQUIRED"  # the detach reason for a session that no gateway could serve
+DEVICES = "the devices"  # the name of `_maintain` in the log
 VPN_ADVICE = "Check that the VPN runs, and that no other program holds its management socket"
-PAGE = 1_000  # how many sessions are renewed or bound again at once
+PAGE = 1_000  # how many sessions are renewed or rebound concurrently
 
 log = logging.getLogger("raftstore.hook")
 
 
 class GatedPlace(NamedTuple):
-    """A network device with a port that leads to the clients, or the device of the VPN, which has no port here."""
+    """A client-facing network device with a port, or the VPN's tunnel device without one."""
 
     device: str
     port: int | None = None
@@ -80,7 +82,7 @@ class GatedPlace(NamedTuple):
 
 
 class HookHealth(GatewayHealth):
-    """The health of a hook. It judges by its devices and its disk."""
+    """The health of a hook. It is based on its devices and its disk."""
 
     def why_refusing(self) -> str | None:
         """Return why the gate cannot be attached, or None."""
@@ -88,17 +90,17 @@ class HookHealth(GatewayHealth):
         return error and f"its devices cannot be gated: {error}"
 
     def find_trouble(self) -> Trouble | None:
-        """Look at the disk."""
+        """Check the disk."""
         problem = self._store.disk_problem()
         return None if problem is None else Trouble(problem, Fitness.STRAINED)
 
     async def examine(self) -> bool:
-        """There is no check that takes time."""
+        """A hook has no slow checks."""
         return True
 
 
 class Hook:
-    """Calls the program for the sessions of this node. Make it before the node starts, on the loop of the node."""
+    """Calls the program for the sessions of this node. Create it on the node's event loop, before the node starts."""
 
     def __init__(
         self, node: Node, program: str, places: Sequence[GatedPlace], open_gate: Callable[[str], Gate] = Gate.open
@@ -113,22 +115,22 @@ class Hook:
         self._program = HookProgram(program)
         self._vpn_check = HealthCheck(fall=CHECK_FALL)
         self._places = places
-        self._is_reset = asyncio.Event()  # false before the first `reset` has ended, and during one for lost sessions
+        self._is_reset = asyncio.Event()  # clear until the first `reset` finishes, and during one for lost sessions
         self._resetting = asyncio.Lock()
         self._resets_begun = self._resets_done = 0  # by `_reset_for_stop`
         self._kept: dict[str, int] = {}  # sessions whose clients stay in the VPN during an outage, with their epochs
         self._checks_without_lease = 0
-        self._lost: dict[str, int] = {}  # sessions that must leave the VPN, and how often that has failed
-        self._leaving: set[str] = set()  # lost sessions on which `_release_lost` works
+        self._lost: dict[str, int] = {}  # sessions to remove from the VPN, with their failure counts
+        self._leaving: set[str] = set()  # lost sessions that `_release_lost` is working on
         self._unacquired: set[str] = set()  # sessions that need an `acquire` if they stay here
         self._acquire_turns = asyncio.Semaphore(PROGRAMS_AT_ONCE)
         self._release_turns = asyncio.Semaphore(PROGRAMS_AT_ONCE)
         self._lost_turns = asyncio.Semaphore(LOST_AT_ONCE)
-        self._retry_turns = asyncio.Semaphore(PROGRAMS_AT_ONCE)  # The VPN may have failed under so many calls.
+        self._retry_turns = asyncio.Semaphore(PROGRAMS_AT_ONCE)  # The load may have caused the failure.
         self._tasks: set[asyncio.Task[None]] = set()
         self._refused: dict[str, str] = {}  # sessions that no gateway could serve, and why
         store.attach(status=self._status, why_not_serving=self.why_not_serving)
-        store.limit_releases(PROGRAMS_AT_ONCE)  # Otherwise a release would spend its time waiting for a turn.
+        store.limit_releases(PROGRAMS_AT_ONCE)  # Otherwise a release would use up its timeout in the queue.
         node.on_release(self._release_session)
         node.on_assigned(lambda session: self._spawn(self._acquire(session)))
         node.on_fenced(self._note_fenced)
@@ -141,7 +143,7 @@ class Hook:
 
     @property
     def old_gate(self) -> Gate | None:
-        """The gate that an earlier run has left, as in `Gateway.old_gate`."""
+        """The gate left by a previous run. See `Gateway.old_gate`."""
         return self._deadline.old_gate
 
     @old_gate.setter
@@ -150,11 +152,11 @@ class Hook:
 
     @property
     def has_given_up(self) -> bool:
-        """Whether the hook has stopped because of its program, and not because its node has failed."""
+        """Whether the hook stopped because of its program rather than a node failure."""
         return bool(self._lifecycle.failure)
 
     def why_not_serving(self) -> str | None:
-        """Return why clients cannot be served here now, or None. `/readyz` and `status()` tell it."""
+        """Return why clients cannot be served here now, or None. `/readyz` and `status()` report this."""
         return self._health.why_not_serving()
 
     def _status(self) -> GatewayStatus:
@@ -171,9 +173,9 @@ class Hook:
         return [f"its hook cannot reach the VPN, so no client here can be moved or ended: {fault.why}. {VPN_ADVICE}"]
 
     async def start(self) -> None:
-        """Remove the clients of an earlier process, and begin. The node must run.
+        """Remove any clients left by a previous process, and start serving. The node must be running.
 
-        If the program fails, a gateway that may resign does so and keeps trying. Any other one raises HookError.
+        If the program fails, a gateway that may resign does so and keeps retrying. Otherwise this raises HookError.
         """
         await self._deadline.take_gate()
         if self.gate is not None:
@@ -185,7 +187,7 @@ class Hook:
             if isinstance(problem, HookMissingError) or not self._lifecycle.may_resign:
                 raise
             self._lifecycle.give_up(f"it cannot start: {problem}. {VPN_ADVICE}")
-            self._loops.retry_until_success("its start", self._reset_and_serve)
+            self._loops.retry_until_success("its startup", self._reset_and_serve)
 
     async def _reset_and_serve(self) -> None:
         await self._reset()
@@ -206,11 +208,11 @@ class Hook:
         await self._lifecycle.stop(drain=drain)
 
     async def wait_failed(self) -> str:
-        """Return when the hook or its node has stopped serving for good, and say why."""
+        """Wait until the hook or its node has permanently stopped serving, and return the reason."""
         return await self._lifecycle.wait_failed()
 
     async def close(self) -> None:
-        """Leave no client in the VPN."""
+        """Remove all clients from the VPN."""
         for task in self._tasks:
             task.cancel()
         try:
@@ -226,11 +228,11 @@ class Hook:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    # --- sessions that come and go ------------------------------------------------------------------------------------
+    # --- arriving and departing sessions ------------------------------------------------------------------------------
     async def _release_session(self, session: Session) -> None:
         session_id = session.session_id
         if self._lifecycle.stops_behind_gate:
-            return  # The gate is shut, and `reset` follows. With many clients, their releases would take too long.
+            return  # The gate is closed, and `reset` follows. Releasing many clients one by one would take too long.
         await self._is_reset.wait()
         try:
             async with self._sessions.lock(session_id):
@@ -242,21 +244,21 @@ class Hook:
                         await self._program.call("release", session.as_dict())
                 self._kept.pop(session_id, None)
         except HookError:
-            await asyncio.sleep(COMPARE_S)  # The session stays. If `acquire` fails then, too, all this begins again.
+            await asyncio.sleep(COMPARE_S)  # The session stays. If `acquire` then fails too, the cycle repeats.
             raise
 
     async def _reset_for_stop(self) -> None:
-        """Return when a `reset` has succeeded that began after this call. One serves all releases that wait for it."""
+        """Wait for a successful `reset` that started after this call. One reset covers all waiting releases."""
         begun_before = self._resets_begun
         async with self._resetting:
             if self._resets_done <= begun_before:
-                await asyncio.sleep(GUARD_S)  # The node is about to ask for the other sessions.
+                await asyncio.sleep(GUARD_S)  # The node is about to release the other sessions.
                 self._resets_begun += 1
                 await self._reset()
                 self._resets_done = self._resets_begun
 
     async def _acquire(self, session: Session) -> None:
-        """Serve a session that waits here. One without a binding waits for its client, who comes by itself."""
+        """Serve a session that has arrived. One without a binding waits for its client to connect."""
         node = self.node
         session_id = session.session_id
         await self._is_reset.wait()
@@ -275,10 +277,10 @@ class Hook:
                 log.warning("%s cannot serve session %s, because %s", node.node_id, session_id, problem)
                 await self._refuse(session, str(problem))
         except RaftstoreError as outcome:
-            log.info("session %s came to %s, but is not served: %s", session_id, node.node_id, outcome)
+            log.info("session %s arrived at %s, but is not served: %s", session_id, node.node_id, outcome)
 
     async def _wait_until_reported(self, session: Session) -> None:
-        """Without a gate, return when the others know that there is none, or when the session is lost."""
+        """Without a gate, wait until the others know that there is none, or until the session is lost."""
         while not self._deadline.has_gate and not self._health.is_reported():
             if not self.node.owns(session.session_id, session.epoch):
                 return
@@ -295,7 +297,7 @@ class Hook:
             self._refused[session_id] = why
 
     async def _attached_here(self, session_id: str, epoch: int | None = None) -> Session | None:
-        """Return the session if it is attached to this node, and has this `epoch` if one is given. This never waits."""
+        """Return the session if it is attached to this node, and has this `epoch` if one is given. Never yields."""
         session = await self._sessions.get(session_id)
         if session is None or session.owner != self.node.node_id or session.state is not SessionState.ATTACHED:
             return None
@@ -317,14 +319,14 @@ class Hook:
         self._lost.setdefault(session_id, 0)
 
     async def _guard(self) -> None:
-        """Release what the node has lost, and move the deadline of the gate as far as that allows."""
+        """Release what the node has lost, and advance the gate's deadline as far as is safe."""
         self._deadline.follow_bypass()
         logged = self._store.logged_lease()
-        until_ns = self.node.lease_until_ns  # both before all that follows
+        until_ns = self.node.lease_until_ns  # Both must be read before anything below.
         loop = asyncio.get_running_loop()
         heard = asyncio.Event()
-        self.node.alive()  # The node answers between two entries. So it has posted all losses that came before.
-        loop.call_soon(loop.call_soon, heard.set)  # the way that the news of a loss takes
+        self.node.alive()  # The node responds between log entries, so it has posted all earlier losses.
+        loop.call_soon(loop.call_soon, heard.set)  # the same route that a loss notification takes
         await heard.wait()
         self._deadline.watch_closures(has_clients=self._store.holds_any() or bool(self._kept))
         await self._review_kept(has_lease=until_ns > 0)
@@ -339,7 +341,7 @@ class Hook:
             self._deadline.advance(cleared)
 
     async def _review_kept(self, *, has_lease: bool) -> None:
-        """Find out which kept sessions are lost. The node tells nothing about those for which it does not act."""
+        """Determine which kept sessions are lost. The node sends no events for sessions that it is not acting for."""
         self._checks_without_lease = 0 if has_lease else self._checks_without_lease + 1
         if not has_lease and self._deadline.has_gate and self._checks_without_lease * GUARD_S < KEEP_S:
             return
@@ -350,8 +352,8 @@ class Hook:
                 self._lose(session_id)
 
     async def _reset_if_all_are_lost(self) -> None:
-        """Release many lost sessions with one `reset`, if that disconnects nobody else."""
-        # An `acquire` that is under way could let its client in after the reset. Its session has a lock.
+        """Release many lost sessions with one `reset`, if that disconnects no other client."""
+        # An `acquire` in progress could let its client in after the reset. Its session is locked.
         waiting = [s for s in self._lost if s not in self._leaving and not self._sessions.is_lock_in_use(s)]
         if len(waiting) <= PROGRAMS_AT_ONCE or self._kept or self._store.holds_any():
             return
@@ -360,15 +362,15 @@ class Hook:
         self._is_reset.clear()
         try:
             await self._reset()
-        except Exception as problem:  # Whatever it is, the clients may still be in the VPN.
-            log.warning("%s releases its lost sessions one by one, because %s", self.node.node_id, problem)
+        except Exception as problem:  # Whatever the error, the clients may still be in the VPN.
+            log.warning("%s is releasing its lost sessions one by one, because %s", self.node.node_id, problem)
             for session_id in waiting:
                 self._lose(session_id)
         finally:
             self._is_reset.set()
 
     async def _release_lost(self, session_id: str) -> None:
-        """Try once to release a lost session. If that fails, it is among the lost again."""
+        """Try once to release a lost session. If that fails, it goes back into `_lost`."""
         try:
             turns = self._retry_turns if self._lost[session_id] else self._lost_turns
             async with turns, self._sessions.lock(session_id):
@@ -383,8 +385,8 @@ class Hook:
     async def _try_release(self, session_id: str, session: Session | None, failures: int) -> bool:
         try:
             await self._program.call("release", {"session_id": session_id} if session is None else session.as_dict())
-        except Exception as problem:  # Whatever it is, the client may still be in the VPN.
-            if failures < RELEASE_TRIES:  # A gateway that has resigned keeps trying, and its status says so.
+        except Exception as problem:  # Whatever the error, the client may still be in the VPN.
+            if failures < RELEASE_TRIES:  # A resigned gateway keeps retrying, and its status reports that.
                 log.warning("%s has lost session %s and cannot release it: %s", self.node.node_id, session_id, problem)
             self._lost[session_id] = failures + 1
             if failures + 1 >= RELEASE_TRIES:
@@ -399,21 +401,21 @@ class Hook:
             else:
                 gate.attach_port(place.device, place.port, place.protocol)
 
-    # --- what else is done again and again ----------------------------------------------------------------------------
+    # --- other periodic tasks -----------------------------------------------------------------------------------------
     async def _maintain(self) -> None:
-        """Forget the refusals that are over, and gate devices that were made anew."""
+        """Forget refusals that no longer apply, and reattach the gate to devices that were recreated."""
         for session_id in list(self._refused):
             session = await self._sessions.get(session_id)
             if session is None or (session.owner, session.reason) != (self.node.node_id, NOT_ACQUIRED):
-                del self._refused[session_id]  # Its client has come, or it has ended.
+                del self._refused[session_id]  # Its client has connected, or it has ended.
         self._unacquired = {s for s in self._unacquired if await self._attached_here(s)}
         if self.gate is not None and not await asyncio.to_thread(self.gate.is_attached):
             await asyncio.to_thread(self._attach_gate, self.gate)
 
     async def _check_vpn(self) -> None:
-        """Ask whether the VPN answers. After a failure `Loops` logs the error, and tries again sooner."""
+        """Check that the VPN responds. After a failure, `Loops` logs the error and retries sooner."""
         if self._program.running:
-            return  # The VPN may take one caller at a time, and a release must not wait for a check.
+            return  # The VPN may accept only one caller at a time, and a release must not wait for a check.
         try:
             await self._program.call("check")
         except HookError as problem:
@@ -425,12 +427,12 @@ class Hook:
         self._health.check()
 
     async def _bind_kept(self) -> None:
-        """Act again for the sessions that are still this node's after an outage. Their clients notice nothing."""
+        """Resume acting for sessions that this node still owns after an outage, without disturbing their clients."""
         if self.node.lease_until_ns:
             await _for_all(list(self._kept), self._bind_again, PAGE)
 
     async def _bind_again(self, session_id: str) -> None:
-        async with self._sessions.lock(session_id):  # A release that is under way ends before.
+        async with self._sessions.lock(session_id):  # Let any release in progress finish first.
             epoch = self._kept.get(session_id)
             session = None if epoch is None else await self._attached_here(session_id, epoch)
             if session is None or session.binding is None or self.node.owns(session_id):
@@ -441,7 +443,7 @@ class Hook:
             self._spawn(self._acquire(session))
 
     async def _renew(self) -> None:
-        """Let no session end while its client is here. One may be bound just before its end, so this looks often."""
+        """Renew the sessions of connected clients. This runs often, because one may be bound just before it expires."""
         due = self._store.expiring(self._sessions.renew_margin_ms)
         await _for_all(due, self._renew_one, PAGE)
 
@@ -452,7 +454,7 @@ class Hook:
             await self._store.upkeep.renew(session_id, expected_version=session.state_version, ttl_ms=ttl_ms)
 
     async def _evacuate(self) -> None:
-        """Move the clients to other gateways, while there are fitter ones."""
+        """Move the clients to other gateways, as long as healthier ones exist."""
         if self._health.fitter.weights:
             await _for_all(self._store.held(), self._move_away, PROGRAMS_AT_ONCE)
 
@@ -464,11 +466,11 @@ class Hook:
 
 
 async def _for_all(session_ids: list[str], work: Callable[[str], Awaitable[None]], at_once: int) -> None:
-    """Do this work for all sessions. If it fails for some, pause before the next round, and raise the first error."""
+    """Run `work` for every session. If any call fails, pause before the next round and raise the first error."""
     errors: list[BaseException] = []
     for start in range(0, len(session_ids), at_once):
         outcomes = await asyncio.gather(*map(work, session_ids[start : start + at_once]), return_exceptions=True)
         errors += filter(None, outcomes)
     if errors:
-        await asyncio.sleep(COMPARE_S)  # Each refusal of the cluster is an audit event.
+        await asyncio.sleep(COMPARE_S)  # Each rejection creates an audit event.
         raise errors[0]

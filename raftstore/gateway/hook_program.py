@@ -13,13 +13,13 @@ from raftstore.errors import RaftstoreError
 from raftstore.store.gateway_api import RELEASE_MAX_S
 from raftstore.system.programs import start_program, wait_or_kill
 
-DECLARATION_BYTES_MAX = 65_536  # A program declares its optional words within so many bytes from its start.
+DECLARATION_BYTES_MAX = 65_536  # A program must declare its optional commands within this many bytes of its start.
 
 _DECLARATION = re.compile(rb"raftstore-hook-words:([ \t\w,]*)")
 
 
 class HookError(RaftstoreError):
-    """The program has failed, or has taken too long."""
+    """The program failed or timed out."""
 
 
 class HookMissingError(HookError):
@@ -31,14 +31,14 @@ class HookProgram:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        # To start a process blocks the event loop, on which the node may run too. So the loop turns between two starts.
+        # Starting a process blocks the event loop, which the node may share. So yield to the loop between starts.
         self._starting = asyncio.Lock()
-        self.running = 0  # how many calls have not ended
+        self.running = 0  # the number of calls in progress
 
     def declares(self, word: str) -> bool:
-        """Return whether the program's text lists this word behind `raftstore-hook-words:`.
+        """Return whether the program's text lists this word after `raftstore-hook-words:`.
 
-        The program is not asked, because one that was written before a word existed might take it for `reset`.
+        The program is not run to find out, because one that predates the word might treat it as `reset`.
         """
         try:
             with open(self._path, "rb") as file:
@@ -48,7 +48,7 @@ class HookProgram:
         return declaration is not None and word.encode() in re.findall(rb"\w+", declaration[1])
 
     async def call(self, what: str, session: Mapping[str, object] | None = None) -> None:
-        """Return when the program has done this. Raises HookError if it fails or takes longer than RELEASE_MAX_S."""
+        """Run the program and wait for it. Raises HookError if it fails or takes longer than RELEASE_MAX_S."""
         self.running += 1
         try:
             await self._run(what, session)
@@ -62,7 +62,7 @@ class HookProgram:
             async with asyncio.timeout(RELEASE_MAX_S):
                 await wait_or_kill(process)
         except TimeoutError:
-            raise HookError(f"`{self._path} {what}` did not end within {RELEASE_MAX_S:g} s") from None
+            raise HookError(f"`{self._path} {what}` did not finish within {RELEASE_MAX_S:g} s") from None
         if process.returncode:
             raise HookError(f"`{self._path} {what}` failed with exit status {process.returncode}")
 

@@ -1,8 +1,8 @@
-"""Which clients are in the data path of a `Gateway`, and the calls that put them in and take them out.
+"""Tracks which clients are in a `Gateway`'s data path, and makes the calls that add and remove them.
 
-A client counts as installed from before `carry` begins until `release` has returned. So the count errs on the safe
-side. Both calls hold the session's lock, and `carry` begins only while `owns()` is true. The clients of a
-warm standby come without a call, by `adopt`. `standby.py` says why that is safe.
+A client counts as installed from before `carry` starts until `release` has returned, which errs on the safe side. Both
+calls hold the session's lock, and `carry` starts only while `owns()` is true. A warm standby's clients are added by
+`adopt` instead, and `standby.py` explains why that is safe.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from raftstore.store.gateway_api import Node
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 
-CARRY_MAX_S = 30.0  # how long it may take to set up one client. After two such attempts another gateway gets it.
-# For so long a gateway knows where a client was that it has released. If its session begins anew later, the client must
-# reconnect by itself.
+CARRY_MAX_S = 30.0  # the timeout for setting up one client. After two failures, another gateway gets it.
+# How long a gateway remembers the endpoint of a released client. If its session is recreated later than that, the
+# client has to reconnect on its own.
 LEFT_S = 600.0
 
 
 class DialledEndpoint(str):
-    """An address that `endpoints` reports because the gateway sends to it. The client has not answered from there."""
+    """An address that `endpoints` reports because the gateway sends to it. The client has not replied from it."""
 
     __slots__ = ()
 
 
 class FixedEndpoints(dict[str, str | None]):
-    """An answer of `endpoints` that nobody changes. If the same object comes again, no client has to be compared."""
+    """An immutable result of `endpoints`. If the same object is returned again, the comparison is skipped."""
 
     __slots__ = ()
 
@@ -44,29 +44,29 @@ class FixedEndpoints(dict[str, str | None]):
 class InstalledClient:
     """A client that may be in the data path."""
 
-    entry: bytes | None  # what the shared table said when the client got there, or None if it must leave
-    silent_ns: int = 0  # since when its tunnel may have been silent before it came
-    handshake_started_ns: int = 0  # since when a handshake initiation has had no answer, or 0
-    remote: str | None = None  # from where it has sent last
-    epoch: int = 0  # under which this process has installed it, or 0
-    is_half_done: bool = False  # Its `carry` has failed, so it must leave before the next attempt.
-    notes: ClientStatus = field(default_factory=ClientStatus)  # what `status()` tells of it
+    entry: bytes | None  # its table entry when it was installed, or None if it must be removed
+    silent_ns: int = 0  # when its tunnel may have gone silent, before it arrived
+    handshake_started_ns: int = 0  # when the unanswered handshake initiation was sent, or 0
+    remote: str | None = None  # its latest source address
+    epoch: int = 0  # the epoch under which this process installed it, or 0
+    is_half_done: bool = False  # Its `carry` failed, so it must be removed before the next attempt.
+    notes: ClientStatus = field(default_factory=ClientStatus)  # what `status()` reports for it
 
     def binding(self) -> Binding | None:
-        """Return the binding that says where the client is, or None if it sends nothing here."""
+        """Return a binding with the client's endpoint, or None if it sends nothing here."""
         if self.remote is None:
             return None
         proto = DIALLED if isinstance(self.remote, DialledEndpoint) else NOWHERE.proto
         return NOWHERE._replace(proto=proto, remote=str(self.remote))
 
     def is_at(self, remote: str | None) -> bool:
-        """Return whether this is what is known of the client. The first answer from a dialled endpoint is news."""
+        """Return whether this matches the known endpoint. The first reply from a dialed endpoint is a change."""
         is_alike = isinstance(remote, DialledEndpoint) == isinstance(self.remote, DialledEndpoint)
         return is_alike and remote == self.remote
 
 
 class InstalledClients:
-    """The clients in one data path. The sessions that the mode has of its own count as clients, and go to the mode."""
+    """The clients in one data path. The mode's own sessions count as clients, but are handled by the mode."""
 
     def __init__(
         self, node: Node, data_path: DataPath, mode: Mode, sessions: GatewaySessions, lifecycle: Lifecycle
@@ -76,21 +76,21 @@ class InstalledClients:
         self._sessions = sessions
         self._lifecycle = lifecycle
         self._mode = mode
-        self._of_mode = frozenset(mode.own_entries)  # fixed, so that no mode can take a release from the data path
-        self.clients: dict[str, InstalledClient] = {}  # what `endpoints` has found, and all that has changed since
-        self.revision = 0  # It grows whenever a client comes, or its entry stops counting.
+        self._of_mode = frozenset(mode.own_entries)  # frozen, so that a mode cannot intercept a client's release
+        self.clients: dict[str, InstalledClient] = {}  # the last result of `endpoints`, plus later changes
+        self.revision = 0  # incremented when a client is added or its entry is invalidated
         self.changes = 0  # how many calls of `carry` and `release` have succeeded
-        self.carrying = 0  # how many calls of `carry` are under way
+        self.carrying = 0  # how many calls of `carry` are in progress
         self._was_polled = asyncio.Event()
         self._touched: set[str] = set()  # clients that were changed since the last poll began
-        self._silent_ns: dict[str, int] = {}  # since when clients of lost gateways are silent that are not here yet
+        self._silent_ns: dict[str, int] = {}  # when clients of lost gateways went silent, until installed
         self._left_at: dict[str, Binding] = {}
-        self._agreed: FixedEndpoints | None = None  # the last answer of the data path, if `clients` agreed with it
-        self._agreed_at: object = None  # what tells whether `clients` has changed since then
+        self._agreed: FixedEndpoints | None = None  # the last poll result, if `clients` matched it
+        self._agreed_at: object = None  # used to detect whether `clients` has changed since
 
     @property
     def is_known(self) -> bool:
-        """Whether this process has looked into the data path, in which an earlier one may have left clients."""
+        """Whether this process has polled the data path, where a previous process may have left clients."""
         return self._was_polled.is_set()
 
     def is_heard(self, session_id: str) -> bool:
@@ -99,17 +99,17 @@ class InstalledClients:
         return client is not None and client.remote is not None
 
     def left_at(self, session_id: str) -> Binding:
-        """Return where a client was when it left. If it begins anew, it is sought there, but need not answer."""
+        """Return a released client's last endpoint. A recreated session tries it, but expects no reply."""
         return self._left_at.get(session_id, NOWHERE)
 
     def note_takeover(self, session: Session, silent_ns: int) -> None:
-        """Take note that a client comes from another gateway, and may have been silent since that time."""
+        """Record that a client is arriving from another gateway, and may have been silent since `silent_ns`."""
         client = self.clients.get(session.session_id)
         if client is not None and client.epoch == session.epoch:
-            return  # It was fetched and installed before the node has told of it.
+            return  # It was fetched and installed before the node's notification.
         self._silent_ns[session.session_id] = silent_ns
         if client is not None:
-            self._void(client)  # Others have served it since it came, so it has to come anew and get a handshake.
+            self._void(client)  # Other gateways have served it since, so it needs reinstalling and a new handshake.
 
     def _void(self, client: InstalledClient) -> None:
         client.entry = None
@@ -120,7 +120,7 @@ class InstalledClients:
         self.revision += 1
 
     async def install(self, session: Session, entry: bytes) -> None:
-        """Put a client into the data path, if the node still acts for it. After an error it is taken out again."""
+        """Add a client to the data path if the node still acts for it. On error, it is removed again."""
         session_id = session.session_id
         async with self._sessions.lock(session_id):
             if not self._node.owns(session_id, session.epoch) or self._lifecycle.is_stopping:
@@ -130,7 +130,8 @@ class InstalledClients:
                 async with asyncio.timeout(CARRY_MAX_S):
                     await self._carry(session, entry)
             except Exception:
-                client.is_half_done = True  # It is still ours, so it does not hold the gate back if it has to stay.
+                # It is still ours, so it does not block the deadline if it cannot be removed.
+                client.is_half_done = True
                 await self._take_out(session_id)
                 raise
             finally:
@@ -171,7 +172,7 @@ class InstalledClients:
         self.changes += 1
 
     async def release(self, session_id: str) -> None:
-        """Return when the client is not in the data path."""
+        """Remove the client from the data path, if it is there."""
         await self._was_polled.wait()
         async with self._sessions.lock(session_id):
             if session_id in self.clients:
@@ -192,9 +193,10 @@ class InstalledClients:
             asyncio.get_running_loop().call_later(LEFT_S, self._left_at.pop, session_id, None)
 
     async def poll(self, entries: Mapping[str, bytes]) -> list[str]:
-        """Ask the data path whom it carries, and return the clients that have appeared, roamed or vanished.
+        """Poll the data path, and return the clients that have appeared, roamed or vanished.
 
-        A client that is new to this process has come by its entry in `entries`. Without such an entry it must leave.
+        A client that is new to this process is assumed to match its entry in `entries`. Without an entry it must be
+        removed.
         """
         self._touched.clear()
         found = await self.data_path.endpoints()
@@ -209,7 +211,7 @@ class InstalledClients:
         different += [session_id for session_id in found if session_id not in self.clients]
         if different:
             self._agreed = None
-        # The answer says nothing about a client that was changed during the poll.
+        # The result says nothing about a client that was changed during the poll.
         different = [s for s in different if s not in self._touched and not self._sessions.is_locked(s)]
         for session_id in different:
             if session_id in found:
@@ -223,7 +225,7 @@ class InstalledClients:
 
 
 def _await_answer(client: InstalledClient, session: Session) -> None:
-    """A client that has just come gets a handshake initiation. It owes an answer, unless it is known to sleep."""
+    """A newly installed client gets a handshake initiation. Expect a reply, unless it is known to be idle."""
     binding = session.binding or NOWHERE
     if binding.remote != NOWHERE.remote and binding.transport_id == NOWHERE.transport_id:
         client.handshake_started_ns = SystemClock.now_ns()

@@ -1,4 +1,4 @@
-"""Work that a gateway repeats until it stops, and the last error of each piece of work."""
+"""A gateway's periodic tasks, and the last error of each."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 
 from raftstore.errors import Rejected
 
-GUARD_S = 0.1  # how often the deadline of the gate moves
-COMPARE_S = 1.0  # how often a gateway compares its data path with the cluster, and tries again what has failed
-GATE = "the gate"  # what moving its deadline is called in the log
+GUARD_S = 0.1  # how often the gate's deadline advances
+COMPARE_S = 1.0  # how often a gateway compares its data path with the cluster, and retries failed tasks
+GATE = "the gate"  # the name in the log of the task that advances the deadline
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -18,17 +18,17 @@ Work = Callable[[], Awaitable[object]]
 
 
 class Loops:
-    """The background tasks of one gateway. Each piece of work has a name, which the log shows."""
+    """The background tasks of one gateway. Each has a name, which appears in the log."""
 
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
         self._tasks: list[asyncio.Task[None]] = []
         self._hurried: dict[str, asyncio.Event] = {}
         self._waiting: dict[str, list[asyncio.Event]] = {}  # callers of `once_more`
-        self.last_errors: dict[str, str] = {}  # by name, for the work whose last attempt has failed
+        self.last_errors: dict[str, str] = {}  # by name, for tasks whose last attempt failed
 
     def repeat(self, name: str, work: Work, pause_s: float) -> None:
-        """Do this work again and again, until the gateway stops."""
+        """Run `work` periodically until the gateway stops."""
         hurried = self._hurried[name] = asyncio.Event()
 
         async def loop() -> None:
@@ -48,7 +48,7 @@ class Loops:
         self._tasks.append(asyncio.get_running_loop().create_task(loop()))
 
     def retry_until_success(self, name: str, work: Work) -> None:
-        """Try this work again and again, until it succeeds or the gateway stops."""
+        """Retry `work` until it succeeds or the gateway stops."""
 
         async def loop() -> None:
             while True:
@@ -59,28 +59,28 @@ class Loops:
         self._tasks.append(asyncio.get_running_loop().create_task(loop()))
 
     async def once_more(self, name: str) -> None:
-        """Return when an attempt of this repeated work has ended that began after this call."""
+        """Wait for the end of a run of this periodic task that started after this call."""
         done = asyncio.Event()
         self._waiting.setdefault(name, []).append(done)
         self.hurry(name)
         await done.wait()
 
     def hurry(self, name: str) -> None:
-        """Let this work begin again without its pause, unless it has just failed."""
+        """Wake this task early, unless it has just failed."""
         if name in self._hurried:
             self._hurried[name].set()
 
     async def attempt(self, name: str, work: Work) -> bool:
-        """Do this work, and return whether it has succeeded.
+        """Run `work` once, and return whether it succeeded.
 
-        If it fails, somebody tries again soon. So an error is logged only when it is a new one.
+        Failed work is retried soon, so an error is logged only if it differs from the previous one.
         """
         try:
             await work()
         except Exception as found:
             error = str(found) or repr(found)
             if self.last_errors.get(name) != error:
-                level = logging.INFO if isinstance(found, Rejected) else logging.WARNING  # Somebody was faster.
+                level = logging.INFO if isinstance(found, Rejected) else logging.WARNING  # We lost a race.
                 log.log(level, "%s has a problem with %s: %s", self._node_id, name, error)
             self.last_errors[name] = error
             return False
@@ -88,6 +88,6 @@ class Loops:
         return True
 
     def cancel(self) -> None:
-        """End all work that is repeated."""
+        """Cancel all periodic tasks."""
         for task in self._tasks:
             task.cancel()

@@ -1,26 +1,26 @@
 """Makes a `Gateway` carry the packets of the clients that this node owns, and of no others.
 
 Once a second the reconciler compares what the cluster, the table and the data path say, and repairs the differences one
-client at a time. Callbacks of the node only make it look earlier. `Agenda` chooses the clients of each round, and
+client at a time. The node's callbacks only trigger an earlier check. `Agenda` chooses the clients of each round, and
 `decision.py` each step.
 
-**Why no other gateway carries a client while this one does.** Others may begin in five cases:
+**Why no other gateway carries a client while this one does.** Another gateway may start in five cases:
 
-- **The session is moved, detached or ended here.** The node first awaits `release_session`, which takes the client out
-  of the data path. A start that is under way ends before, and no later one begins, because `owns()` is false.
-- **This node's lease ends**, because it was killed, hangs or is cut off. The gate in the kernel has shut by then. It
-  never opens for longer than the lease.
-- **Somebody else ends the session**, and it begins again elsewhere. The cluster waits until the lease that this node
-  had at that time is over. The gate opens for a later lease only when the client has left (`deadline.py`).
-- **The client gets another name**, and so another session. Its new gateway waits for all leases (`client_table.py`).
-- **This process shuts down gracefully.** No packet passes when its node says goodbye (`lifecycle.py`).
+- **The session is moved, detached or ended here.** The node first awaits `release_session`, which removes the client
+  from the data path. Any installation in progress finishes first, and no new one starts, because `owns()` is false.
+- **This node's lease expires,** because it was killed, hangs or is partitioned. The kernel gate has closed by then,
+  because it never stays open past the lease.
+- **Another node ends the session,** and it is recreated elsewhere. The cluster waits for the lease that this node held
+  at the time to expire. The gate opens for a later lease only after the client has been removed (`deadline.py`).
+- **The client is renamed,** and so gets a new session. Its new gateway waits for all leases (`client_table.py`).
+- **This process shuts down gracefully.** Forwarding stops before its node leaves the cluster (`lifecycle.py`).
 
-A process that has crashed leaves its clients in the data path, and its deadline in the gate. The next process holds the
-lock of the data directory, so the former one is dead. It moves the deadline only if all these clients still belong to
-this node, and if the table has not changed since. So they notice nothing.
+A crashed process leaves its clients in the data path and its deadline in the gate. The next process holds the lock on
+the data directory, which proves that the previous one is dead. It advances the deadline only if all those clients still
+belong to this node and the table has not changed. In that case the clients are not interrupted.
 
-`client_table.py` says what takes the place of the gate if a gateway has none, and `standby.py` why a warm standby may
-have the clients of another gateway.
+`client_table.py` explains what replaces the gate if a gateway has none, and `standby.py` why a warm standby may hold
+another gateway's clients.
 """
 
 from __future__ import annotations
@@ -49,16 +49,16 @@ from raftstore.store.gateway_api import HAND_OVERS_MAX, RELEASE_MAX_S, GatewayAp
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session, SessionState, Table
 
-FETCHES_AT_ONCE = HAND_OVERS_MAX // 2  # The owner has room for those of another gateway, too.
-CLIENTS = "its clients"  # what the rounds are called in the log
-TURN_CLIENTS = 100  # how many clients are compared before others get their turn on the event loop
-SWEEP_CLIENTS_MIN = 500  # A round sweeps at least so many clients. So with fewer, it looks at all.
-SWEEP_ROUNDS_MAX = 20  # A sweep takes so many rounds at most.
-UNCHANGED_PER_ROUND = 50  # On average a round looks at so many clients whose sessions have not changed.
-REPAIRS_PER_TURN = 25  # how many repairs begin in one turn of the event loop. The others begin in the next ones.
-LAST_RELEASE_S = 1.0  # how long a client's release may take when the gate is shut and the node stops
-FAILOVERS = ("FAILOVER", "AUTOMATIC_FAILOVER")  # the reasons of a session that comes from a lost gateway
-GIVEN_UP_S = RELEASE_MAX_S + 1.0  # for how long a session that the node wants to give up is not bound again
+FETCHES_AT_ONCE = HAND_OVERS_MAX // 2  # leaves the owner room for another gateway's fetches
+CLIENTS = "its clients"  # the task's name in the log
+TURN_CLIENTS = 100  # how many clients are compared before yielding to the event loop
+SWEEP_CLIENTS_MIN = 500  # A round sweeps at least this many clients, so it covers all if there are fewer.
+SWEEP_ROUNDS_MAX = 20  # the most rounds that one sweep may take
+UNCHANGED_PER_ROUND = 50  # how many clients with unchanged sessions a round checks on average
+REPAIRS_PER_TURN = 25  # how many repairs start per event loop iteration. The rest start in later ones.
+LAST_RELEASE_S = 1.0  # how long a client's release may take during shutdown, with the gate closed
+FAILOVERS = ("FAILOVER", "AUTOMATIC_FAILOVER")  # the reasons set on a session taken over from a lost gateway
+GIVEN_UP_S = RELEASE_MAX_S + 1.0  # how long a session that the node is giving up is not rebound
 
 
 class Reconciler:
@@ -95,17 +95,17 @@ class Reconciler:
         self._agenda = Agenda(store.version_of)
         self.repairs = Repairs(self._attempt_repair)
         self._fetch_turns = asyncio.Semaphore(FETCHES_AT_ONCE)
-        self._given_up: dict[str, int] = {}  # the version at which the node began to give a session up
+        self._given_up: dict[str, int] = {}  # the version at which the node started giving each session up
         self._was_reported = False
-        self._loss_ns = 0  # when the last lost gateway has given its last sign of life
-        # What the node has said about its cluster. It is asked once in a round, and not once for each client.
+        self._loss_ns = 0  # when the most recently lost gateway was last seen alive
+        # Cluster state, read from the node once per round rather than once per client.
         self.lease_ns = 0  # how long the longest lease lasts, as far as `refresh_lease` has seen
         self._renew_before_ms = 0
         self._creators = Placement({})  # the gateways that create the sessions of new clients
 
     # --- what the node reports ----------------------------------------------------------------------------------------
     def subscribe(self) -> None:
-        """Let the node tell what happens to sessions, to other nodes and to the table."""
+        """Subscribe to the node's events about sessions, other nodes and the table."""
         node = self._node
         node.on_node_gone(self._note_loss)
         node.on_assigned(self._note_arrival)
@@ -114,14 +114,14 @@ class Reconciler:
         node.on_table_changed(self.read_table)
 
     async def release_session(self, session: Session) -> None:
-        """Take a client out of the data path, because the node is about to give its session up."""
+        """Remove a client from the data path, because the node is about to give up its session."""
         session_id = session.session_id
         self._given_up[session_id] = session.state_version
-        self._agenda.open((session_id,))  # If the session does leave, the node tells nothing more.
+        self._agenda.open((session_id,))  # If the session does leave, the node sends no further event.
         asyncio.get_running_loop().call_later(GIVEN_UP_S, self._given_up.pop, session_id, None)
-        # The node waits for a while only. The release goes on after that, so that no new start can overlap with it.
+        # The node's wait is bounded. The release continues past it, so that no new installation can overlap with it.
         work = asyncio.get_running_loop().create_task(self._installed.release(session_id))
-        if self._lifecycle.stops_behind_gate:  # A data path that hangs does no harm then.
+        if self._lifecycle.stops_behind_gate:  # A hung data path is harmless then.
             work.add_done_callback(partial(self._log_last_release, session_id))
             await asyncio.wait((work,), timeout=LAST_RELEASE_S)
         else:
@@ -135,7 +135,7 @@ class Reconciler:
         error = None if work.cancelled() else work.exception()
         if error is not None:
             log.warning(
-                "%s leaves %s in its data path, behind the shut gate: %s", self._node.node_id, session_id, error
+                "%s leaves %s in its data path, behind the closed gate: %s", self._node.node_id, session_id, error
             )
 
     def read_table(self, table: Table) -> None:
@@ -147,8 +147,8 @@ class Reconciler:
                 self.enqueue(session_id)
 
     def _note_loss(self, node_id: str) -> None:
-        """Remember when a lost node has given its last sign of life. Its clients may be silent since then."""
-        with contextlib.suppress(RaftstoreError):  # This node stops, too.
+        """Record when a lost node was last seen alive. Its clients may have been silent since then."""
+        with contextlib.suppress(RaftstoreError):  # This node is stopping too.
             lease = self._store.leases().by_node.get(node_id)
             has_left = lease is not None and lease.has_left
             lease_ns = self._store.short_lease_ms() * 1_000_000 or self.lease_ns
@@ -163,16 +163,16 @@ class Reconciler:
         self._note_decided(session.session_id)
 
     def _note_decided(self, session_id: str) -> None:
-        """Look at a session that the node has got, kept or lost."""
+        """Reconcile a session that the node has gained, kept or lost."""
         self._given_up.pop(session_id, None)
         self.enqueue(session_id)
 
     # --- all clients --------------------------------------------------------------------------------------------------
     async def compare_data_path(self) -> None:
-        """Ask the data path whom it carries, and begin a round. Prepare it anew if it has failed, or lost its gate."""
+        """Poll the data path and start a round. Prepare it again if it has failed or lost its gate."""
         if not self._installed.is_known and not self._node.lease_until_ns and self._lifecycle.resignation is None:
             self._health.note_progress()
-            return  # The node has not caught up since its start, so it may not know the clients yet.
+            return  # The node has not caught up since startup, so it may not know the clients yet.
         self.read_table(self._node.table())
         gate = self._deadline.gate
         try:
@@ -189,7 +189,7 @@ class Reconciler:
     async def reconcile_all(self) -> None:
         """Compare what the cluster, the table and the data path say, and repair the differences.
 
-        This does not wait for the data path. So the sessions of the clients in it go on while it fails or hangs.
+        This does not wait for the data path. Its clients' sessions therefore stay alive while it fails or hangs.
         """
         if not self._installed.is_known:
             return
@@ -200,7 +200,7 @@ class Reconciler:
             if i % TURN_CLIENTS == 0:
                 await asyncio.sleep(0)
             if not self._node.lease_until_ns:
-                break  # Without a lease the node can repair nothing. `Engine.check_gate` takes care of the data path.
+                break  # Nothing can be repaired without a lease. `Engine.check_gate` handles the data path.
             session = await self._sessions.get(session_id)
             if session is not None and session_id in self._table.entries:
                 self._mode.see(session)
@@ -215,28 +215,28 @@ class Reconciler:
                 self.enqueue(session_id)
 
     def refresh_cluster(self) -> None:
-        """Ask the node about its cluster. It must have caught up."""
+        """Read the cluster state from the node, which must have caught up."""
         self._renew_before_ms = self._store.leases().cluster_time_ms + self._sessions.renew_margin_ms
         self.refresh_lease()
         self._creators = self._node.successors()
 
     def refresh_lease(self) -> None:
-        """Ask only how long a lease lasts. It never gets shorter here, because others may still hold a longer one."""
+        """Refresh only the lease duration. It never decreases here, because others may still hold a longer lease."""
         self.lease_ns = max(self.lease_ns, self._store.lease_ttl_ms() * 1_000_000)
 
     def _sweep_rounds(self) -> int:
-        """Return how many rounds a sweep may take. Several must fit into the time in which a session is renewed."""
+        """Return how many rounds a sweep may take. Several must fit into a session's renewal margin."""
         return int(self._sessions.renew_margin_ms / 1_000 / COMPARE_S) // 4
 
     def _next_step(self, facts: Facts, session_id: str) -> NextAction | None:
-        """Return the next step for a client. Without one, later rounds leave it out if it is at rest."""
+        """Return the next step for a client. If there is none, later rounds skip it if it is at rest."""
         step = next_step(facts)
         if step is None and is_at_rest(facts):
             self._agenda.close(session_id)
         return step
 
     async def follow_health(self) -> None:
-        """Check the gateway's health. If that has changed, look at the clients at once, because they may move."""
+        """Check the gateway's health. If that has changed, reconcile the clients immediately, because they may move."""
         if self._health.check():
             self.enqueue_all()
         if self._was_reported != self._health.is_reported():  # No client is installed before that.
@@ -244,19 +244,20 @@ class Reconciler:
             self._loops.hurry(CLIENTS)
 
     def enqueue_all(self) -> None:
-        """Repair what is wrong with any client now, and not in the next round."""
+        """Reconcile all clients now rather than in the next round."""
         for session_id in self._table.entries:
             if not self._standby.is_ready_for(session_id):
                 self.enqueue(session_id)
 
     async def release_all(self) -> None:
-        """Return when no packet of anybody passes any more."""
+        """Release all clients, and return once no packets can pass."""
         await self._poll()
         await asyncio.gather(*map(self._installed.release, self._installed.clients))
 
     async def _poll(self) -> None:
-        # The process before this one may have left clients. If the table has changed since then, nobody knows by which
-        # entries they came, and others may serve them under other names. So they must leave first.
+        # The previous process may have left clients behind. If the table has changed since then, the entries that they
+        # were installed with are unknown, and other gateways may serve them under other names. So they must be removed
+        # first.
         gate = self._deadline.gate
         is_same_table = gate is not None and gate.version == self._table.version
         begun_ns = SystemClock.now_ns()
@@ -277,7 +278,7 @@ class Reconciler:
         )
 
     def facts(self, session_id: str, session: Session | None) -> Facts:
-        """Gather what `next_step` needs. What is slow to find out is asked only where it can matter."""
+        """Collect the input for `next_step`. Expensive facts are computed only where they can matter."""
         entry = self._table.entries.get(session_id)
         installed = self._installed.clients.get(session_id)
         must_leave = self.must_leave(session_id, session)
@@ -308,7 +309,7 @@ class Reconciler:
         )
 
     def _evacuation_target(self, session: Session) -> str | None:
-        """Return the fitter gateway that gets a client. If the data path cannot release it, it stays and is served.
+        """Return the healthier gateway to move a client to. If the data path cannot release it, it stays in service.
 
         The mode's own sessions stay too then, because the clients could not follow them.
         """
@@ -319,7 +320,7 @@ class Reconciler:
         if trouble is not None and trouble.is_silence and not self._health.evidence.may_move(session):
             return None
         fitter = self._health.fitter
-        if session_id in self._mode.own_entries:  # Whoever has passed it on would only do that again.
+        if session_id in self._mode.own_entries:  # A gateway that passed it on would only do so again.
             fitter = Placement({n: weight for n, weight in fitter.weights.items() if n not in refusers_of(session)})
         return self._mode.evacuation_target(fitter, session_id)
 
@@ -347,12 +348,12 @@ class Reconciler:
         if owner in self._creators.weights:
             return owner  # It knows where the client was.
         if owner in self._table.unstoppable_gateways():
-            return owner  # Nobody else can know whether it still serves the client.
+            return owner  # No other gateway can know whether it still serves the client.
         return self._mode.creator(self._creators, session_id)
 
-    # --- the repair of one client -------------------------------------------------------------------------------------
+    # --- repairing one client -----------------------------------------------------------------------------------------
     def enqueue(self, session_id: str) -> None:
-        """Repair what is wrong with this client. If that is under way, do it once more after that."""
+        """Reconcile this client. If a repair is in progress, run another one after it."""
         self._agenda.open((session_id,))
         if self._installed.is_known and not self._lifecycle.is_stopping:
             self.repairs.ask(session_id)
@@ -361,8 +362,8 @@ class Reconciler:
         return await self._loops.attempt(session_id, partial(self._repair, session_id))
 
     async def _repair(self, session_id: str) -> None:
-        # While the gateway stops, `install` returns at once and does nothing. This loop would then call it for ever,
-        # and never let anything else run. So the repair ends when the gateway stops.
+        # While the gateway is stopping, `install` returns immediately without doing anything. This loop would call it
+        # forever and starve the event loop, so the repair ends when the gateway stops.
         while not self._lifecycle.is_stopping:
             facts = self.facts(session_id, await self._sessions.get(session_id))
             step = self._next_step(facts, session_id)
@@ -389,7 +390,7 @@ class Reconciler:
             await self._change(session, step)
 
     async def _fetch(self, session_id: str) -> None:
-        """Bring a client's session here, if that is still right when its turn has come."""
+        """Fetch a client's session, if that is still needed once its turn comes."""
         async with self._fetch_turns:
             step = next_step(self.facts(session_id, await self._sessions.get(session_id)))
             if step is not None and step.action is Action.FETCH:
@@ -418,18 +419,18 @@ class Reconciler:
                 await node.reattach(session_id, expected_version=version, binding=step.binding)
             case Action.RENEW:
                 await node.renew(session_id, expected_version=version, ttl_ms=self._sessions.ttl_ms)
-            case _:  # Otherwise the repair would choose the same step for ever.
-                raise AssertionError(f"{step.action} is no change of a session")
+            case _:  # Otherwise the repair would choose the same step forever.
+                raise AssertionError(f"{step.action} does not change a session")
 
     async def _bind_again(self, session: Session, binding: Binding) -> None:
         """Bind a session that belongs to this node, but for which it does not act."""
         session_id = session.session_id
-        await asyncio.sleep(GUARD_S)  # The node may be about to give it up. Then `release_session` is called by now.
+        await asyncio.sleep(GUARD_S)  # The node may be about to give it up. If so, this lets `release_session` run.
         if not self._is_being_given_up(session) and not self._node.owns(session_id):
             await self._store.upkeep.reattach(session_id, expected_version=session.state_version, binding=binding)
 
     async def _install(self, session: Session, entry: bytes) -> None:
-        """Serve a client. If that fails twice, let another gateway do it that hears the client."""
+        """Serve a client. If that fails twice, pass it to another gateway that can hear it."""
         try:
             await self._installed.install(session, entry)
         except Exception:
@@ -439,19 +440,20 @@ class Reconciler:
 
 
 def _consume_error(release: asyncio.Task[None]) -> None:
-    """Take the error of a release for which the node may wait no longer. It has logged that, and the client stays."""
+    """Retrieve the error of a release that the node may have stopped waiting for. The node has logged it."""
     if not release.cancelled():
         release.exception()
 
 
 class Agenda:
-    """Chooses the clients at which a round looks, so that clients at rest cost little.
+    """Chooses which clients each round checks, so that unchanged clients cost little.
 
-    A client is *open* from the moment at which something happens to it, until a look has found it at rest. Each round
-    looks at all open ones. It also takes the next part of a sweep over all clients, which finds what no event has told.
+    A client is *open* from the moment something happens to it until a check finds it at rest. Each round checks all
+    open clients. It also covers the next part of a sweep over all clients, which catches anything that no event
+    reported.
 
-    Most sweeps pass over a client whose session has the same `version_of` as in the last one. Now and then one is
-    *thorough* and does not, because time alone makes a session due for renewal, or a client fall asleep.
+    Most sweeps skip a client whose session has the same `version_of` as last time. An occasional *thorough* sweep does
+    not, because the passage of time alone can make a session due for renewal, or a client idle.
     """
 
     def __init__(self, version_of: Callable[[str], int | None]) -> None:
@@ -462,7 +464,7 @@ class Agenda:
         self._unswept: list[str] = []
 
     def open(self, session_ids: Iterable[str]) -> None:
-        """Let each round look at these clients, until they are closed."""
+        """Include these clients in every round until they are closed."""
         for session_id in session_ids:
             self._open[session_id] = None
             self._swept.pop(session_id, None)
@@ -472,7 +474,7 @@ class Agenda:
         self._open.pop(session_id, None)
 
     def next_round(self, clients: Collection[str], sweep_rounds: int) -> list[str]:
-        """Return the clients of a round. They are open from now on, so that none is lost if the round breaks off."""
+        """Return the clients of a round. They stay open, so that none is missed if the round is interrupted."""
         if not self._unswept:
             self._unswept = list(clients)
             if self._rounds >= min(len(clients) / UNCHANGED_PER_ROUND, sweep_rounds // 2):
@@ -491,23 +493,23 @@ class Agenda:
 
 
 class Repairs:
-    """Runs the repairs of clients: one at a time for each client, and so that the event loop goes on turning.
+    """Runs client repairs, one at a time per client, without starving the event loop.
 
-    A takeover or an import concerns thousands of clients at once. The node may share the loop with the gateway. If all
-    their repairs began in one turn, it would miss its heartbeats and the renewals of its lease meanwhile.
+    A takeover or an import affects thousands of clients at once, and the node may share its event loop with the
+    gateway. If all the repairs started in one iteration, the node would miss heartbeats and lease renewals.
 
-    `repair` gets the id of a client's session, and raises nothing.
+    `repair` takes a client's session id, and must not raise.
     """
 
     def __init__(self, repair: Callable[[str], Coroutine[Any, Any, bool]]) -> None:
         self._repair = repair
         self.running: dict[str, asyncio.Task[bool]] = {}
-        self._again: set[str] = set()  # clients that need another repair after the one that is under way
+        self._again: set[str] = set()  # clients that need another repair after the current one
         self._waiting: dict[str, None] = {}
-        self._begun = 0  # in this turn
+        self._begun = 0  # in this loop iteration
 
     def ask(self, session_id: str) -> None:
-        """Repair this client soon. If that is under way, do it once more after that."""
+        """Schedule a repair of this client. If one is in progress, run another after it."""
         if session_id in self.running:
             self._again.add(session_id)
         elif self._begun < REPAIRS_PER_TURN:

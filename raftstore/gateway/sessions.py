@@ -1,4 +1,4 @@
-"""What both kinds of gateway do with single sessions: read, lock and pass on."""
+"""Operations on individual sessions that both kinds of gateway share: reading, locking and passing on."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from raftstore.ops import BINDING_TEXT_CHARS_MAX, is_id
 from raftstore.store.gateway_api import GatewayApi
 from raftstore.types import Session
 
-REFUSED_BY = "refused-by"  # begins the binding of a client that could not be served by the gateways named after it
+REFUSED_BY = "refused-by"  # prefixes a binding that lists the gateways that could not serve the client
 # The time to live that a gateway gives its sessions, within `sessions.ttl_max_ms`. Each renewal is an audit event, so
-# with a short one idle clients would push all other events out of the trail.
+# with a short TTL, idle clients would crowd all other events out of the trail.
 GATEWAY_TTL_MS = 7 * 86_400_000
 
 
@@ -39,36 +39,36 @@ class GatewaySessions:
 
     @property
     def renew_margin_ms(self) -> int:
-        """How long before its end a gateway renews the session of a client that it serves.
+        """How long before expiry a gateway renews the session of a client that it serves.
 
         It does not grow with `ttl_ms`, or a session with the default time to live would be due as soon as it arrives.
         """
         return min(self._node.config.sessions.ttl_default_ms, self._store.ttl_max_ms()) // 2
 
     async def get(self, session_id: str) -> Session | None:
-        """Return the session as this node knows it. This never waits."""
+        """Return the session as this node knows it. This never yields."""
         if not is_id(session_id):
-            return None  # It is no client, or somebody has written a wrong name into the table.
+            return None  # It is not a client, or the table contains an invalid name.
         try:
             return await self._node.get(session_id, consistency="local")
         except Rejected:
             return None
 
     def lock(self, session_id: str) -> asyncio.Lock:
-        """Return the lock for changes of this client in the data path, so that no start overlaps with a release."""
+        """Return the lock for this client's data path changes, so that an installation never overlaps a release."""
         return self._locks.setdefault(session_id, asyncio.Lock())
 
     def is_locked(self, session_id: str) -> bool:
-        """Return whether somebody holds the session's lock."""
+        """Return whether the session's lock is held."""
         lock = self._locks.get(session_id)
         return lock is not None and lock.locked()
 
     def is_lock_in_use(self, session_id: str) -> bool:
-        """Return whether somebody holds the session's lock, or waits for it."""
+        """Return whether the session's lock is held or awaited."""
         return session_id in self._locks
 
     async def move(self, session: Session, to: str) -> None:
-        """Hand a session to another gateway, because this one has decided so."""
+        """Hand a session to another gateway, on this gateway's own initiative."""
         self._moving.add(session.session_id)
         try:
             await self._store.upkeep.migrate(session.session_id, expected_version=session.state_version, to=to)
@@ -76,7 +76,7 @@ class GatewaySessions:
             self._moving.discard(session.session_id)
 
     def is_moving(self, session_id: str) -> bool:
-        """Return whether a call of `move` is under way for this session."""
+        """Return whether a `move` is in progress for this session."""
         return session_id in self._moving
 
     async def set_value(self, session: Session, value: bytes) -> Session:
@@ -87,9 +87,9 @@ class GatewaySessions:
     async def pass_on(self, session: Session) -> bool:
         """Move a session that cannot be served here to a gateway that has not tried it. Returns False if none is left.
 
-        The binding names all that have tried, until the client is heard. So nobody gets it twice. This is an ordinary
-        move. So the session is released here before anybody else can get it. The virtual IP also goes to a less fit
-        gateway, because nobody is served without it.
+        Until the client is heard, the binding lists every gateway that has tried, so none gets it twice. This is an
+        ordinary move, so the session is released here before another node can get it. The virtual IP may even go to a
+        less healthy gateway, because no client is served without it.
         """
         node = self._store.upkeep
         session_id = session.session_id
@@ -106,7 +106,7 @@ class GatewaySessions:
         return True
 
     async def forget_refusals(self, session: Session) -> None:
-        """Let all gateways be asked again for a session of this node that has been passed on."""
+        """Clear the list of gateways that have passed on this session, so that they can be tried again."""
         binding = session.binding or NOWHERE
         if binding.transport_id.startswith(REFUSED_BY):
             binding = binding._replace(transport_id=NOWHERE.transport_id)

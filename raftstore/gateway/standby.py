@@ -1,31 +1,34 @@
-"""The warm standby: a gateway that serves nobody has all clients in its data path, behind a shut gate.
+"""The warm standby: an idle gateway keeps all clients configured in its data path, behind a closed gate.
 
-That suits a mode in which all clients follow one session, the *anchor* (`Steering`). A takeover is then one switch.
+That suits a mode in which all clients follow one session, the *anchor* (`Steering`). A takeover is then a single
+switchover.
 
 | stage | the data path holds | the gate | it ends when |
 |---|---|---|---|
 | `SERVING` | installed clients, as in every mode | follows the lease | none is left, and another node has the anchor |
-| `WARM` | warm clients, whoever owns them | is held shut | this node has the anchor |
-| `OPENING` | installed clients, of which some may have to leave | is shut | the gate has opened |
+| `WARM` | warm clients, whoever owns them | is held closed | this node has the anchor |
+| `OPENING` | installed clients, of which some may have to leave | is closed | the gate has opened |
 
-**After a takeover** the gateway announces the anchor at once, and switches when the clients' sessions have come too.
-**In a planned move** another gateway still serves the clients. So the warm ones are removed and the gate opens before
-the announcement, while nobody waits for that. Then the clients are fetched one by one.
+**After a takeover** the gateway announces the anchor immediately, and switches over once the clients' sessions have
+arrived too. **In a planned move** another gateway still serves the clients. So the warm ones are removed and the gate
+opens before the announcement, while no client is waiting. Then the clients are fetched one by one.
 
 **Why no warm client passes while another gateway may serve it.**
 
-1. The gate shuts before the first one is set, and no lease opens it while it is held (`GateDeadline.hold_shut`).
-2. A client counts as warm from before `warm` begins until `cool` has returned. So the count errs on the safe side.
-3. The hold ends in the same step in which all warm clients become installed ones. Only those may stay for which `carry`
-   could begin at that moment: the node owns them, and their entries are the present ones and have settled.
-4. All others must leave. No earlier look counts any more, so the gate opens only when they have left (`deadline.py`).
+1. The gate closes before the first one is configured, and no lease opens it while it is held
+   (`GateDeadline.hold_shut`).
+2. A client counts as warm from before `warm` starts until `cool` has returned, which errs on the safe side.
+3. The hold ends in the same step in which all warm clients become installed ones. A client may stay only if `carry`
+   could start for it at that moment: the node owns it, and its entry is current and has settled.
+4. All others must be removed. Earlier checks no longer count, so the gate opens only after they are gone
+   (`deadline.py`).
 
-A process that dies leaves a shut gate. The next one opens it only when all that it finds in the data path has proved to
-be its own, or has left. Nobody has to release a warm client, because none of its packets pass.
+A crashed process leaves the gate closed. The next process opens it only after every client in the data path has been
+verified as its own or removed. Warm clients never need to be released, because none of their packets pass.
 
 All this needs a gate that runs first. If it is bypassed (`deadline.py`), all warm clients leave as in step 4.
 
-A client that was served here is released before it becomes a warm one. So no warm client has keys of a session.
+A client that was served here is released before it becomes a warm one. So no warm client has session keys.
 """
 
 from __future__ import annotations
@@ -50,17 +53,17 @@ from raftstore.store.gateway_api import GatewayApi
 from raftstore.system.clock import SystemClock
 from raftstore.types import Session
 
-WARM_LEVEL = 3  # From this protocol level on, a takeover comes in bulk and all probes have the ports that may pass.
-WARM_AT_ONCE = 500  # So many warm clients are set, removed or looked at in one step. Then others get their turn.
-WARM_AGAIN_NS = 10 * 10**9  # Warm clients that could not be set or removed are tried again after so long.
-FOLLOW_S = 0.5  # how often a gateway looks at its warm clients if nothing has happened
+WARM_LEVEL = 3  # the first protocol level with bulk takeover, and with probes on the ports that may pass
+WARM_AT_ONCE = 500  # how many warm clients are set, removed or checked before yielding
+WARM_AGAIN_NS = 10 * 10**9  # the retry delay for warm clients that could not be set or removed
+FOLLOW_S = 0.5  # how often a gateway checks its warm clients in the absence of events
 TAKEOVER_POLL_S = 0.005
-TAKEOVER_POLLS_MAX = 200  # If a takeover brings no session for so many looks, the gate opens without the missing ones.
-STANDBY = "its warm standby"  # what this is called in the log
+TAKEOVER_POLLS_MAX = 200  # After this many polls without a new session, the gate opens without the missing ones.
+STANDBY = "its warm standby"  # the task's name in the log
 
 
 class StandbyStage(Enum):
-    """The table above describes each."""
+    """See the table in the module docstring."""
 
     SERVING = auto()
     WARM = auto()
@@ -78,25 +81,25 @@ class WarmPath(Protocol):
     """What a data path must offer for a warm standby. No two of these calls overlap."""
 
     async def warm(self, clients: Mapping[str, WarmClient]) -> Collection[str]:
-        """Set these clients without calling them, and return those that it has not refused. `endpoints` hides them.
+        """Configure these clients without a handshake, and return those accepted. `endpoints` must hide them.
 
-        One that is warm already has the same entry, and only gets its new endpoint.
+        A client that is already warm has the same entry, and only gets its new endpoint.
         """
 
     async def cool(self, session_ids: Collection[str]) -> None:
-        """Return when these warm clients have left. Unknown ones do no harm."""
+        """Remove these warm clients. Unknown ones are ignored."""
 
     def damaged(self) -> Collection[str]:
-        """Return the warm clients that were found to be other than they should be, since this was last asked."""
+        """Return the warm clients found to be misconfigured since the last call."""
 
     def switch(self, staying: Mapping[str, str]) -> None:
-        """Let `endpoints` and `release` know all warm clients from now on. Those that stay come with their remotes."""
+        """Expose all warm clients to `endpoints` and `release`. `staying` maps those that stay to their remotes."""
 
     def call(self) -> None:
-        """Call the clients that have stayed, because the gate has opened."""
+        """Initiate handshakes with the clients that stayed, now that the gate is open."""
 
     def pass_probes_until(self, until_ns: int) -> None:
-        """Let nothing but probes through the shut gate until this time."""
+        """Let only probes through the closed gate until this time."""
 
 
 class WarmStandby:
@@ -128,20 +131,20 @@ class WarmStandby:
         self.path: WarmPath | None = None
         self.stage = StandbyStage.SERVING
         self._present: set[str] = set()  # the warm clients that may be in the data path
-        self._ready: dict[str, WarmClient] = {}  # those of them that are ready for a switch
+        self._ready: dict[str, WarmClient] = {}  # the subset that is ready for a switchover
         self._outdated: dict[str, None] = {}  # clients to set or to remove
         self._failed: list[str] = []  # the same, but only from `_retry_at_ns` on
         self._retry_at_ns = 0
 
     def start(self, path: WarmPath | None) -> None:
-        """Begin to stand by whenever that is possible. Only the kernel's gate holds warm clients back."""
+        """Start standing by whenever possible. Only the kernel gate can block warm clients."""
         self.path = path
         if path is not None and self._anchor and self._deadline.is_in_kernel:
             self._loops.repeat(STANDBY, self._follow, FOLLOW_S)
 
-    # --- what the reconciler and the engine ask and tell --------------------------------------------------------------
+    # --- called by the reconciler and the engine ----------------------------------------------------------------------
     def is_ready_for(self, session_id: str) -> bool:
-        """Return whether the client is warm, so that the switch takes care of it if its session comes here."""
+        """Return whether the client is warm, so that the switchover handles it if its session arrives."""
         return self._has_current_entry(session_id)
 
     def may_install(self, session_id: str) -> bool:
@@ -151,24 +154,24 @@ class WarmStandby:
         return self.stage is StandbyStage.SERVING
 
     def note_entry(self, session_id: str) -> None:
-        """Take note that a client was added, changed or removed."""
+        """Record that a client was added, changed or removed."""
         if self.stage is StandbyStage.WARM and session_id != self._anchor:
             self._outdated[session_id] = None
             self._loops.hurry(STANDBY)
 
     def see(self, session: Session) -> None:
-        """Take note of a client's session, which may have a new endpoint."""
+        """Check a client's session for a new endpoint."""
         client = self._ready.get(session.session_id)
         if client is not None and client.remote != _remote_of(session):
             self._outdated[session.session_id] = None
 
     def note_repair(self, session_id: str) -> None:
-        """Take note that a session was looked at. The anchor may have come, or have been announced."""
+        """Handle a reconciled session. The anchor may have arrived or been announced."""
         if session_id == self._anchor:
             self._loops.hurry(STANDBY)
 
     def note_gate_check(self) -> None:
-        """Call the clients if the gate has opened for them, and let the others follow."""
+        """If the gate has opened, initiate handshakes with the installed clients and enqueue the rest."""
         if self._has_waited_for_anchor():
             self._repair(self._anchor)
         if self.stage is StandbyStage.OPENING and self._deadline.why_shut() is None:
@@ -180,7 +183,7 @@ class WarmStandby:
                     self._repair(session_id)
 
     def status(self) -> GatewayStatus:
-        """Tell how many clients are warm. Any thread may ask."""
+        """Report how many clients are warm. Thread-safe."""
         return {"warm_clients": len(self._ready)} if self.stage is StandbyStage.WARM else {}
 
     @property
@@ -204,7 +207,7 @@ class WarmStandby:
             await self._switch()
 
     async def empty(self) -> None:
-        """Stop standing by. Warm clients that cannot be removed at once become installed ones that must leave."""
+        """Stop standing by. Warm clients that cannot be removed immediately become installed ones that must leave."""
         if self.stage is StandbyStage.WARM:
             await self._remove_others(sorted(self._present))
             self._hand_over({})
@@ -217,7 +220,7 @@ class WarmStandby:
         return has_level and self._store.owner_of(self._anchor) not in (None, self._node.node_id)
 
     async def _update_some(self) -> None:
-        """Bring the next clients in step with the table and their sessions."""
+        """Sync the next batch of clients with the table and their sessions."""
         self._note_damage()
         if self._failed and SystemClock.now_ns() >= self._retry_at_ns:
             self._outdated |= dict.fromkeys(self._failed)
@@ -273,13 +276,13 @@ class WarmStandby:
         for session_id in session_ids:
             self._ready.pop(session_id, None)
 
-    # --- the switch ---------------------------------------------------------------------------------------------------
+    # --- the switchover -----------------------------------------------------------------------------------------------
     def _is_inheriting(self) -> bool:
-        """Return whether clients come along with the anchor. Nobody else serves them then."""
+        """Return whether clients are arriving along with the anchor, in which case no other gateway serves them."""
         return self._store.is_taking_over() or self._store.count_held() > 1
 
     def _has_waited_for_anchor(self) -> bool:
-        """Return whether the anchor can be announced by now. After a start, it may come before it has settled."""
+        """Return whether the anchor can be announced yet. After startup, it may arrive before it has settled."""
         if (
             self.stage is not StandbyStage.WARM
             or self._anchor in self._installed.clients
@@ -297,8 +300,8 @@ class WarmStandby:
             self._hand_over(ours)
 
     async def _remove_others(self, others: list[str]) -> None:
-        """This is only the quick way. Those that stay are released as installed clients, and then the log tells why."""
-        self._outdated |= dict.fromkeys(others)  # for the case that the anchor leaves again
+        """This is only a fast path. Any that remain are released as installed clients, which logs the error."""
+        self._outdated |= dict.fromkeys(others)  # in case the anchor leaves again
         with contextlib.suppress(Exception):
             for start in range(0, len(others), WARM_AT_ONCE):
                 await self._cool(others[start : start + WARM_AT_ONCE])
@@ -311,7 +314,7 @@ class WarmStandby:
             polls = 0 if self._store.count_held() > held else polls + 1
 
     async def _find_ours(self) -> dict[str, Session]:
-        """Return the sessions of the warm clients that can stay, as far as anybody knows now."""
+        """Return the sessions of the warm clients that can stay, as far as is known now."""
         ours = {}
         for i, session_id in enumerate(list(self._ready) if self._may_serve() else (), start=1):
             if i % WARM_AT_ONCE == 0:
@@ -330,7 +333,7 @@ class WarmStandby:
         return self._has_current_entry(session_id) and self._table.is_settled(session_id)
 
     def _hand_over(self, ours: Mapping[str, Session]) -> None:
-        """Make installed clients of all warm ones, and let the gate follow the lease again. This must not wait."""
+        """Turn all warm clients into installed ones, and let the gate follow the lease again. This must not yield."""
         staying = {}
         for session_id, session in ours.items() if self._may_serve() else ():
             if self._may_stay(session_id) and self._installed.adopt(session, self._ready[session_id].entry):

@@ -1,4 +1,4 @@
-"""What a data path measures of the answers that its clients get."""
+"""A data path's measurements of whether its clients get replies."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from typing import NamedTuple
 
 from raftstore.status import TrafficStatus
 
-ANSWERING_NS = 10 * 10**9  # For so long after its last answer a gateway counts as answering.
-ASKING_NS = 60 * 10**9  # For so long a client that answers no handshake counts as asking. Then it may have left.
+ANSWERING_NS = 10 * 10**9  # how long after its last reply a gateway still counts as answering
+ASKING_NS = 60 * 10**9  # how long a client that ignores handshakes counts as waiting, rather than offline
 
 
 class Traffic(NamedTuple):
-    """Whether clients get answers, as of one reading of the data path's counters. Times are `SystemClock`'s."""
+    """Whether clients get replies, as of one reading of the data path's counters. Times are from `SystemClock`."""
 
     read_ns: int = 0
-    answered_ns: int = 0  # the last reading that showed data for a client who could receive it, or 0
-    asking: Collection[str] = ()  # the clients that keep asking and get nothing
+    answered_ns: int = 0  # the last reading that showed data for a client that could receive it, or 0
+    asking: Collection[str] = ()  # the clients that keep sending and get no reply
 
     def status(self) -> TrafficStatus:
         """Return what the node's status shows."""

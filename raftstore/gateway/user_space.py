@@ -1,19 +1,19 @@
-"""The gate of a data path that runs in the gateway's own process, and asks before each packet.
+"""The gate of a data path that runs in the gateway's own process, and checks before each packet.
 
-**Why the others may take over from such a gateway without an order.** `allows` is true only while `Node.owns` is, and
-only before a deadline that moves exactly as that of the gate in the kernel does (`deadline.py`). So the argument in
-`reconciler.py` holds as it is. `owns` alone would not do: a client that gets another name has another session, and only
-the deadline stops the old one here if its release hangs.
+**Why other gateways may take over without an operator's order.** `allows` is true only while `Node.owns` is, and only
+until a deadline that advances exactly like the kernel gate's (`deadline.py`). So the argument in `reconciler.py`
+applies unchanged. `owns` alone would not be enough: a renamed client has a new session, and if the release of the old
+one hangs, only the deadline stops it here.
 
-- **A pause or a partition.** The deadline is an absolute time, and each answer reads the clock anew. So the first
-  question after the end of the lease gets a no, even if no other thread of this process has run since.
-- **A crash.** The data path dies with the process, and the gate of the next process begins shut.
-- **Drifting clocks.** The deadline is never later than the end of the lease, which allows for the drift.
-- **Another thread is between the answer and its send.** `release` waits for that packet. A move waits for `release`,
-  and so does a graceful shutdown (`lifecycle.py`).
+- **A pause or a partition.** The deadline is an absolute time, and each call reads the clock. So the first call after
+  the lease expires returns False, even if no other thread in this process has run since.
+- **A crash.** The data path dies with the process, and the next process starts with a closed gate.
+- **Drifting clocks.** The deadline is never later than the lease's expiry, which allows for drift.
+- **Another thread is between the check and the send.** `release` waits for that packet. A move waits for `release`, and
+  so does a graceful shutdown (`lifecycle.py`).
 
-**What only the kernel's gate covers:** a process that is paused between the answer and the send, until its lease has
-ended. It sends that one packet late. The receiver can refuse it by its epoch.
+**What only the kernel gate covers:** a process that is paused between the check and the send until after its lease has
+expired. It sends that one packet late. The receiver can reject it by its epoch.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from raftstore.system.clock import SystemClock
 
 
 class UserSpaceGate(Gate):
-    """A gate that your own code asks before each packet. It needs no root rights. For example::
+    """A gate that your own code checks before each packet. It does not need root. For example::
 
         super().__init__(node, gate=UserSpaceGate(node))
         ...
         if self.gate.allows(session_id):
             forward(packet)
 
-    With it a `Gateway` tells the others that they may take its clients over when its lease has ended. So use it only if
-    every packet passes through this process, and none without that question.
+    A `Gateway` with this gate tells the others that they may take over its clients when its lease expires. So use it
+    only if every packet goes through this process, and you check `allows` for each one.
     """
 
     def __init__(self, node: Node) -> None:
@@ -43,7 +43,7 @@ class UserSpaceGate(Gate):
     def allows(self, session_id: str, epoch: int | None = None) -> bool:
         """Return whether a packet of this session may pass right now: `Node.owns` is true, and the gate is open.
 
-        The answer comes from memory, and any thread may ask. Send the packet at once, and keep no answer for later.
+        This only reads memory, and is thread-safe. Send the packet immediately, and never cache the result.
         """
         return self.node.owns(session_id, epoch) and SystemClock.now_ns() < self.deadline_ns
 
@@ -52,4 +52,4 @@ class UserSpaceGate(Gate):
         return True
 
     def _attach(self, device: str, use: str, programs: dict[str, str], **values: int) -> None:
-        raise GateError(f"a UserSpaceGate cannot stop the packets of {device}; ask `allows`, or use the default gate")
+        raise GateError(f"a UserSpaceGate cannot stop the packets of {device}; call `allows`, or use the default gate")

@@ -1,10 +1,11 @@
-"""How `raftstore run` waits for what is not ready yet at boot: a valid certificate, and a gateway's network devices.
+"""How `raftstore run` waits for prerequisites at boot: a valid certificate, and a gateway's network devices.
 
-The node does not run meanwhile. It would hold a lease for clients that it cannot serve, so no other gateway could take
-them. A gateway that may resign waits without a lease instead, and its node votes (`raftstore/gateway/lifecycle.py`).
+The node is not started in the meantime. It would hold a lease for clients that it cannot serve, so no other gateway
+could take them. A gateway that may resign waits without a lease instead, and its node votes
+(`raftstore/gateway/lifecycle.py`).
 
-The node's own address and the name server are no matter for this module, because the node can work without them while
-its listener waits (`raftstore/store/transport/listener.py`).
+The node's own address and DNS are not handled here, because the node can work without them while its listener waits
+(`raftstore/store/transport/listener.py`).
 """
 
 from __future__ import annotations
@@ -23,13 +24,14 @@ from raftstore.store.transport.tls import CertificateDatesError, TlsFiles, check
 log = logging.getLogger("raftstore.cli.boot")  # Operators filter their logs by this name.
 
 POLL_S = 0.5
-# If nothing shows when a problem has passed, the node starts again to find out. The pause doubles between these values.
+# If there is no way to detect that a problem has cleared, the node simply retries. The delay doubles between these
+# bounds.
 PAUSE_MIN_S = 1.0
 PAUSE_MAX_S = 30.0  # the longest pause between two starts of a gateway whose machine is not ready
 
 
 class Boot:
-    """Waits until a node can start. Each wait ends early when `stop` is set. `notify` gets a status line."""
+    """Waits until a node can start. Each wait ends early when `stop` is set. `notify` receives a status line."""
 
     def __init__(self, node_id: str, stop: asyncio.Event, notify: Callable[[str], None]) -> None:
         self._node_id = node_id
@@ -39,10 +41,10 @@ class Boot:
         self._pause_s = PAUSE_MIN_S
 
     async def wait_for_certificate(self, files: TlsFiles) -> None:
-        """Wait while a certificate of the node has expired or is not valid yet, until a renewer or NTP has fixed that.
+        """Wait while the node's certificate is expired or not yet valid, until a renewal or NTP fixes that.
 
-        A renewer replaces one file after the other. So once this waits, it also waits while the files do not match.
-        Otherwise such files get one more look, and then the start of the node reports them.
+        A renewal replaces the files one at a time. So once this is waiting, it also waits while the files do not match.
+        Otherwise, mismatched files are checked once more, and then the node's startup reports them.
         """
         is_waiting = False
         for attempt in itertools.count():
@@ -60,7 +62,7 @@ class Boot:
                 return
 
     async def wait_after(self, problem: str, devices: Sequence[str]) -> None:
-        """Wait until another start makes sense, after one has failed for a reason that may pass."""
+        """After a start has failed for a temporary reason, wait until it is worth retrying."""
         self._report(problem)
         if not _devices_exist(devices):
             while not self._stop.is_set() and not _devices_exist(devices):
@@ -70,15 +72,15 @@ class Boot:
         self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
 
     def end(self) -> None:
-        """Take note that the node has started."""
+        """Record that the node has started."""
         if self._last_reason:
-            log.info("%s has started and waits no longer", self._node_id)
+            log.info("%s has finished waiting and started", self._node_id)
             self._notify("")
 
     def _report(self, why: str) -> None:
         if why != self._last_reason:
             self._last_reason = why
-            log.warning("%s waits, because it cannot start yet: %s", self._node_id, why)
+            log.warning("%s cannot start yet and is waiting: %s", self._node_id, why)
             self._notify(f"Waiting: {why}")
 
     async def _sleep(self, seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""The log of a node that runs as a process: text for people, or JSON objects for log collectors."""
+"""Logging for a node that runs as a process: human-readable text, or JSON for log collectors."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ LOG_FORMATS = ("text", "json")  # text for people, JSON objects for log collecto
 
 
 class TextFormatter(logging.Formatter):
-    """Prints the time as `logging` does, and adds its offset, so that `--at` reads it in any zone."""
+    """Prints the time as `logging` does, and adds the UTC offset, so that `--at` can parse it in any zone."""
 
     def formatTime(self, record: logging.LogRecord, datefmt: str | None = None) -> str:  # noqa: N802 - logging's name
         return format_timestamp(int(record.created * 1000)).replace("T", " ").replace(".", ",")
 
 
 class JsonFormatter(logging.Formatter):
-    """Makes one JSON object of each message: time, level, logger, node, message, and exception if there is one."""
+    """Formats each record as a JSON object: time, level, logger, node, message, and exception if there is one."""
 
     def __init__(self, node_id: str) -> None:
         super().__init__()
@@ -47,10 +47,11 @@ class JsonFormatter(logging.Formatter):
 
 
 class QueuedStderr(io.TextIOBase):
-    """Takes the place of `sys.stderr`, so that no thread waits for a reader that has stalled.
+    """Replaces `sys.stderr`, so that no thread blocks on a stalled reader.
 
     The node's own queue covers only its threads and its loggers. This one also covers other libraries, warnings,
-    tracebacks and the last line of the command. Its thread holds no lock while it waits, so the process can always end.
+    tracebacks and the last line of the command. Its thread holds no lock while it waits, so the process can always
+    exit.
     """
 
     encoding = "utf-8"
@@ -83,7 +84,7 @@ class QueuedStderr(io.TextIOBase):
                 data = data[os.write(self._descriptor, data) :]
             except BlockingIOError:  # Another process that shares the pipe has made it non-blocking.
                 select.select([], [self._descriptor], [])
-            except OSError:  # The reader has gone, or its disk is full. There is no other place to say so.
+            except OSError:  # The reader is gone, or its disk is full. There is nowhere else to report that.
                 return
 
     def _report_drops(self, count: int) -> None:
@@ -97,7 +98,7 @@ def configure_logging(node_id: str, level: str, form: str) -> None:
     text_format = f"%(asctime)s {node_id} %(levelname)s %(name)s: %(message)s"
     formatter = JsonFormatter(node_id) if form == "json" else TextFormatter(text_format)
     original = sys.__stderr__
-    if original is not None and sys.stderr is original:  # A stream that the program has chosen stays.
+    if original is not None and sys.stderr is original:  # Keep a stream that the program has installed.
         sys.stderr = queued = QueuedStderr(original.fileno(), formatter)
         atexit.register(queued.drain)
     handler = logging.StreamHandler(sys.stderr)

@@ -1,4 +1,4 @@
-"""The options of `raftstore run` that say which gateway a node is, and how it stops."""
+"""The options of `raftstore run` that select a node's kind of gateway, and how it stops."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class RunOptions:
     drain: bool = False
 
     def words(self) -> list[str]:
-        """Return the options as they are typed."""
+        """Return the options as command-line arguments."""
         words = [] if self.hook is None else ["--hook", self.hook]
         for device, port, protocol in self.gates:
             words += ["--gate", device if port is None else f"{device}:{port}/{protocol}"]
@@ -29,20 +29,20 @@ class RunOptions:
         return words + ["--no-gate"] * self.no_gate + ["--drain"] * self.drain
 
     def mistake(self, config: ClusterConfig, node: NodeConfig) -> str | None:
-        """Return why the options do not fit together or do not fit the node, or None."""
+        """Return why the options conflict with each other or with the node's configuration, or None."""
         if self.announce is not None and (config.wireguard is None or config.wireguard.mode != FLOATING):
-            return '--announce needs mode = "floating" in the table [wireguard] of cluster.conf.'
+            return '--announce needs mode = "floating" in the [wireguard] table of cluster.conf.'
         if self.hook is None:
             return "--gate needs --hook. A WireGuard gateway finds its devices in cluster.conf." if self.gates else None
         if node.role == WITNESS:
-            return "This node is a witness, which serves no clients. Leave --hook out."
+            return "This node is a witness, which serves no clients. Remove --hook."
         if config.wireguard is not None:
-            return "The table [wireguard] in cluster.conf makes a gateway already. Remove it, or --hook."
+            return "--hook conflicts with the [wireguard] table in cluster.conf. Remove one of them."
         if config.is_sticky:
             return '--hook needs strategy = "shared", because sticky sessions never move.'
         if self.gates and all(place.port is None for place in self.gates):
             return (
-                "Name the port of the VPN too, such as --gate eth0:1194/udp. Otherwise a dead gateway would go on to "
-                "answer its clients, and they would never leave it."
+                "Name the port of the VPN too, such as --gate eth0:1194/udp. Otherwise a dead gateway would still "
+                "answer its clients, and they would never fail over."
             )
         return None

@@ -1,4 +1,4 @@
-"""Runs one node and its HTTP API until a signal or a failure ends the process, and tells systemd how it is."""
+"""Runs one node and its HTTP API until a signal or a failure stops the process, and reports its state to systemd."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ LATE_POLLS = 120  # 6 s, because a normal start can take two leases
 
 
 class GaveUpError(RaftstoreError):
-    """A gateway or its node has stopped for a reason that may pass. The data is whole, so a restart may help."""
+    """A gateway or its node has stopped for a possibly temporary reason. The data is intact, so a restart may help."""
 
 
 async def serve(
@@ -50,17 +50,19 @@ async def serve(
     devices: Sequence[str] = (),
     health_port: int = 0,
 ) -> str | None:
-    """Run the node and its API until a signal comes, or until the node has failed for good.
+    """Run the node and its API until a signal arrives or the node fails permanently.
 
-    Returns None after a signal, and otherwise the reason of the failure. If the node cannot start, its error is raised.
-    What is only not ready yet is waited for. If a gateway stops although its node is sound, GaveUpError is raised.
-    A gateway behind the kernel's gate does not stop while its node belongs to a cluster, because the vote is needed.
+    Returns None after a signal, and otherwise the reason for the failure. If the node cannot start, its error is
+    raised. It waits for prerequisites that are merely not ready yet. If a gateway stops while its node is healthy,
+    GaveUpError is raised. A gateway with a kernel gate does not stop while its node belongs to a cluster, because the
+    vote is needed.
 
-    It takes over the process: it handles signals, raises the limit of file descriptors, and tunes the garbage
+    This function takes over the process: it handles signals, raises the file descriptor limit, and tunes the garbage
     collector. So call it once, in the main thread. With `drain` the sessions move away before the node stops.
 
-    `beside` is entered for as long as the node runs. `gateway` makes the gateway that serves the node's clients, and
-    `devices` are the network devices that it needs. A `health_port` answers `/livez` and `/readyz` by plain HTTP.
+    `beside` returns a context manager that stays entered while the node runs. `gateway` creates the gateway that serves
+    the node's clients, and `devices` are the network devices that it needs. If `health_port` is set, it serves `/livez`
+    and `/readyz` over plain HTTP.
     """
     stop = asyncio.Event()
     signals = Signals(stop)
@@ -71,7 +73,7 @@ async def serve(
     probes = HealthPort(config, node_id, health_port)
     own = config.node(node_id)
     try:
-        await probes.open()  # first, so that a port that is in use stops the start before anything is changed
+        await probes.open()  # first, so that a port conflict aborts the start before anything is changed
         while True:
             if not insecure:
                 await boot.wait_for_certificate(TlsFiles(config.ca_path, own.cert, own.key))
@@ -98,10 +100,10 @@ async def serve(
 
 
 async def _start(node: Node, gateway: Callable[[Node], Gateway | Hook] | None) -> Node | Gateway | Hook:
-    """Start the node, and its gateway if it has one. Returns the one that serves. After an error nothing runs."""
+    """Start the node, and its gateway if it has one. Returns the one that serves. On error, nothing is left running."""
     if gateway is None:
         node.on_assigned(Resumer(node))
-        node._runtime.comeback.is_wanted = False  # A caller of the API hears nothing, so it has to attach again.
+        node._runtime.comeback.is_wanted = False  # API callers get no notifications, so they must reattach.
         await node.start(wait_ms=None)  # do not wait, so that the API can tell operators that the node is catching up
         return node
     serving = gateway(node)
@@ -116,17 +118,17 @@ async def _start(node: Node, gateway: Callable[[Node], Gateway | Hook] | None) -
     except BaseException as problem:
         await node.stop()
         if isinstance(problem, NotReadyYet) and isinstance(serving, Gateway):
-            await serving.close()  # The next attempt opens its sockets anew.
+            await serving.close()  # The next attempt reopens its sockets.
         if isinstance(problem, HookError) and not isinstance(problem, HookMissingError):
-            raise GaveUpError(str(problem)) from None  # The VPN may be starting too, or hang for a while.
+            raise GaveUpError(str(problem)) from None  # The VPN may be starting too, or be temporarily hung.
         raise
     return serving
 
 
 @asynccontextmanager
 async def _with_doctor_findings(node: Node, gateway: Gateway | Hook, devices: Sequence[str]) -> AsyncIterator[None]:
-    """Let the status of a gateway tell what `raftstore doctor` objects to."""
-    from raftstore.doctor import Check, watch  # A node without a gateway starts sooner without these.
+    """Add the findings of `raftstore doctor` to a gateway's status."""
+    from raftstore.doctor import Check, watch  # A node without a gateway starts faster without these.
 
     of_gateway = node._runtime.gateway.status
     of_doctor = GatewayStatus(doctor=[])
@@ -153,7 +155,7 @@ async def _serve_until(
     drain: bool,
     debug_faults: bool,
 ) -> str | None:
-    """Serve the API of a node that runs, until `stop` is set or something fails. Then stop the node."""
+    """Serve the API of a running node, until `stop` is set or something fails. Then stop the node."""
     try:
         async with beside(node), AdminServer(node, debug_faults=debug_faults, wait_for_address=True):
             ready = asyncio.create_task(_notify_when_ready(node))
@@ -164,11 +166,11 @@ async def _serve_until(
                 task.cancel()
             why = failed.result() if failed.done() else None
             failed.cancel()
-            # Asked before the stop, in which a gateway may give up only because its node has failed.
+            # Read this before stopping, because during the stop a gateway may give up merely because its node failed.
             has_given_up = not isinstance(serving, Node) and serving.has_given_up
             _notify("STOPPING=1")
-            # The node stops before `beside` and the API do. The data path has to hear that it may no longer act, and
-            # operators can watch a drain.
+            # The node stops before `beside` and the API do. The data path must be notified that it may no longer act,
+            # and operators can watch a drain.
             await serving.stop(drain=drain and why is None)
     finally:
         await node.stop()
@@ -178,7 +180,7 @@ async def _serve_until(
 
 
 def raise_descriptor_limit() -> None:
-    """Let this process open as many files and sockets as it may, up to DESCRIPTORS_MAX."""
+    """Raise this process's file descriptor limit as far as allowed, up to DESCRIPTORS_MAX."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_MAX)
     if soft != resource.RLIM_INFINITY and soft < wanted:
@@ -189,7 +191,7 @@ async def _notify_when_ready(node: Node) -> None:
     polls = 0
     while not (status := node.status())["ready"]:  # This depends on many things, and none has an event.
         if status["is_witness"] and status["quorum"]:
-            break  # It only votes, so it never takes operations.
+            break  # It only votes, so it never accepts operations.
         polls += 1
         if polls == LATE_POLLS:
             log.info("%s is not ready yet: %s", node.node_id, status["not_ready"])
@@ -202,7 +204,7 @@ async def _notify_when_ready(node: Node) -> None:
 
 
 async def _feed_watchdog() -> None:
-    """Tell the service manager again and again that the event loop turns, if it wants to know."""
+    """Send periodic watchdog notifications from the event loop, if the service manager has asked for them."""
     every_s = int(os.environ.get("WATCHDOG_USEC", "0")) / 2_000_000
     while every_s:
         _notify("WATCHDOG=1")
@@ -210,7 +212,7 @@ async def _feed_watchdog() -> None:
 
 
 def _notify(state: str) -> None:
-    """Tell the service manager about a change of state (sd_notify), if there is a service manager."""
+    """Notify the service manager of a state change (sd_notify), if there is one."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return
@@ -218,8 +220,8 @@ def _notify(state: str) -> None:
         address = "\0" + address[1:]
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-            manager.setblocking(False)  # A service manager that does not read must not stop the event loop.
+            manager.setblocking(False)  # A service manager that does not read must not block the event loop.
             manager.connect(address)
             manager.send(state.encode())
     except OSError as problem:
-        log.warning("the service manager could not be told %s at NOTIFY_SOCKET=%s: %s", state, address, problem)
+        log.warning("could not send %s to the service manager at NOTIFY_SOCKET=%s: %s", state, address, problem)

@@ -1,7 +1,7 @@
 """Resumes the sessions that other nodes hand over to a node without a gateway.
 
-A gateway does that itself, and so does a worker that asks for arrivals. Otherwise nobody would, so the process
-resumes them without a binding.
+A gateway does that itself, and so does a worker that asks for arrivals. Otherwise nothing would, so the process resumes
+them without a binding.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from raftstore.types import Session, SessionState
 
 log = logging.getLogger("raftstore.cli.run")  # Operators filter their logs by this name.
 
-RESUMES_MAX = 1_024  # resumes at once; the cluster releases sessions beyond that when their freeze_by_ms has passed
+RESUMES_MAX = 1_024  # concurrent resumes. The cluster releases any further sessions at their freeze_by_ms.
 
 
 class Resumer:
     """Resumes the sessions that other nodes hand over to this one, without a binding.
 
-    Their clients reattach when they come.
+    Their clients reattach when they connect.
     """
 
     def __init__(self, node: Node) -> None:
@@ -30,9 +30,9 @@ class Resumer:
 
     def __call__(self, session: Session) -> None:
         if session.state is not SessionState.FROZEN or len(self._tasks) >= RESUMES_MAX:
-            return  # A gateway in this process takes up the sessions that stay here.
+            return  # A gateway in this process handles the sessions that stay here.
         if self._node._runtime.dispatcher.take_up is not None:
-            return  # A worker takes it up, with its binding.
+            return  # A worker resumes it, with its binding.
         task = asyncio.get_running_loop().create_task(self._take_up(session))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

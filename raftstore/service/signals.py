@@ -1,4 +1,4 @@
-"""What each signal does to `raftstore run`."""
+"""Signal handling for `raftstore run`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftstore.system.signals import survive_routine_signals
 
 log = logging.getLogger("raftstore.cli.run")  # Operators filter their logs by this name.
 
-SAME_SIGNAL_S = 1.0  # a process can get one stop twice: in its own name and as a part of its process group
+SAME_SIGNAL_S = 1.0  # one stop signal can arrive twice: directly, and through the process group
 
 
 class Signals:
@@ -37,7 +37,7 @@ class Signals:
 
     def _reload(self) -> None:
         if self.node is None:
-            log.info("received SIGHUP during the start, which uses the current certificates anyway")
+            log.info("received SIGHUP during startup, which uses the current certificates anyway")
         elif (certificates := self.node._runtime.links.certificates) is None:
             log.info("received SIGHUP, but this node uses no certificates")
         else:
@@ -47,8 +47,8 @@ class Signals:
     def _shut_down(self, number: signal.Signals) -> None:
         if not self._stop.is_set():
             self._first_stop_s = self._loop.time()
-            log.info("%s came, so the node shuts down gracefully", number.name)
+            log.info("received %s, shutting down gracefully", number.name)
             self._stop.set()
         elif self._loop.time() - self._first_stop_s > SAME_SIGNAL_S:
-            log.warning("%s came again, so the process ends at once", number.name)
+            log.warning("received %s again, exiting immediately", number.name)
             os._exit(1)

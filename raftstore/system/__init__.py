@@ -1,5 +1,5 @@
-"""What raftstore needs of the operating system: clock, disk, file descriptors, programs, and what people type.
+"""Operating system support: clock, disk, file descriptors, subprocesses, and parsing of user input.
 
 Each file can be read alone. `clock.py` and `disk.py` have the interfaces that the simulator replaces, and `platform.py`
-has all that differs between systems.
+has everything that differs between systems.
 """

@@ -1,9 +1,9 @@
-"""What gateways need of eBPF: a small assembler, and the system call bpf() for maps, programs, links and pins.
+"""eBPF support for gateways: a small assembler, and the bpf() system call for maps, programs, links and pins.
 
 The programs are written in a small assembly language. A line has an optional label with a colon, an instruction with
-its operands, and an optional comment behind `#`. `ldb`, `ldh` and `ldw` load 1, 2 or 4 bytes of the packet into r0. If
-the packet is too short for that, the program ends with the result 0. Then a filter of `tc` lets the packet pass, and
-that of a socket ignores it. A name that ends in x has a register as its last operand.
+its operands, and an optional comment after `#`. `ldb`, `ldh` and `ldw` load 1, 2 or 4 bytes of the packet into r0. If
+the packet is too short for that, the program returns 0, which makes a `tc` filter pass the packet and a socket filter
+drop it. A name that ends in x has a register as its last operand.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ TCX_PROGRAMS_MAX = 64  # The kernel allows no more on one hook.
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _SYSCALL_NUMBERS = {"x86_64": 321, "aarch64": 280}
 
-# These have the names and the numbers of <linux/bpf.h> and <linux/magic.h>.
+# The names and values are from <linux/bpf.h> and <linux/magic.h>.
 _BPF_MAP_CREATE = 0
 _BPF_MAP_UPDATE_ELEM = 2
 _BPF_MAP_DELETE_ELEM = 3
@@ -53,9 +53,9 @@ _BPF_F_NO_PREALLOC = 1
 _BPF_F_BEFORE = 1 << 3
 _BPF_F_MMAPABLE = 1 << 10
 _BPF_FS_MAGIC = 0xCAFE4A11
-_SO_ATTACH_BPF = 50  # of <asm/socket.h>
+_SO_ATTACH_BPF = 50  # from <asm/socket.h>
 
-# The numbers are those of https://docs.kernel.org/bpf/standardization/instruction-set.html
+# The opcodes are from https://docs.kernel.org/bpf/standardization/instruction-set.html
 _OPCODES = {
     # arithmetic
     "mov": 0xB7,
@@ -91,20 +91,20 @@ _OPCODES = {
     "write8x": 0x7B,
 }
 
-# Parts that several programs have. `ETHER_TYPES` holds values for them.
+# Fragments shared by several programs. `ETHER_TYPES` has values for their placeholders.
 ETHER_TYPES = {"ipv4": socket.htons(0x0800), "ipv6": socket.htons(0x86DD), "arp": socket.htons(0x0806)}
 BEGIN = """
         movx r6 r1                  # The instructions that load from the packet expect it in r6.
         read4 r0 r6 +16             # r0 = the protocol of the packet, which is IP even if there is a VLAN tag
 """
-# Follows `BEGIN`, and goes on only with packets of `{protocol}` that have ports. The others jump to the label `pass`.
-# `{ip}` says where the IP header begins.
+# Follows `BEGIN`, and continues only for packets of `{protocol}` that have ports. The others jump to the label `pass`.
+# `{ip}` is the offset of the IP header.
 MATCH_PROTOCOL = """
         jeq r0 {ipv4} v4
         jne r0 {ipv6} pass
         mov r7 {ip}+40              # r7 = where the ports begin
         ldb {ip}+6
-        jne r0 44 known             # This is no fragment, so r0 is the protocol.
+        jne r0 44 known             # This is not a fragment, so r0 is the protocol.
         ldh {ip}+42
         and r0 0xfff8
         jne r0 0 pass               # Only the first fragment has ports. The others are useless without it.
@@ -138,7 +138,7 @@ class BpfDeniedError(GateError):
 
 
 class _RefusedError(GateError):
-    """The kernel has refused a call with this error number."""
+    """The kernel rejected a call with this errno."""
 
     code = 0
 
@@ -147,7 +147,7 @@ class _RefusedError(GateError):
 
 
 def assemble(text: str) -> bytes:
-    """Translate a program into the instructions of the kernel."""
+    """Translate a program into eBPF bytecode."""
     lines: list[list[str]] = []
     labels: dict[str, int] = {}
     for line in text.splitlines():
@@ -186,7 +186,7 @@ def _encode(name: str, operands: list[str], at: int, labels: dict[str, int]) -> 
 
 
 def check_bpffs(bpffs: str) -> None:
-    """Raise GateError unless the kernel's file system for BPF is mounted at this path."""
+    """Raise GateError unless the BPF file system is mounted at this path."""
     require_linux()
     about = ctypes.create_string_buffer(256)
     if _LIBC.statfs(os.fsencode(bpffs), about) or int.from_bytes(about.raw[:4], "little") != _BPF_FS_MAGIC:
@@ -196,34 +196,34 @@ def check_bpffs(bpffs: str) -> None:
 
 
 def create_map(value_bytes: int) -> int:
-    """Make a map with one value that a process can map, and return its descriptor."""
+    """Create a memory-mappable map with one value, and return its descriptor."""
     key_bytes = 4
     entries = 1
     return _bpf(_BPF_MAP_CREATE, "=IIIII", _BPF_MAP_TYPE_ARRAY, key_bytes, value_bytes, entries, _BPF_F_MMAPABLE)
 
 
 def mapped_numbers(descriptor: int, count: int) -> list[ctypes.c_uint64]:
-    """Return the first numbers in a map of `create_map`. The kernel sees a new `value` of each at once, and whole.
+    """Return the first integers in a `create_map` map. The kernel sees writes to `value` immediately and atomically.
 
-    With `NO_MAP` they are in anonymous memory, and begin at 0.
+    With `NO_MAP` they are in anonymous memory, and start at 0.
     """
     page = mmap.mmap(descriptor, mmap.PAGESIZE)
     return [ctypes.c_uint64.from_buffer(page, at * ctypes.sizeof(ctypes.c_uint64)) for at in range(count)]
 
 
 def create_cache(key_bytes: int, value_bytes: int, entries: int) -> int:
-    """Make a hash map that forgets the least recently used entry when it is full, and return its descriptor."""
+    """Create an LRU hash map, and return its descriptor."""
     return _bpf(_BPF_MAP_CREATE, "=IIIII", _BPF_MAP_TYPE_LRU_HASH, key_bytes, value_bytes, entries, 0)
 
 
 def create_set(key_bytes: int, entries: int) -> int:
-    """Make a hash map in which only the keys matter, and return its descriptor."""
+    """Create a hash map in which only the keys matter, and return its descriptor."""
     value_bytes = 1
     return _bpf(_BPF_MAP_CREATE, "=IIIII", _BPF_MAP_TYPE_HASH, key_bytes, value_bytes, entries, _BPF_F_NO_PREALLOC)
 
 
 def add_to_set(descriptor: int, key: bytes) -> None:
-    """Add a key to a map of `create_set`."""
+    """Add a key to a map from `create_set`."""
     value = ctypes.create_string_buffer(1)
     _bpf(_BPF_MAP_UPDATE_ELEM, "=I4xQQQ", descriptor, ctypes.create_string_buffer(key), value, 0)
 
@@ -239,7 +239,7 @@ def load_filter(code: bytes) -> int:
 
 
 def filter_socket(receiver: socket.socket, code: bytes) -> None:
-    """Let the socket receive only so many bytes of each packet as this program returns."""
+    """Attach a socket filter. The program returns how many bytes of each packet the socket receives."""
     program = _load(_BPF_PROG_TYPE_SOCKET_FILTER, code)
     try:
         receiver.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_BPF, program)
@@ -255,20 +255,20 @@ def _load(kind: int, code: bytes) -> int:
 
 
 def pin(descriptor: int, path: str) -> None:
-    """Give a program, a map or a link a name in the bpffs."""
+    """Pin a program, a map or a link in the bpffs."""
     _bpf(_BPF_OBJ_PIN, "=QII", ctypes.create_string_buffer(os.fsencode(path)), descriptor, 0)
 
 
 def open_pinned(path: str) -> int:
-    """Return a descriptor of what has this name in the bpffs. Raises FileNotFoundError if nothing has it."""
+    """Return a descriptor for the object pinned at this path. Raises FileNotFoundError if there is none."""
     return _bpf(_BPF_OBJ_GET, "=QII", ctypes.create_string_buffer(os.fsencode(path)), 0, 0)
 
 
 def query_tcx(device_number: int, direction: str) -> list[int] | None:
-    """Return the ids of a device's tcx programs in the order in which they run, or None if the kernel has no tcx."""
+    """Return the ids of a device's tcx programs in execution order, or None if the kernel lacks tcx."""
     ids = ctypes.create_string_buffer(4 * TCX_PROGRAMS_MAX)
     try:
-        # The kernel writes into the padding, however short the request is said to be.
+        # The kernel writes into the padding regardless of the stated request size.
         _bpf(_BPF_PROG_QUERY, "=II8xQI36x", device_number, TCX_HOOKS[direction], ids, TCX_PROGRAMS_MAX)
     except _RefusedError as refusal:
         if refusal.code == errno.EINVAL:
@@ -288,17 +288,17 @@ def link_first(program: int, device_number: int, direction: str) -> int:
 
 
 def update_link(link: int, program: int) -> None:
-    """Replace the program of a link in one step."""
+    """Atomically replace a link's program."""
     _bpf(_BPF_LINK_UPDATE, "=II", link, program)
 
 
 def detach_link(link: int) -> None:
-    """Take a link off its device. One that is not attached stays as it is."""
+    """Detach a link from its device. Does nothing if it is already detached."""
     _bpf(_BPF_LINK_DETACH, "=I", link)
 
 
 def linked_program(link: int) -> int | None:
-    """Return the id of a tcx link's program, or None if the link is attached to no device."""
+    """Return the id of a tcx link's program, or None if the link is detached."""
     layout = struct.Struct("=8xI4xI")  # the beginning of `struct bpf_link_info`
     info = ctypes.create_string_buffer(layout.size)
     _bpf(_BPF_OBJ_GET_INFO_BY_FD, "=IIQ", link, layout.size, info)
@@ -307,7 +307,7 @@ def linked_program(link: int) -> int | None:
 
 
 def _bpf(command: int, layout: str, *fields: int | ctypes.Array[ctypes.c_char]) -> int:
-    """Make the system call bpf(). A buffer among the fields stands for its address."""
+    """Call bpf(). A buffer among the fields is passed by address."""
     number = _syscall_number()
     packed = struct.pack(layout, *(field if isinstance(field, int) else ctypes.addressof(field) for field in fields))
     request = ctypes.create_string_buffer(packed, len(packed))  # Some commands write into it.
@@ -330,24 +330,24 @@ def _bpf(command: int, layout: str, *fields: int | ctypes.Array[ctypes.c_char]) 
 
 
 def _syscall_number() -> int:
-    """Return the number of bpf() for this process. `platform.machine` names the kernel's architecture, not Python's."""
+    """Return the syscall number of bpf(). `platform.machine` reports the kernel's architecture, not Python's."""
     require_linux()
     machine = platform.machine()
     if machine not in _SYSCALL_NUMBERS:
         raise GateError(f"the eBPF programs run on x86_64 and aarch64 only, and this machine is {machine}")
     if sys.maxsize < 2**32:
-        raise GateError(f"the eBPF programs need a 64-bit Python, and {sys.executable} is a 32-bit one")
+        raise GateError(f"the eBPF programs need a 64-bit Python, but {sys.executable} is 32-bit")
     return _SYSCALL_NUMBERS[machine]
 
 
 def _counts_as_locked_memory() -> bool:
-    """Return whether this kernel counts all maps and programs of a user against RLIMIT_MEMLOCK, and then says EPERM."""
+    """Return whether this kernel charges maps and programs to RLIMIT_MEMLOCK, and fails with EPERM when over it."""
     version = re.match(r"(\d+)\.(\d+)", platform.release())
     return version is not None and (int(version[1]), int(version[2])) < (5, 11)
 
 
 def _raise_locked_memory_limit() -> None:
-    """Lift the limit of this process, or raise it as far as is allowed without CAP_SYS_RESOURCE."""
+    """Remove this process's limit, or raise it as far as possible without CAP_SYS_RESOURCE."""
     _, hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     for limit in (hard, resource.RLIM_INFINITY):
         with contextlib.suppress(ValueError, OSError):  # `locked_memory_advice` reports a limit that remains.
@@ -355,7 +355,7 @@ def _raise_locked_memory_limit() -> None:
 
 
 def locked_memory_advice() -> str:
-    """Return a clause to append to the advice for a denial, if the limit of locked memory may be its cause."""
+    """Return extra advice for a permission error, if the locked memory limit may have caused it."""
     limit, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     if limit == resource.RLIM_INFINITY or not _counts_as_locked_memory():
         return ""

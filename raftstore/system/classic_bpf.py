@@ -1,6 +1,6 @@
-"""Compiles a list of rules about the bytes of a packet into classic BPF, which needs no right to load eBPF.
+"""Compiles packet-matching rules into classic BPF, which does not need eBPF privileges.
 
-A program of this kind ends with 0 if it reads behind the end of a packet. So each rule looks at the length first.
+A classic BPF program returns 0 if it reads past the end of a packet, so each rule checks the length first.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _LOAD_NUMBER = 0x00
 _LOAD_NUMBER_INTO_X = 0x01
 _LOAD_BEHIND_X = 0x40
 _COPY_TO_X = 0x07
-_FIND_ATTRIBUTE = 0xFFFF_F00C  # SKF_AD_NLATTR. To load from there gives the offset of a netlink attribute, or 0.
+_FIND_ATTRIBUTE = 0xFFFF_F00C  # SKF_AD_NLATTR. Loading from it yields the offset of a netlink attribute, or 0.
 _ATTRIBUTE_HEADER_BYTES = 4
 _AND = 0x54
 _IF_EQUAL = 0x15
@@ -35,7 +35,7 @@ class Bytes(NamedTuple):
 
 
 class Attribute(NamedTuple):
-    """A test: among the netlink attributes from `offset` on, the one of this kind has this value of four bytes."""
+    """A test: among the netlink attributes from `offset` on, the one of this type has this four-byte value."""
 
     offset: int
     kind: int
@@ -59,7 +59,7 @@ class Instruction(NamedTuple):
 
 
 def compile_rules(rules: Iterable[Rule], otherwise: int) -> list[Instruction]:
-    """Return a program that ends with the verdict of the first rule that fits."""
+    """Return a program whose result is the verdict of the first matching rule."""
     return [*(instruction for rule in rules for instruction in _compile(rule)), _return(otherwise)]
 
 
@@ -110,6 +110,6 @@ def as_bytecode(program: Sequence[Instruction]) -> str:
 
 
 def filter_socket(receiver: socket.socket, program: Sequence[Instruction]) -> None:
-    """Replace the socket's filter. A verdict is the number of bytes that the socket gets of the packet."""
+    """Replace the socket's filter. A verdict is the number of bytes of the packet that the socket receives."""
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in program))
     receiver.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(program), ctypes.addressof(code)))

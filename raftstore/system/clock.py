@@ -1,7 +1,7 @@
-"""The interface through which a node uses time.
+"""The interface through which a node reads the time.
 
-A real node gets `SystemClock`. The simulator passes another one, so that it can stop a clock or let it drift, and can
-repeat every run exactly. That works only because the core decides nothing by any other clock.
+A real node uses `SystemClock`. The simulator substitutes its own, so that it can stop or skew a clock and replay every
+run exactly. That works only because the core never consults any other clock.
 """
 
 from __future__ import annotations
@@ -14,28 +14,28 @@ from raftstore.system.platform import CLOCK_WITH_SLEEP
 
 
 class Clock(Protocol):
-    """The time of one machine. Any thread may ask, and no call blocks."""
+    """One machine's clocks. All methods are thread-safe and non-blocking."""
 
     def now_ns(self) -> int:
-        """Return nanoseconds that never go back and that also count while the machine sleeps.
+        """Return a monotonic time in nanoseconds that keeps counting while the machine is suspended.
 
-        Leases and timeouts are measured with this clock. It must count a sleep, because the other nodes go on during
-        the sleep and may take the sessions over.
+        Leases and timeouts are measured with this clock. It must include suspend time, because the other nodes keep
+        running and may take over the sessions.
         """
 
     def wall_ms(self) -> int:
         """Return the wall clock in milliseconds since 1970.
 
-        People read it in logs and audit events. It decides only one thing: after a stop of all nodes it tells how long
-        the stop lasted.
+        It appears in logs and audit events. It affects only one decision: after all nodes have been down, it determines
+        how long the outage lasted.
         """
 
 
 class SystemClock:
     """The clocks of the machine on which this process runs."""
 
-    # The node reads the clock about thirty times for each operation. So this attribute is the C function itself, and
-    # not a Python method around it.
+    # The node reads the clock about thirty times per operation, so this attribute is the C function itself rather than
+    # a Python wrapper.
     now_ns = staticmethod(partial(time.clock_gettime_ns, CLOCK_WITH_SLEEP))
 
     def wall_ms(self) -> int:

@@ -1,19 +1,19 @@
-"""Protects a node from two problems with file descriptors: a process that has none left, and a process that forks.
+"""Protects a node from two file descriptor hazards: running out of them, and forking.
 
-**None left.** A program that embeds a node often has one socket for each client. Those sockets and the node's files
-share one limit (`ulimit -n`). So the `Reserve` holds a few spare descriptors for the log, the snapshots and the audit
-files. When storage cannot open a file, it closes a spare one and tries again. When storage closes a file, the reserve
-keeps the descriptor, so that the rest of the program cannot take it in the meantime. If the reserve is empty too, the
-threads that write the log and the snapshots wait until a descriptor is free. That is safe because nothing has been
-written at that point. To the node it looks like a disk that hangs, and not like a disk that has failed.
+**Running out.** A program that embeds a node often has one socket per client. Those sockets and the node's files share
+one limit (`ulimit -n`). So the `Reserve` holds a few spare descriptors for the log, the snapshots and the audit files.
+When storage cannot open a file, it closes a spare one and tries again. When storage closes a file, the reserve keeps
+the descriptor, so that the rest of the program cannot take it in the meantime. If the reserve is empty too, the threads
+that write the log and the snapshots wait until a descriptor is free. That is safe because nothing has been written at
+that point. To the node it looks like a disk that hangs rather than one that has failed.
 
 **Fork.** A forked child inherits all descriptors. If it kept them, the data directory would stay locked and the
-connections to the peers would stay open after the parent has died. So the child redirects each of them to the null
-device. This sends nothing to the peers and does not disturb the parent. The child does not close the descriptors,
-because its copies of the Python objects still hold their numbers. Such an object would one day close a file that was
-opened later under the same number.
+connections to the peers would stay open after the parent died. So the child redirects each of them to /dev/null. This
+sends nothing to the peers and does not disturb the parent. The child does not close the descriptors, because its copies
+of the Python objects still hold their numbers. Such an object would eventually close a file that was opened later under
+the same number.
 
-This module takes no lock. In a forked child a lock could stay taken for ever, because the thread that held it does not
+This module takes no lock. In a forked child a lock could stay held forever, because the thread that held it does not
 exist there.
 """
 
@@ -28,13 +28,13 @@ from collections.abc import Callable, Iterator
 from typing import Protocol, TypeVar
 from weakref import WeakSet
 
-# File descriptors in reserve. The log, the snapshots and the audit files never need more at the same time. Without one,
-# writes wait.
+# File descriptors in reserve. The log, the snapshots and the audit files never need more at the same time. If none is
+# left, writes wait.
 SPARES_MAX = 8
 RETRY_S = 0.1  # how long a waiting thread sleeps before it tries again
 SHORTAGE = (errno.EMFILE, errno.ENFILE)  # this process has no descriptor left, or the whole machine has none
 ADVICE = (
-    "this process has no file descriptor left; raise its limit (ulimit -n, or LimitNOFILE of the service), or let it "
+    "this process is out of file descriptors; raise its limit (ulimit -n, or LimitNOFILE of the service), or let it "
     "open fewer files and connections"
 )
 
@@ -52,10 +52,10 @@ H = TypeVar("H", bound=HasFileno)
 
 
 class Reserve:
-    """Spare file descriptors, which are open on the null device until somebody needs one.
+    """Spare file descriptors, which are open on the null device until they are needed.
 
-    Any thread may call any method. Every change of the list of spares is a single operation that Python does not
-    interrupt. If two threads want the last spare, one of them gets it and the other one tries again.
+    Any thread may call any method. Every change to the list of spares is a single atomic operation. If two threads want
+    the last spare, one of them gets it and the other one tries again.
     """
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ class Reserve:
         self._wait_policy = threading.local()  # holds `is_needed` in the threads that may wait
 
     def fill(self) -> None:
-        """Take new spare descriptors until there are `SPARES_MAX`, or until the process has no more."""
+        """Open spare descriptors until there are `SPARES_MAX`, or until the process has no more."""
         if len(self._spares) >= SPARES_MAX:
             return
         with contextlib.suppress(OSError):
@@ -76,9 +76,9 @@ class Reserve:
     def lend(self, opening: Callable[[], T]) -> T:
         """Call `opening`, which opens one file, and return its result. Give it a spare descriptor if there is no other.
 
-        `opening` must have no effect when it fails for want of a descriptor, because it is then called again. If the
+        `opening` must have no effect when it fails for lack of a descriptor, because it is then called again. If the
         reserve is empty too, the call waits in a thread that runs under `waiting_while`. In other threads it raises
-        OSError, and the text says what to do.
+        OSError, with a message that says what to do.
         """
         self.fill()
         while True:
@@ -96,13 +96,13 @@ class Reserve:
                     raise OSError(error.errno, ADVICE, error.filename) from None
 
     def close(self, descriptor: int) -> None:
-        """Close the file behind `descriptor`, and keep the descriptor as a spare if the reserve is not full.
+        """Close the file that `descriptor` refers to, and keep the descriptor as a spare if the reserve is not full.
 
-        The caller must have synced what it wrote, because this does not report an error of the disk.
+        The caller must have synced what it wrote, because this does not report disk errors.
         """
         if self._null >= 0 and len(self._spares) < SPARES_MAX:
-            # dup2 closes the file and opens the null device under the same number, in one call of the kernel. So no
-            # other thread can take the number in between.
+            # dup2 closes the file and opens the null device under the same number, in one system call, so no other
+            # thread can take the number in between.
             os.dup2(self._null, descriptor, inheritable=False)
             self._spares.append(descriptor)
         else:

@@ -1,11 +1,11 @@
 """The interfaces through which a node uses its disk: `File` and `Disk`.
 
-A real node gets `OsDisk`, which decides nothing. The simulator passes another one, so that it can lose the writes that
-were not synced, or let a sync fail, and can repeat every run exactly. That works only because `raftstore/store/core`,
-`raftstore/store/raft` and `raftstore/store/storage` open no file in any other way.
+A real node gets `OsDisk`, a thin wrapper around the system calls. The simulator substitutes its own, so that it can
+drop unsynced writes, fail a sync, and replay every run exactly. That works only because `raftstore/store/core`,
+`raftstore/store/raft` and `raftstore/store/storage` never open files any other way.
 
-Each method says what it promises about threads and about a crash. The proof that nothing acknowledged is lost rests on
-these promises, so every implementation must keep them.
+Each method documents its guarantees about threads and crashes. The argument that no acknowledged write is lost depends
+on these guarantees, so every implementation must provide them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftstore.system.platform import allocate, sync_data, sync_file
 
 
 class ReadOnlyFile(Protocol):
-    """What readers need of an open file."""
+    """The read-only part of an open file."""
 
     def pread(self, size: int, offset: int) -> bytes:
         """Return `size` bytes from `offset` on, or fewer at the end of the file."""
@@ -31,7 +31,7 @@ class ReadOnlyFile(Protocol):
         """Return the length of the file."""
 
     def close(self) -> None:
-        """Give the file up."""
+        """Close the file."""
 
 
 class File(Protocol):
@@ -43,23 +43,23 @@ class File(Protocol):
     def pwrite(self, data: bytes, offset: int) -> None:
         """Write all of `data` at `offset`.
 
-        The data is not durable before a later `datasync` has returned. After a crash any part of it may be missing.
+        The data is not durable until a later `datasync` has returned. After a crash any part of it may be missing.
         """
 
     def pread(self, size: int, offset: int) -> bytes:
-        """Read `size` bytes at `offset`, or fewer if the file ends before."""
+        """Read `size` bytes at `offset`, or fewer at the end of the file."""
 
     def preallocate(self, size: int) -> None:
         """Make the file at least `size` bytes long and reserve the space on the disk. The new part reads as zeros."""
 
     def truncate(self, size: int) -> None:
-        """Cut or extend the file to `size` bytes. The new size is durable after the next `datasync`."""
+        """Truncate or extend the file to `size` bytes. The new size is durable after the next `datasync`."""
 
     def datasync(self) -> None:
         """Return when the file's size and everything written to it before this call are durable.
 
-        Never call it again after an OSError. The kernel may have thrown the unwritten data away, and a second sync
-        would succeed without it.
+        Never call it again after an OSError. The kernel may have discarded the unwritten data, and a second sync would
+        succeed without it.
         """
 
     def size(self) -> int:
@@ -70,7 +70,7 @@ class File(Protocol):
 
 
 class Disk(Protocol):
-    """A file system as one node uses it. Paths are complete. Calls block, so the event loop must not make them."""
+    """A file system as one node uses it. It takes full paths. Calls block, so the event loop must not make them."""
 
     def open(self, path: str, *, create: bool = False, read_only: bool = False) -> File:
         """Open a file for reading and writing, or with `read_only` for reading.
@@ -85,34 +85,34 @@ class Disk(Protocol):
         """Return the sorted names in a directory."""
 
     def makedirs(self, path: str) -> None:
-        """Make a directory, and the directories above it, unless they exist. They are durable when this returns."""
+        """Create a directory and any missing parents. They are durable when this returns."""
 
     def rename(self, old: str, new: str) -> None:
-        """Give a file a new name, and replace a file that has this name.
+        """Rename a file, replacing any existing file with the new name.
 
-        After a crash the directory holds either the old state or the new one. It surely holds the new one after
+        After a crash the directory holds either the old state or the new one. The new state is guaranteed after
         `sync_dir`.
         """
 
     def unlink(self, path: str) -> None:
-        """Delete a file. After a crash the file may be back, unless `sync_dir` was called."""
+        """Delete a file. After a crash the file may reappear, unless `sync_dir` was called."""
 
     def sync_dir(self, path: str) -> None:
-        """Return when all files that were created, renamed or deleted in this directory stay so after a crash."""
+        """Make all creations, renames and deletions in this directory durable."""
 
     def free_bytes(self, path: str) -> int:
         """Return how many bytes this process can still write to the file system that holds `path`."""
 
     def lock(self, path: str) -> Callable[[], None]:
-        """Lock a file for this process alone, and return the function that unlocks it.
+        """Lock a file exclusively, and return the function that unlocks it.
 
-        The lock also ends with the process. Raises BlockingIOError if another process holds it, and the text names that
-        process if it is known.
+        The lock is also released when the process exits. Raises BlockingIOError if another process holds it, and the
+        message names that process if it is known.
         """
 
 
 class OsFile:
-    """A `File` of the operating system."""
+    """A `File` backed by the operating system."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -161,7 +161,7 @@ class OsDisk:
     """The `Disk` of the machine on which this process runs.
 
     The embedding program may use up all file descriptors of the process. Therefore every call that needs a descriptor
-    asks `raftstore.system.descriptors` for it, which keeps a few in reserve and lets the storage threads wait when
+    gets it from `raftstore.system.descriptors`, which keeps a few in reserve and lets the storage threads wait when
     there is none.
     """
 
@@ -174,7 +174,7 @@ class OsDisk:
             os.stat(path)
         except (FileNotFoundError, NotADirectoryError):
             return False
-        return True  # any other error is raised: a vote that cannot be read must not look like one that was never given
+        return True  # Other errors propagate: an unreadable vote must not look like one that was never cast.
 
     def listdir(self, path: str) -> list[str]:
         return sorted(RESERVE.lend(lambda: os.listdir(path)))
@@ -186,11 +186,12 @@ class OsDisk:
             self.makedirs(parent)
             try:
                 os.mkdir(path, mode=0o700)
-            except FileExistsError:  # another node on this machine has just made it
+            except FileExistsError:  # another node on this machine has just created it
                 if not os.path.isdir(path):
                     raise
-        # Whoever made the directory may have been killed before it was durable. So sync the parent in every case. Only
-        # somebody else can have made a directory whose parent this process must not read, and did so before it began.
+        # The process that created the directory may have been killed before it was durable, so always sync the parent.
+        # If this process cannot read the parent, the directory can only have been created by someone else, before this
+        # process started.
         try:
             self.sync_dir(parent)
         except PermissionError:
@@ -215,8 +216,8 @@ class OsDisk:
         return found.f_bavail * found.f_frsize
 
     def lock(self, path: str) -> Callable[[], None]:
-        # The holder writes its process id into the file, so that others can say who holds it. The lock itself is the
-        # kernel's, so a file that a dead process left behind locks nothing.
+        # The holder writes its process id into the file, so that others can report who holds it. The lock itself lives
+        # in the kernel, so a file that a dead process left behind locks nothing.
         file = OsFile(_open(path, os.O_RDWR | os.O_CREAT))
         try:
             fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -275,7 +276,7 @@ def replace_file(disk: Disk, path: str, content: bytes | Iterator[bytes]) -> Non
         for piece in content if isinstance(content, Iterator) else [content]:
             file.pwrite(piece, size)
             size += len(piece)
-        file.truncate(size)  # A crash may have left a longer one.
+        file.truncate(size)  # A crash may have left a longer file.
         file.datasync()
     disk.rename(f"{path}.tmp", path)
     disk.sync_dir(os.path.dirname(path))

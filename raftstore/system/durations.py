@@ -1,6 +1,6 @@
-"""Reads durations as people type them, such as `1h30m`, and prints them in forms that it reads back.
+"""Parses human-readable durations such as `1h30m`, and formats them so that they can be parsed again.
 
-pytimeparse2 does not fit, because it guesses: for it `1M` is a minute, `1:30` is 90 seconds, and `1.2.3s` is zero.
+pytimeparse2 is unsuitable because it guesses: it reads `1M` as a minute, `1:30` as 90 seconds, and `1.2.3s` as zero.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from fractions import Fraction
 
 from raftstore.system.text_files import with_plain_spaces
 
-TIME_CHARS_MAX = 100  # of a duration or a time. A longer one is refused.
+TIME_CHARS_MAX = 100  # the maximum length of a duration or a time
 
 UNITS_MS = {"w": 604_800_000, "d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1_000, "ms": 1}
 _SPELLINGS = {
@@ -37,20 +37,20 @@ _FORMS = "Write it like 500ms, 90s, 15m, 1h30m or 7d."
 
 
 class NoDurationError(ValueError):
-    """The text does not have the form of a duration at all, so it may be something else."""
+    """The text does not look like a duration at all, so it may be something else."""
 
 
 def tidied(text: str) -> str:
-    """Return a typed time or duration with plain spaces and dashes. Raises ValueError if it is too long."""
+    """Normalize the spaces and dashes in a time or duration. Raises ValueError if it is too long."""
     if len(text) > TIME_CHARS_MAX:
         raise ValueError(f"It has {len(text):,} characters, and a time or a duration has at most {TIME_CHARS_MAX}.")
     return " ".join(re.sub("[\u2010-\u2013\u2212]", "-", with_plain_spaces(text)).split())
 
 
 def parse_duration(text: str, bare_unit: str | None = None) -> Fraction:
-    """Return the exact number of milliseconds. Raises ValueError with a message for the person who typed the text.
+    """Return the exact number of milliseconds. Raises ValueError with a user-facing message.
 
-    A number without a unit has `bare_unit`, which is a key of UNITS_MS. If there is none, such a number is refused.
+    A number without a unit is in `bare_unit`, a key of UNITS_MS. Without `bare_unit`, such a number is rejected.
     """
     text = tidied(text)
     number = re.sub(r"(?<=\d)_(?=\d)", "", text)
@@ -63,7 +63,7 @@ def parse_duration(text: str, bare_unit: str | None = None) -> Fraction:
     if re.fullmatch(r"[1-9]\d{0,2}(,\d{3})+(\.\d+)? ms", text):  # The benchmark prints "1,250 ms".
         return _sum_of_parts(text.replace(",", ""))
     if re.match(r"\d+,\d+ ?[^\W\d_]*$", text):
-        raise ValueError(f"The comma in {text!r} can mean two things. Write a number like 1.5 or 1500.")
+        raise ValueError(f"The comma in {text!r} is ambiguous. Write a number like 1.5 or 1500.")
     if (iso := _ISO_8601.fullmatch(text)) and iso.lastgroup:
         parts = (_exactly(count) * UNITS_MS[unit] for unit, count in iso.groupdict().items() if count)
         return sum(parts, Fraction())
@@ -84,7 +84,7 @@ def _sum_of_parts(text: str) -> Fraction:
         if size_ms is None:
             break
         if previous_size_ms is not None and size_ms >= previous_size_ms:
-            raise ValueError(f"{text!r} must name each unit once, and the largest first, like 1h30m.")
+            raise ValueError(f"{text!r} must use each unit once, largest first, like 1h30m.")
         total_ms += _exactly(count) * size_ms
         previous_size_ms = size_ms
         rest = rest[part.end() :]

@@ -1,7 +1,7 @@
-"""The error texts of `ip`, `wg`, `nft` and `tc` that we expect, by what they mean.
+"""The expected error messages of `ip`, `wg`, `nft` and `tc`, grouped by meaning.
 
-These programs tell their errors apart only in words, which `programs.run` gets in the locale "C". Each constant has the
-pieces of text that stand for one meaning. Give it to `run` as `ignore`, or ask `says` about an error.
+These programs distinguish their errors only by message, so `programs.run` runs them in the "C" locale. Each constant
+lists the substrings for one meaning. Pass it to `run` as `ignore`, or test an error against it with `says`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ UNKNOWN_DEVICE_TYPE = ("Unknown device type", "not supported")  # The kernel lac
 
 # ip address, ip maddress
 ADDRESS_EXISTS = ("File exists", "assigned")
-MAC_ADDRESS_NOT_ADDED = ("exists", "Invalid argument")  # The device has it already, or has no multicast filter.
+MAC_ADDRESS_NOT_ADDED = ("exists", "Invalid argument")  # The device already has it, or has no multicast filter.
 
 # ip route, ip neighbour, ip rule
 ENTRY_EXISTS = ("File exists",)
@@ -27,15 +27,15 @@ NO_POLICY_ROUTING = ("not supported", "Dump terminated")  # The kernel is built 
 
 # wg
 NO_WIREGUARD_DEVICE = ("not supported", "No such")
-PORT_IN_USE = ("Address already in use",)  # `ip link set up` says it too, because the device binds its port then.
+PORT_IN_USE = ("Address already in use",)  # `ip link set up` reports it too, because the device binds its port then.
 
 # nft
 NOT_IN_NFTABLES = ("No such file or directory", "not supported")  # The kernel lacks a module.
 
 # ip -batch
-BATCH_LINE_FAILED = "Command failed"  # This begins a line that follows the real error and only tells its place.
+BATCH_LINE_FAILED = "Command failed"  # the prefix of a line that follows the real error and only gives its location
 
 
 def says(error: Exception | str, texts: Iterable[str]) -> bool:
-    """Return whether an error, or one line of it, contains one of these texts."""
+    """Return whether an error, or one line of it, contains one of these substrings."""
     return any(text in str(error) for text in texts)

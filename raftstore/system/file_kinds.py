@@ -1,7 +1,7 @@
-"""Recognises a file by its first bytes, so that a file that was given by mistake is not reported as damaged.
+"""Identifies a file by its first bytes, so that passing the wrong file is not reported as corruption.
 
-Readers of a user's files ask here before they report damage. A node does not ask about its data directory, where
-anything unexpected is damage.
+Code that reads user-supplied files checks here before reporting corruption. A node does not do this for its data
+directory, where anything unexpected is corruption.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import NamedTuple
 from raftstore.errors import ConfigError
 from raftstore.system.shell import quoted
 
-HEAD_BYTES = 4096  # how much of a file's beginning decides its kind
+HEAD_BYTES = 4096  # how many leading bytes determine a file's kind
 
 
 class FileKind(NamedTuple):
@@ -30,7 +30,7 @@ class FileKind(NamedTuple):
 
 
 class WrongKindError(ConfigError):
-    """A binary file was given in place of a text file."""
+    """A binary file was given instead of a text file."""
 
     def __init__(self, source: str, kind: FileKind) -> None:
         super().__init__(f"{source}: {mismatch(kind, TEXT, source)}")
@@ -102,7 +102,7 @@ def kind_of(data: bytes) -> FileKind | None:
     """Return the kind of the file that begins with these bytes. None means that it is empty, or unknown and binary."""
     head = data[:HEAD_BYTES]
     is_wide = head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    # An incremental decoder does not mind a character that is cut at the end.
+    # An incremental decoder tolerates a truncated final character.
     text = codecs.getincrementaldecoder("utf-16" if is_wide else "utf-8-sig")("replace").decode(head)
     if is_wide:
         return _kind_of_text(text) or UTF_16
@@ -120,21 +120,21 @@ def refuse_binary(data: bytes, source: str) -> None:
 
 
 def other_kind(text: str, source: str, wanted: FileKind) -> str | None:
-    """Return the error message for a text that is of another known kind, or else None.
+    """Return the error message for a text of a different known kind, or None.
 
-    A reader that accepts other text around its content must ask only after it has failed to parse the text.
+    A reader that accepts other text around its content must call this only after it has failed to parse the text.
     """
     kind = _kind_of_text(text[:HEAD_BYTES])
     return None if kind is None or kind is wanted else f"{source}: {mismatch(kind, wanted, source)}"
 
 
 def mismatch(kind: FileKind, wanted: FileKind, source: str) -> str:
-    """Return the sentences that name both kinds and say what to do. `source` is a path, or the name of a stream."""
+    """Return a message that names both kinds and says what to do. `source` is a path or the name of a stream."""
     return f"this is {kind.name}, not {wanted.name}. {_advice(kind, source)}"
 
 
 def as_argument(path: str) -> str:
-    """Return a path as a word for the shell, which no program takes for an option."""
+    """Return a path quoted for the shell, in a form that cannot be mistaken for an option."""
     return quoted(f"./{path}" if path.startswith("-") else path)
 
 

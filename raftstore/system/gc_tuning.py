@@ -2,7 +2,7 @@
 
 import gc
 
-COLLECT_AFTER_ALLOCATIONS = 50_000  # many times as many as Python's own default
+COLLECT_AFTER_ALLOCATIONS = 50_000  # far higher than Python's default
 
 
 def calm_collector() -> None:
@@ -10,7 +10,7 @@ def calm_collector() -> None:
 
     Under load, the collector can pause the node for tens of milliseconds, several times a second. To prevent that, call
     this function once, after your imports. It affects the whole process, so the library does not call it for you. Do
-    not call it if your own code leaves much cyclic garbage behind.
+    not call it if your own code creates a lot of cyclic garbage.
     """
     gc.freeze()
     gc.set_threshold(COLLECT_AFTER_ALLOCATIONS, 20, 50)

@@ -1,4 +1,4 @@
-"""Imports a package's public name at its first use."""
+"""Imports a package's public name on first use."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from importlib import import_module
 def import_name(module: str, name: str) -> object:
     """Return `name` of `module`, for the `__getattr__` of a package.
 
-    Python takes an AttributeError from there for a name that the package lacks, and drops it. So one that the import
-    raises becomes an ImportError, which shows its cause.
+    Python interprets an AttributeError from `__getattr__` as a missing name, and discards it. So one that is raised
+    during the import is converted to an ImportError that shows the cause.
     """
     try:
         return getattr(import_module(module), name)

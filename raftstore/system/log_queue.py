@@ -1,8 +1,8 @@
-"""Keeps the program's log handlers off the node's threads, because a handler may block for as long as it likes.
+"""Keeps the program's log handlers off the node's threads, because a handler may block indefinitely.
 
-A filter on each logger that a node uses takes the records that the node's threads make, and queues them. A thread of
-its own hands each record to the same logger again. So levels, filters, handlers and propagation apply as the program
-has configured them, and the record keeps its time and the name of its thread. Other threads log as usual.
+A filter on each logger that a node uses intercepts the records from the node's threads and queues them. A dedicated
+thread then passes each record to the same logger again. So levels, filters, handlers and propagation apply as the
+program has configured them, and the record keeps its time and the name of its thread. Other threads log as usual.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ from queue import SimpleQueue
 
 from raftstore.system.threads import NodeThread, start_thread
 
-LOG_QUEUE_MAX = 10_000  # So many log records may wait for the handlers. More are dropped, and the log says how many.
-LOG_FLUSH_MAX_S = 2.0  # how long a stop, or the exit of the process, waits for the log handlers. Then it goes on.
+LOG_QUEUE_MAX = 10_000  # the most queued log records. Further ones are dropped, and the log reports how many.
+LOG_FLUSH_MAX_S = 2.0  # how long a stop or process exit waits for the log handlers
 PACKAGES = ("raftstore", "asyncio", "aiohttp", "pysyncobj", "concurrent")  # those that log on the node's threads
 
 log = logging.getLogger("raftstore.node")
 
 
 class LogQueue:
-    """The queue of all nodes in this process. Its thread runs while at least one node does."""
+    """The queue of all nodes in this process. Its thread runs while any node is running."""
 
     def __init__(self) -> None:
         self._reset()
 
     def _reset(self) -> None:
-        """Begin empty. A forked child does so too, because the parent logs its own records."""
+        """Start empty. A forked child resets too, because the parent logs its own records."""
         self._lock = threading.RLock()
         self._nodes: dict[object, threading.Thread | None] = {}  # with the program's thread that each one runs on
         self._writer: LogWriter | None = None
@@ -52,7 +52,7 @@ class LogQueue:
                 self.cover(logger)
 
     def cover(self, logger: logging.Logger) -> None:
-        """Queue this logger's records, too. `open` does that for the loggers that `getLogger` has made for PACKAGES."""
+        """Queue this logger's records, too. `open` does that for the loggers that already exist for PACKAGES."""
         with self._lock:
             if not any(isinstance(known, _Diversion) for known in logger.filters):
                 logger.filters.insert(0, _Diversion(logger))  # The program's filters come later, and so run only once.
@@ -103,7 +103,7 @@ def _warn_of_drops(count: int) -> None:
 
 
 class LogWriter:
-    """A thread that writes log records, and their bounded queue. It calls `report_drops` where some are missing."""
+    """A thread that writes log records, and their bounded queue. It calls `report_drops` when records are dropped."""
 
     def __init__(self, report_drops: Callable[[int], None]) -> None:
         self._report = report_drops
@@ -114,12 +114,12 @@ class LogWriter:
         start_thread(threading.Thread(target=self._run, name="raftstore-logging", daemon=True))
 
     def put(self, write: Callable[[], object]) -> None:
-        """Queue the call that writes one record, or drop it if the queue is full. This never waits."""
+        """Queue the call that writes one record, or drop it if the queue is full. This never blocks."""
         if self._jobs.qsize() < LOG_QUEUE_MAX:
             self._jobs.put(write)
             return
         self._dropped += 1
-        if not self._is_report_queued:  # The report takes the place of the first record that is missing.
+        if not self._is_report_queued:  # The report takes the place of the first dropped record.
             self._is_report_queued = True
             self._jobs.put(self._report_drops)
 
@@ -135,14 +135,14 @@ class LogWriter:
         wait([self.mark()], LOG_FLUSH_MAX_S)
 
     def close(self) -> None:
-        """Let the thread end after the queued records."""
+        """Stop the thread after the queued records."""
         self._jobs.put(None)
 
     def _run(self) -> None:
         while job := self._jobs.get():
             try:
                 job()
-            except BaseException:  # A broken handler must not end the log. `logging` reports such errors the same way.
+            except BaseException:  # A broken handler must not stop logging. `logging` reports such errors the same way.
                 with contextlib.suppress(OSError, ValueError):
                     traceback.print_exc()
 

@@ -1,10 +1,10 @@
-"""The one module that knows on which system and which Python this process runs.
+"""The only module that depends on the operating system and the Python build.
 
-A node needs Linux. The operator's commands are also meant for laptops, so every module must be importable
-elsewhere. Code that both use takes the calls that differ from here. Code that only a node reaches may use Linux
-directly, inside its functions.
+A node needs Linux. The operator's commands are also meant for laptops, so every module must be importable elsewhere.
+Code shared by both gets its platform-specific calls from here. Code that only a node reaches may use Linux directly,
+inside its functions.
 
-The branches for macOS were only tested with an imitation on Linux.
+The macOS branches have been tested only by simulating macOS on Linux.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if sys.platform == "linux":
     CLOCK_WITH_SLEEP = time.CLOCK_BOOTTIME
     TCP_KEEPIDLE = socket.TCP_KEEPIDLE
 else:
-    CLOCK_WITH_SLEEP = time.CLOCK_MONOTONIC  # No lease is counted with it, because no node runs here.
+    CLOCK_WITH_SLEEP = time.CLOCK_MONOTONIC  # Never used for leases, because nodes do not run here.
     TCP_KEEPIDLE = getattr(socket, "TCP_KEEPALIVE", 0)  # its name on macOS. Only a node sets the option.
 
 _FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)  # On macOS, fsync leaves the data in the drive's cache.
@@ -58,7 +58,7 @@ def require_node_platform() -> None:
 
 
 def sync_file(descriptor: int) -> None:
-    """Return when a file or a directory is durable, with all its metadata."""
+    """Flush a file or a directory to disk, including all its metadata."""
     if _FULL_SYNC is None:
         os.fsync(descriptor)
         return
@@ -71,7 +71,7 @@ def sync_file(descriptor: int) -> None:
 
 
 def sync_data(descriptor: int) -> None:
-    """Return when the content and the size of a file are durable."""
+    """Flush a file's content and size to disk."""
     if sys.platform == "linux":
         os.fdatasync(descriptor)
     else:
@@ -85,7 +85,7 @@ def allocate(descriptor: int, size: int) -> None:
             os.posix_fallocate(descriptor, 0, size)
             return
         except OSError as problem:
-            # Some file systems cannot reserve space, and musl does not make up for that.
+            # Some file systems cannot reserve space, and musl does not emulate it.
             if problem.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
                 raise
     if os.fstat(descriptor).st_size < size:
@@ -95,7 +95,7 @@ def allocate(descriptor: int, size: int) -> None:
 def create_memory_file(name: str) -> int:
     """Return the descriptor of a new file that exists only in memory. Raises OSError if the system has none.
 
-    This asks the C library, because portable builds of Python, such as conda's, lack `os.memfd_create`.
+    This calls the C library, because portable builds of Python, such as conda's, lack `os.memfd_create`.
     """
     import ctypes  # Most commands start without it.
 
@@ -107,7 +107,7 @@ def create_memory_file(name: str) -> int:
 
 
 def open_directory_handle(path: str | os.PathLike[str]) -> int:
-    """Return a descriptor through which /proc/self/fd leads to this directory, for a path that is too long otherwise.
+    """Return a descriptor for this directory, to shorten a long path by going through /proc/self/fd.
 
     Raises OSError if the directory cannot be opened, or if the system has no such shortcut.
     """
@@ -117,7 +117,7 @@ def open_directory_handle(path: str | os.PathLike[str]) -> int:
 
 
 def peer_user_id(connection: socket.socket) -> int:
-    """Return the id of the user at the other end of a Unix socket. Only a node asks, so this needs Linux."""
+    """Return the id of the user at the other end of a Unix socket. Linux only, as only nodes call it."""
     if sys.platform != "linux":
         raise _needs_linux()
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)

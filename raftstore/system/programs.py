@@ -1,4 +1,4 @@
-"""Runs other programs, such as `ip` or a hook, and asks the kernel about a device."""
+"""Runs other programs, such as `ip` or a hook, and queries network devices."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftstore.system import error_texts
 from raftstore.system.priority import without_reserve
 
 COMMAND_TIMEOUT_S = 30.0  # A call of `ip`, `tc` or `wg` that takes longer is killed, and raises CommandError.
-KILLED_WAIT_S = 0.5  # A process that hangs in the kernel does not end when it is killed.
+KILLED_WAIT_S = 0.5  # A process that hangs in the kernel does not exit when it is killed.
 FLAGS = 0x8913  # SIOCGIFFLAGS
 HARDWARE_ADDRESS = 0x8927  # SIOCGIFHWADDR
 
@@ -39,11 +39,11 @@ json.dump(getattr(importlib.import_module(module), name)(*arguments), sys.stdout
 
 
 class CommandError(RaftstoreError):
-    """The system cannot do what was asked. The message names the program, device or file, and says what to do."""
+    """A system operation failed. The message names the program, device or file, and says what to do."""
 
 
 class NotReadyYet(CommandError):  # noqa: N818  It is a state more than an error.
-    """The system cannot do it now, but that may pass without an operator, as when a device appears late at boot."""
+    """A system operation failed for a reason that may clear up, such as a device that appears late at boot."""
 
 
 def _path() -> str:
@@ -64,13 +64,12 @@ def require(program: str) -> str:
 
 
 def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Sequence[str] = ()) -> str:
-    """Run a command with `text` as its input, and return what it prints.
+    """Run a command with `text` as its input, and return its standard output.
 
-    `within` is another command, which runs this one in another place, such as a network namespace, or at
-    another priority.
+    `within` is a wrapper command, for example to enter a network namespace or change the priority.
 
-    Raises CommandError if the command reports a problem that contains none of the texts in `ignore`. The message
-    never has a key. It quotes nothing of the standard output, where `wg` prints the private one.
+    Raises CommandError if the command reports an error that matches nothing in `ignore`. The message never contains a
+    key, and never quotes standard output, where `wg` prints the private key.
     """
     program = require(command[0])
     shown = _without_keys(" ".join(command[:4]))
@@ -82,14 +81,14 @@ def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Seque
             input=text,
             capture_output=True,
             text=True,
-            errors="replace",  # Names and comments that others have given to devices and rules may be any bytes.
+            errors="replace",  # Names and comments on devices and rules may contain arbitrary bytes.
             check=False,
             timeout=COMMAND_TIMEOUT_S,
             env=environment,
             start_new_session=True,  # so that Ctrl-C reaches only this program
         )
     except subprocess.TimeoutExpired:
-        raise NotReadyYet(f"`{shown}` did not end within {COMMAND_TIMEOUT_S:.0f} seconds") from None
+        raise NotReadyYet(f"`{shown}` did not finish within {COMMAND_TIMEOUT_S:.0f} seconds") from None
     lines = [line for line in done.stderr.splitlines() if line.strip()]
     said = [line for line in lines if not line.startswith(error_texts.BATCH_LINE_FAILED)]
     problems = [line for line in said if not error_texts.says(line, ignore)]
@@ -102,10 +101,11 @@ def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Seque
 
 
 def call_in_child(function: Callable[..., object], *arguments: object) -> Any:
-    """Call a module's function in a new Python process without the node's reserve, and return its result.
+    """Call a module's function in a new Python process at normal priority, and return its result.
 
-    This is for work whose size the machine decides. In a thread, it could hold the GIL for longer than a lease lasts.
-    Arguments and result travel as JSON. The call blocks, and raises CommandError if the function or its process fails.
+    This is for work whose size depends on the machine. In a thread, it could hold the GIL for longer than a lease
+    lasts. Arguments and result are passed as JSON. The call blocks, and raises CommandError if the function or its
+    process fails.
     """
     call = json.dumps([sys.path, function.__module__, function.__name__, arguments], default=os.fspath).encode()
     command = [*without_reserve(), sys.executable, "-I", "-c", _CALL]
@@ -114,7 +114,7 @@ def call_in_child(function: Callable[..., object], *arguments: object) -> Any:
             command, input=call, capture_output=True, check=False, timeout=COMMAND_TIMEOUT_S, start_new_session=True
         )
     except subprocess.TimeoutExpired:
-        raise NotReadyYet(f"a child process did not end within {COMMAND_TIMEOUT_S:.0f} seconds") from None
+        raise NotReadyYet(f"a child process did not finish within {COMMAND_TIMEOUT_S:.0f} seconds") from None
     except OSError as problem:
         raise CommandError(f"a child process cannot be started: {problem}") from None
     if done.returncode or not done.stdout:
@@ -126,10 +126,10 @@ def call_in_child(function: Callable[..., object], *arguments: object) -> Any:
 async def start_program(
     *command: str, stdin: IO[bytes] | int, env: Mapping[str, str] | None = None
 ) -> asyncio.subprocess.Process:
-    """Start a program in a session of its own and without the node's reserve, or raise OSError.
+    """Start a program in its own session and at normal priority. Raises OSError on failure.
 
-    If this is cancelled, it kills that session. The program runs for some turns of the event loop before asyncio
-    returns it. If asyncio were cancelled meanwhile, it would kill the program, but not what the program has started.
+    If this is cancelled, it kills that session. The program runs for a few event loop iterations before asyncio returns
+    it. If asyncio were cancelled meanwhile, it would kill the program, but not its children.
     """
     if prefix := without_reserve():
         _check_startable(command[0])
@@ -148,7 +148,7 @@ async def start_program(
 
 
 def _check_startable(program: str) -> None:
-    """Raise the OSError that starting the program would. Behind `nice` it would look like a failure of the program."""
+    """Raise the OSError that starting the program would. Under `nice` it would look like the program failing."""
     path = shutil.which(program) or program
     needed = [path]
     with contextlib.suppress(OSError), open(path, "rb") as file:  # A program need not be readable.
@@ -169,10 +169,10 @@ async def wait_or_kill(process: asyncio.subprocess.Process) -> int:
 
 
 async def _kill_session(process: asyncio.subprocess.Process) -> None:
-    """Kill a process that still runs, and collect it in case the event loop closes next. The caller is cancelled."""
+    """Kill a process if still running, and reap it in case the loop closes next. The caller is being cancelled."""
     if process.returncode is not None:
         return
-    with contextlib.suppress(ProcessLookupError):  # It has just ended.
+    with contextlib.suppress(ProcessLookupError):  # It has just exited.
         os.killpg(process.pid, signal.SIGKILL)
     loop = asyncio.get_running_loop()
     deadline = loop.time() + KILLED_WAIT_S
@@ -187,7 +187,7 @@ def _without_keys(text: str) -> str:
 
 
 def ask_device(device: str, request: int) -> bytes:
-    """Return what the kernel says about a network device. This takes microseconds. Raises OSError if there is none."""
-    socket.if_nametoindex(device)  # The request itself would cut a long name off.
+    """Run an ioctl on a network device. This takes microseconds. Raises OSError if the device does not exist."""
+    socket.if_nametoindex(device)  # The request itself would truncate a long name.
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
         return fcntl.ioctl(control, request, struct.pack("40s", device.encode()))[16:]

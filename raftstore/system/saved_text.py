@@ -1,4 +1,4 @@
-"""Changes whole lines of a person's text file, and leaves all its other bytes as their editor has saved them."""
+"""Edits whole lines of a user's text file, and preserves all other bytes exactly."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from raftstore.system.platform import sync_file
 from raftstore.system.text_files import END_OF_FILE, wide_encoding
 
-_BYTE_BY_BYTE = "latin-1"  # gives every byte back, whichever encoding the line really has
+_BYTE_BY_BYTE = "latin-1"  # round-trips every byte, whatever the line's real encoding
 _VALUE = re.compile(r"(=[ \t]*)[^#\r]*[^#\r \t]")
 _MARK = re.compile("\ufeff|\xef\xbb\xbf|")
 
@@ -29,7 +29,7 @@ class SavedText:
         self._lines = text.split(self._separator)
 
     def is_guessed(self, line: int) -> bool:
-        """Return whether the line is in none of Unicode's encodings, so that `decode` had to guess its letters."""
+        """Return whether the line is not in a Unicode encoding, so that `decode` had to guess its characters."""
         if self._encoding != _BYTE_BY_BYTE:
             return False
         try:
@@ -39,37 +39,37 @@ class SavedText:
         return False
 
     def with_lines(self, lines: Iterable[str]) -> bytes:
-        """Return the file with these lines of ASCII at its end."""
+        """Return the file with these ASCII lines appended."""
         unfinished = [""] if self._lines[-1] else []
         added = "".join(line + self._newline for line in [*unfinished, *lines])
         return self._encoded(self._separator.join(self._lines) + added)
 
     def with_line_after(self, number: int, line: str) -> bytes:
-        """Return the file with this line of ASCII below the line that has this number."""
+        """Return the file with this ASCII line inserted after line `number`."""
         added = self._separator.join(self._lines[:number]).rstrip("\r") + self._newline + line
         below = self._newline + self._separator.join(self._lines[number:]) if self._lines[number:] else ""
         return self._encoded(added + below)
 
     def with_value(self, number: int, value: str) -> bytes:
-        """Return the file with this text of ASCII behind the "=" of that line. A comment behind the old value stays."""
+        """Return the file with this ASCII value after the "=" on that line. A trailing comment is preserved."""
         lines = self._lines.copy()
         lines[number - 1] = _VALUE.sub(lambda found: found[1] + value, lines[number - 1], count=1)
         return self._encoded(self._separator.join(lines))
 
     def without_lines(self, first: int, last: int) -> bytes:
-        """Return the file without these lines and those between them."""
+        """Return the file without lines `first` through `last`."""
         return self._encoded(self._separator.join(self._lines[: first - 1] + (self._lines[last:] or [""])))
 
     def commented_out(self, first: int, last: int) -> bytes:
-        """Return the file with "# " before these lines and those between them."""
+        """Return the file with lines `first` through `last` commented out."""
         lines = self._lines.copy()
         lines[first - 1 : last] = [f"# {line}" if line.strip() else line for line in lines[first - 1 : last]]
         return self._encoded(self._separator.join(lines))
 
     def overwrite(self, path: Path, data: bytes) -> None:
-        """Put the changed bytes into the file. If that raises OSError, as on a full disk, it has its former ones.
+        """Write the new bytes in place. If that raises OSError, as on a full disk, the old content is restored.
 
-        A new file in its place would not do, because the file may be a link or a mount, or have another owner.
+        Replacing the file would not work, because it may be a link or a mount point, or have a different owner.
         """
         try:
             _write_in_place(path, data)

@@ -1,6 +1,6 @@
-"""Writes the commands that messages suggest, so that people can paste them into a shell.
+"""Formats the commands that messages suggest, so that they are safe to paste into a shell.
 
-A session's id may be a name that a client has chosen, and a path may hold anything.
+A session's id may be a name that a client has chosen, and a path may contain anything.
 """
 
 from __future__ import annotations
@@ -9,15 +9,15 @@ import shlex
 
 
 def quoted(value: object) -> str:
-    """Return the value as one word for the shell. Use it for the value of an option, which may begin with a dash."""
+    """Quote the value as one shell word. Use this for an option's value, which may start with a dash."""
     return shlex.quote(str(value))
 
 
 def shell_command(start: str, *operands: object, options: str = "") -> str:
-    """Return a command with quoted operands. `start` and `options` are taken as they are.
+    """Return a command with quoted operands. `start` and `options` are not quoted.
 
-    If an operand begins with a dash, "--" stands before the operands, because quotes do not keep it from being read as
-    an option.
+    If an operand starts with a dash, "--" is inserted before the operands, because quoting does not stop it from being
+    read as an option.
     """
     words = [quoted(operand) for operand in operands]
     looks_like_option = any(str(operand).startswith("-") for operand in operands)

@@ -1,4 +1,4 @@
-"""Keeps the signals that other tools send routinely from ending a node."""
+"""Keeps signals that other tools routinely send from killing a node."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import signal
 
 
 def survive_routine_signals() -> None:
-    """Let SIGHUP, SIGUSR1 and SIGUSR2 do nothing. Certificate renewers and log rotation send them.
+    """Ignore SIGHUP, SIGUSR1 and SIGUSR2. Certificate renewal tools and log rotation send them.
 
     This installs a handler, because child processes would inherit SIG_IGN. Call it in the main thread.
     """

@@ -1,4 +1,4 @@
-"""Undoes what importing PySyncObj does to Python's module `socket`, and so to the program that embeds a node."""
+"""Undoes PySyncObj's import-time patch of the `socket` module, which would affect the embedding program."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ import socket
 
 
 def restore_inet_ntop() -> None:
-    """Put `socket.inet_ntop` back. On every system, PySyncObj replaces it by a function that works only on Windows."""
+    """Restore `socket.inet_ntop`. On every system, PySyncObj replaces it with a Windows-only function."""
     if socket.inet_ntop.__module__.startswith("pysyncobj"):
         socket.inet_ntop = _socket.inet_ntop

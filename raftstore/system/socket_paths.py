@@ -1,4 +1,4 @@
-"""Reaches a Unix socket whose path is too long for `bind` and `connect`, as it is in a deep directory."""
+"""Reaches a Unix socket whose path is too long for `bind` and `connect`, as happens in deeply nested directories."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from pathlib import Path
 from raftstore.system.platform import open_directory_handle
 
 UNIX_PATH_BYTES_MAX = 100  # Linux accepts 107 bytes for the path of a socket, and some systems only 103
-# The longest file name of a socket whose path is too long to bind. It is what is left of the 107 bytes behind
+# The longest file name of a socket whose path is too long to bind. This is what remains of the 107 bytes after
 # /proc/self/fd/N/. With a longer one the node does not start.
 SOCKET_NAME_BYTES_MAX = 80
 
 
 def is_long(path: str | Path) -> bool:
-    """Return whether the kernel may refuse this path of a socket."""
+    """Return whether the kernel may reject this socket path as too long."""
     return len(os.fsencode(path)) > UNIX_PATH_BYTES_MAX
 
 
 class Shortcut:
     """A short `path` to a socket, through a descriptor of its directory. It is valid in this process until `close`.
 
-    It leads nowhere before `look_up`, so the directory need not exist yet.
+    It does not resolve until `look_up` is called, so the directory need not exist yet.
     """
 
     def __init__(self, long_path: str | Path) -> None:
@@ -35,7 +35,7 @@ class Shortcut:
         self.path = f"/proc/self/fd/{self._descriptor}/{Path(long_path).name}"
 
     def look_up(self) -> None:
-        """Let `path` lead through the directory that has the name now. Raises OSError if that cannot be opened."""
+        """Point `path` at the directory that currently has that name. Raises OSError if it cannot be opened."""
         if not self._release.alive:  # The number may belong to another file by now.
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))
         directory = open_directory_handle(self._directory)
@@ -45,13 +45,13 @@ class Shortcut:
             os.close(directory)
 
     def close(self) -> None:
-        """Give the descriptor back. A second call does nothing."""
+        """Close the descriptor. A second call does nothing."""
         self._release()
 
 
 @contextmanager
 def short_path(path: str | Path) -> Iterator[str]:
-    """Give a path to the same socket that the kernel takes. It is valid in this process, until the block ends.
+    """Yield a path to the socket that is short enough for the kernel. It is valid in this process, inside the block.
 
     A long path is replaced by one through a descriptor of its directory. Raises OSError if that cannot be opened.
     """

@@ -1,4 +1,4 @@
-"""A change of the machine that is planned first, so that a dry run can show it."""
+"""Changes to the machine that are planned first, so that a dry run can show them."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import NamedTuple
 
 
 class PlannedStep(NamedTuple):
-    """One change. `text` says it as an order, such as "write /etc/raftstore/ca.pem"."""
+    """One change. `text` describes it in the imperative, such as "write /etc/raftstore/ca.pem"."""
 
     text: str
     take: Callable[[], object]
 
 
 def take_steps(steps: Iterable[PlannedStep], progress: Callable[[str], None], *, dry_run: bool) -> list[str]:
-    """Tell each step and then take it, unless this is a dry run. Returns their texts."""
+    """Report each step and then run it, unless this is a dry run. Returns the steps' descriptions."""
     texts = []
     for step in steps:
         progress(f"would {step.text}" if dry_run else step.text)

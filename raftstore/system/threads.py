@@ -2,7 +2,7 @@
 
 A node never uses `ThreadPoolExecutor` or a loop's default executor. Python shuts those down when the main thread
 returns, but a program may still start its node from another thread, or stop it in `atexit`. All threads here are
-daemons, so a disk or a name server that hangs cannot keep the process from exiting.
+daemons, so a hung disk or DNS server cannot keep the process from exiting.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ log = logging.getLogger("raftstore.node")
 
 
 class NoThreadError(ConfigError, RuntimeError):
-    """This process cannot give the node a thread."""
+    """This process cannot start a thread for the node."""
 
 
 def start_thread(thread: threading.Thread) -> None:
@@ -85,7 +85,7 @@ class DaemonExecutor(Executor):
         return done
 
     def shutdown(self, wait: bool = False, *, cancel_futures: bool = False) -> None:
-        """Let the threads end after the queued jobs. This never waits, and a later job gets a new thread."""
+        """Stop the threads after the queued jobs. This never blocks, and a later job gets a new thread."""
         for _ in range(self._threads):
             self._jobs.put(None)
         self._threads = 0
@@ -95,7 +95,7 @@ class DaemonExecutor(Executor):
     def _work(jobs: SimpleQueue[tuple[Future[Any], Callable[[], object]] | None]) -> None:
         while job := jobs.get():
             fulfil(*job)
-            del job  # The result may be large, and the next job may be far away.
+            del job  # The result may be large, and the next job may be a long time coming.
 
 
 def fulfil(done: Future[T], function: Callable[[], T]) -> None:
@@ -122,25 +122,25 @@ def loop_has_ended() -> Unavailable:
 
 
 class LoopThread:
-    """An event loop in a thread of its own. However that thread ends, everybody who waits for it gets an error.
+    """An event loop in a dedicated thread. However that thread exits, all pending callers get an error.
 
     Any thread may use it. It takes no lock of its own, so a signal handler may, too.
     """
 
-    loop: asyncio.AbstractEventLoop  # since the start
+    loop: asyncio.AbstractEventLoop  # set by `start`
 
     def __init__(self, name: str) -> None:
         self._name = name
         self.thread: threading.Thread | None = None
         self.has_ended = False
         self.ended: Future[None] = Future()  # done when the loop is closed and all callers have their errors
-        self.ended.set_running_or_notify_cancel()  # Nobody who waits for it can cancel it.
+        self.ended.set_running_or_notify_cancel()  # Waiters must not be able to cancel it.
         self._awaited: dict[Future[Any], Coroutine[object, None, object]] = {}
         self._stopping: asyncio.Task[None] | None = None
 
     @property
     def is_running(self) -> bool:
-        """Whether the loop takes work. In a forked child it never does."""
+        """Whether the loop accepts work. In a forked child it never does."""
         return self.thread is not None and self.thread.is_alive() and not self.has_ended
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -168,7 +168,7 @@ class LoopThread:
         return done
 
     def stop(self, grace_s: float = 0) -> None:
-        """Let the loop end when its tasks have, or after `grace_s` seconds. This does not wait."""
+        """Stop the loop once its tasks finish, or after `grace_s` seconds. This does not block."""
 
         async def stop_after_tasks() -> None:
             if grace_s and (others := asyncio.all_tasks() - {asyncio.current_task()}):
@@ -178,7 +178,7 @@ class LoopThread:
         def begin() -> None:
             self._stopping = self._stopping or self.loop.create_task(stop_after_tasks())
 
-        with contextlib.suppress(RuntimeError):  # It has ended already.
+        with contextlib.suppress(RuntimeError):  # It has already stopped.
             self.loop.call_soon_threadsafe(begin)
 
     def _new_thread(self) -> threading.Thread:
@@ -209,5 +209,5 @@ class LoopThread:
 def _fail(done: Future[Any], work: Coroutine[object, None, object]) -> None:
     with contextlib.suppress(RuntimeError, ValueError):  # Its clean-up needs the loop, or another thread closes it.
         work.close()
-    with contextlib.suppress(InvalidStateError):  # It has just ended by itself.
+    with contextlib.suppress(InvalidStateError):  # It has just completed.
         done.set_exception(loop_has_ended())

@@ -12,10 +12,10 @@ from raftstore.system.times import format_time, parse_coming_time, parse_time
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]  # generic in newer releases only
-    """A duration from `low` to `high`. These two, a default and the result are numbers of `unit`, a key of UNITS_MS.
+    """A duration between `low` and `high`. The bounds, the default and the result are in `unit`, a key of UNITS_MS.
 
-    So is a number that is typed without a unit, unless the option `needs_unit`. If the result must be `whole`, it is an
-    int, and otherwise a float.
+    A number without a unit is also read as `unit`, unless `needs_unit` is set. The result is an int if `whole` is set,
+    and a float otherwise.
     """
 
     name = "duration"
@@ -28,7 +28,7 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # generic in newer r
         self._needs_unit = needs_unit
 
     def convert(self, value: str | float, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """Return the number of units, or end the command with a usage error."""
+        """Return the number of units, or fail with a usage error."""
         text = value if isinstance(value, str) else f"{value} {self._unit}"
         try:
             ms = parse_duration(text, None if self._needs_unit else self._unit)
@@ -50,12 +50,12 @@ MILLISECONDS = Duration("ms", 0, NUMBER_MAX, whole=True)
 
 
 class PastTime(click.ParamType):  # type: ignore[type-arg]  # generic in newer releases only
-    """A moment that is not in the future, in milliseconds since 1970."""
+    """A time that is not in the future, in milliseconds since 1970."""
 
     name = "time"
 
     def convert(self, value: str | int, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """Return the moment, or end the command with a usage error."""
+        """Return the time, or fail with a usage error."""
         if isinstance(value, int):
             return value
         now_ms = time.time_ns() // 1_000_000
@@ -64,18 +64,18 @@ class PastTime(click.ParamType):  # type: ignore[type-arg]  # generic in newer r
         except ValueError as problem:
             self.fail(str(problem), param, ctx)
         if moment_ms > now_ms:
-            means = f"It means {format_time(moment_ms)}, and now is {format_time(now_ms, 'seconds')}"
-            self.fail(f"{tidied(value)!r} is still to come. {means}.", param, ctx)
+            means = f"It means {format_time(moment_ms)}, and it is now {format_time(now_ms, 'seconds')}"
+            self.fail(f"{tidied(value)!r} is in the future. {means}.", param, ctx)
         return moment_ms
 
 
 class ComingTime(click.ParamType):  # type: ignore[type-arg]  # generic in newer releases only
-    """A moment in whole seconds since 1970, or 0 for "never". A duration counts from now."""
+    """A time in whole seconds since 1970, or 0 for "never". A duration counts from now."""
 
     name = "time"
 
     def convert(self, value: str | int, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """Return the moment, or end the command with a usage error."""
+        """Return the time, or fail with a usage error."""
         if isinstance(value, int):
             return value
         if value.strip().lower() == "never":
@@ -86,6 +86,6 @@ class ComingTime(click.ParamType):  # type: ignore[type-arg]  # generic in newer
         except ValueError as problem:
             self.fail(str(problem), param, ctx)
         if moment_ms <= now_ms:
-            means = f"It means {format_time(moment_ms)}, and now is {format_time(now_ms, 'seconds')}"
-            self.fail(f"{tidied(value)!r} has passed. {means}.", param, ctx)
+            means = f"It means {format_time(moment_ms)}, and it is now {format_time(now_ms, 'seconds')}"
+            self.fail(f"{tidied(value)!r} is in the past. {means}.", param, ctx)
         return -(-moment_ms // 1_000)

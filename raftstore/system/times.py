@@ -1,9 +1,9 @@
-"""Reads times as people type them, such as `yesterday 03:12`, and prints them in a form that it reads back.
+"""Parses human-readable times such as `yesterday 03:12`, and formats them so that they can be parsed again.
 
-A time is a number of milliseconds since 1970. What could mean two moments is refused, because an auditor relies on the
-answer. That rules out python-dateutil and dateparser: both read `01/02/2026` as January, choose silently in an hour
-that happened twice, and ignore or guess the zone `IST`. whenever does not guess, but reads only ISO 8601 and fixed
-formats, so it would leave all of this module's work to do.
+A time is a number of milliseconds since 1970. Ambiguous input is rejected, because an auditor relies on the result.
+That rules out python-dateutil and dateparser: both read `01/02/2026` as January, silently pick one side of a repeated
+DST hour, and ignore or guess the zone `IST`. whenever does not guess, but reads only ISO 8601 and fixed formats, so it
+would not replace any of this module.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _DAYS_AGO = {"today": 0, "yesterday": 1, "tomorrow": -1}
 _UNIX_SECONDS = re.compile(r"(?:@\d{1,10}|\d{10})(?:\.\d+)?")
 _UNIX_MILLISECONDS = re.compile(r"@?\d{13}")
 _DAY = r"today|yesterday|tomorrow|\d{4}(?P<mark>[-/.])\d\d?(?P=mark)\d\d?|\d{8}|\d{4}-W\d\d(?:-\d)?|\d{4}W\d{2,3}"
-# Any one character may stand between the day and the clock, except for a plus, which would begin an offset.
+# Any one character may separate the date from the time, except a plus, which would start an offset.
 _DAY_AND_REST = re.compile(rf"(?P<day>{_DAY})(?:(?:,? at |, |[^\d+])(?P<rest>.+))?", re.IGNORECASE)
 _FRACTION = r"(?:[.,](?P<fraction>\d+))?"
 _ZONE = r" ?(?P<zone>[-+][\d:]+|[a-z][-+:/\w]*)?"
@@ -68,20 +68,20 @@ _BEYOND_THE_CALENDAR = (ValueError, OverflowError, OSError)  # what `datetime` r
 
 
 class _AmbiguousTimeError(ValueError):
-    """The text has the form of a time, but does not name exactly one moment. The message continues the quoted text."""
+    """The text looks like a time, but does not identify exactly one instant. The message continues the quoted text."""
 
 
 def parse_time(text: str, now_ms: int) -> int:
-    """Return the moment that the text names. Raises ValueError with a message for the person who typed it.
+    """Parse a time. Raises ValueError with a user-facing message.
 
-    A time without a zone is local, a clock without a day is of today, and a day without a clock is its beginning.
-    A duration means so long before `now_ms`.
+    A time without a zone is local, a time without a date is today, and a date without a time means the start of that
+    day. A duration means that long before `now_ms`.
     """
     return _parse(text, now_ms, is_ahead=False)
 
 
 def parse_coming_time(text: str, now_ms: int) -> int:
-    """Do as `parse_time` does, but let a duration mean so long after `now_ms`."""
+    """Like `parse_time`, but a duration means that long after `now_ms`."""
     return _parse(text, now_ms, is_ahead=True)
 
 
@@ -108,7 +108,7 @@ def _parse(text: str, now_ms: int, *, is_ahead: bool) -> int:
 
 
 def format_time(moment_ms: int, timespec: Literal["auto", "seconds"] = "auto") -> str:
-    """Return the local time with its zone, such as "2026-12-17 03:12:00 CET", or "-" if the calendar lacks it.
+    """Return the local time with its zone, such as "2026-12-17 03:12:00 CET", or "-" if it is out of range.
 
     With "auto" it has milliseconds unless they are zero, so that `parse_time` returns the very same moment.
     """
@@ -122,7 +122,7 @@ def format_time(moment_ms: int, timespec: Literal["auto", "seconds"] = "auto") -
 
 
 def format_timestamp(moment_ms: int) -> str:
-    """Return the local time as one word of ISO 8601, for lines that scripts split, or "-" if the calendar lacks it."""
+    """Return the local time as one word of ISO 8601, for lines that scripts split, or "-" if it is out of range."""
     try:
         return _local(moment_ms).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     except _BEYOND_THE_CALENDAR:
@@ -135,7 +135,7 @@ def _local(moment_ms: int) -> datetime:
 
 
 def _name_implies_offset(local: datetime) -> bool:
-    """Whether the zone's name is read back rightly. With TZ=UTC+3, for example, the name is "UTC"."""
+    """Whether the zone's name parses back to the same offset. With TZ=UTC+3, for example, the name is "UTC"."""
     name = local.tzname() or ""
     try:
         is_readable = re.fullmatch(_ZONE, name, re.IGNORECASE) and name.upper() not in ("", "AM", "PM")
@@ -149,7 +149,7 @@ def _offset_text(moment: datetime) -> str:
 
 
 def _not_in_calendar(text: str, forms: str) -> ValueError:
-    return ValueError(f"{text!r} is not a time that the calendar has. {forms}")
+    return ValueError(f"{text!r} is not a valid date or time. {forms}")
 
 
 def _advice(text: str) -> str | None:
@@ -191,7 +191,7 @@ def _calendar_time(text: str, now_ms: int) -> int | None:
     dated = _DAY_AND_REST.fullmatch(text)
     if dated and not dated["rest"]:
         midnight = datetime.combine(_day(dated["day"], now_ms, None), datetime.min.time())
-        # This is the day's first moment also where clocks change at midnight.
+        # This is the day's first moment even where clocks change at midnight.
         return round(midnight.timestamp()) * 1000
     if dated:
         clock = _CLOCK.fullmatch(dated["rest"]) or _COMPACT_CLOCK.fullmatch(dated["rest"])
@@ -222,7 +222,7 @@ def _since_midnight(clock: re.Match[str]) -> timedelta:
             raise _AmbiguousTimeError(f"is not a time, because {half} follows only the hours 1 to 12")
         hour = hour % 12 + (12 if half.lower() == "pm" else 0)
     if minute > 59 or second > 59 or (hour, minute, second) > (24, 0, 0):
-        raise _AmbiguousTimeError("is not a time that a clock shows")
+        raise _AmbiguousTimeError("is not a valid time of day")
     return timedelta(hours=hour, minutes=minute, seconds=second)
 
 
@@ -236,7 +236,7 @@ def _zone(name: str) -> tzinfo | None:
         return timezone(-ahead if offset[1] == "-" else ahead)
     if "/" not in name:
         return None
-    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # The import is slow, and few need it.
+    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # The import is slow, and rarely needed.
 
     try:
         return ZoneInfo(name)
@@ -247,7 +247,7 @@ def _zone(name: str) -> tzinfo | None:
 
 
 def _moment_of(clock: datetime, zone_name: str | None) -> datetime:
-    """Return the one moment at which the clocks of a zone show this. Without a name it is the local zone."""
+    """Return the unique instant with this wall-clock time in a zone. The default is the local zone."""
     if zone_name is None:
         return _only(clock, None)
     name = zone_name.upper()
@@ -259,7 +259,7 @@ def _moment_of(clock: datetime, zone_name: str | None) -> datetime:
         if name in map(str.upper, time.tzname):  # People write CET all year, and mean either.
             now_called = _only(clock, None).tzname()
             raise _AmbiguousTimeError(
-                f"is unclear, because the local zone is {now_called} then. Write that, or an offset"
+                f"is ambiguous, because the local zone is {now_called} then. Use that, or an offset"
             )
     zone = _zone(zone_name)
     if zone is None:
@@ -268,7 +268,7 @@ def _moment_of(clock: datetime, zone_name: str | None) -> datetime:
 
 
 def _readings(clock: datetime, zone: tzinfo | None) -> list[datetime]:
-    """Return the moments that the clock could mean, in order. There are two where the zone changes its offset."""
+    """Return the instants that this wall-clock time could mean, in order. There are two around an offset change."""
     seconds = {clock.replace(tzinfo=zone, fold=fold, microsecond=0).timestamp() for fold in (0, 1)}
     moments = (datetime.fromtimestamp(second, UTC).astimezone(zone) for second in sorted(seconds))
     return [moment.replace(microsecond=clock.microsecond) for moment in moments]
@@ -289,4 +289,6 @@ def _only(clock: datetime, zone: tzinfo | None) -> datetime:
             f"{happened}. Give it the offset {before} for the first time, or {after} for the second"
         )
     happened = "never happened, because the clocks were set forward"
-    raise _AmbiguousTimeError(f"{happened}. Give it the offset {before} of before the change, or {after} of after it")
+    raise _AmbiguousTimeError(
+        f"{happened}. Give it the offset {before} from before the change, or {after} from after it"
+    )

@@ -16,5 +16,5 @@ def user_name(uid: int) -> str:
 
 
 def user_and_host() -> str:
-    """Return who runs this process, and where."""
+    """Return the user and host that this process runs as."""
     return f"{user_name(os.geteuid())} on {socket.gethostname()}"

@@ -1,20 +1,20 @@
-"""Numbers in the words of messages for people, with their nouns or units."""
+"""Formats numbers with their nouns or units, for user-facing messages."""
 
 from __future__ import annotations
 
 
 def counted(count: int, singular: str, plural: str | None = None) -> str:
-    """Return such as "1 session" or "2 sessions". Give `plural` if adding an s is not enough, as with a verb."""
+    """Return a phrase such as "1 session" or "2 sessions". Pass `plural` if adding an s is not enough."""
     return f"{count} {singular if count == 1 else plural or singular + 's'}"
 
 
 def sessions_wait(count: int) -> str:
-    """Say in good grammar that so many sessions wait."""
+    """Return "N sessions wait", with the verb in agreement."""
     return "1 session waits" if count == 1 else f"{count} sessions wait"
 
 
 def stop_vpn_first(node_id: str) -> str:
-    """The warning that goes with the advice of a failover, if it is not known whether the node has a gate."""
+    """The warning to add when suggesting a failover for a node that may not have a gate."""
     return f"If {node_id} is a gateway without a gate, stop its VPN first."
 
 

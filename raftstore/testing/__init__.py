@@ -1,4 +1,4 @@
-"""Rigs for tests, demos and benchmarks: clusters of processes, helpers to wait, and gateways in network namespaces.
+"""Fixtures for tests, demos and benchmarks: process clusters, polling helpers, and gateways in network namespaces.
 
-This file imports nothing, because `raftstore.local` uses some of the rigs and must not load those for WireGuard.
+This file imports nothing, because `raftstore.local` uses some of these and must not load the WireGuard ones.
 """

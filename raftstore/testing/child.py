@@ -18,12 +18,12 @@ EXIT_WAIT_S = 10.0
 
 
 class ChildProcess(subprocess.Popen[bytes]):
-    """A process that this program has started. Its output goes into the file `log`.
+    """A process that this program has started. Its output goes to the file `log`.
 
-    `talk` is a socket that becomes its standard input and output. Then only its errors go into the log.
+    `talk` is a socket that becomes its standard input and output. In that case only standard error goes to the log.
 
-    The kernel kills the process when the thread that started it ends. So nothing goes on running if this program is
-    killed. Start it from the main thread, because any other thread may end earlier.
+    The kernel kills the process when the thread that started it exits, so nothing is left running if this program is
+    killed. Start it from the main thread, because any other thread may exit earlier.
     """
 
     def __init__(
@@ -43,31 +43,31 @@ class ChildProcess(subprocess.Popen[bytes]):
                 stdout=output if talk is None else talk.fileno(),
                 stderr=output,
                 env=env,
-                start_new_session=True,  # so that Ctrl-C reaches only this program, which then ends the others
+                start_new_session=True,  # so that Ctrl-C reaches only this program, which then stops the others
             )
 
     @property
     def is_running(self) -> bool:
-        """Whether the process has not ended. A paused process counts as running."""
+        """Whether the process has not exited. A paused process counts as running."""
         return self.poll() is None
 
     def pause(self) -> None:
-        """Stop the process where it is (SIGSTOP)."""
+        """Pause the process (SIGSTOP)."""
         self.send_signal(signal.SIGSTOP)
         self.is_paused = True
 
     def resume(self) -> None:
-        """Let a paused process go on (SIGCONT)."""
+        """Resume a paused process (SIGCONT)."""
         self.send_signal(signal.SIGCONT)
         self.is_paused = False
 
     def terminate(self) -> None:
-        """Ask the process to end (SIGTERM)."""
+        """Ask the process to exit (SIGTERM)."""
         self.is_told_to_end |= self.is_running
         super().terminate()
 
     def begin_kill(self) -> None:
-        """Kill the process (SIGKILL), even if it is paused, and return before it is gone."""
+        """Kill the process (SIGKILL), even if it is paused, without waiting for it to exit."""
         self.is_told_to_end |= self.is_running
         self.send_signal(signal.SIGKILL)
 
@@ -80,14 +80,14 @@ class ChildProcess(subprocess.Popen[bytes]):
 def kill_all(processes: Iterable[ChildProcess]) -> None:
     """Kill all these processes at the same moment, and wait until they are gone."""
     chosen = list(processes)
-    for process in chosen:  # signal all of them before waiting for any, so that none can react to the end of another
+    for process in chosen:  # signal all of them before waiting for any, so that none can react to another's exit
         process.begin_kill()
     for process in chosen:
         process.kill()
 
 
 def dies_with_parent() -> list[str]:
-    """Return words to put before a command, so that the kernel kills it when the thread that started it ends.
+    """Return a command prefix that makes the kernel kill the command when the thread that started it exits.
 
     Only Linux can do that, so the list is empty elsewhere.
     """
@@ -102,7 +102,7 @@ def dies_with_parent() -> list[str]:
 
 @functools.cache
 def _can_run_a_command(words: tuple[str, ...]) -> bool:
-    """Try it, because the `setpriv` of BusyBox and those of old systems lack options."""
+    """Test it, because `setpriv` lacks some options on BusyBox and on old systems."""
     try:
         return subprocess.run([*words, "true"], capture_output=True, timeout=EXIT_WAIT_S).returncode == 0
     except (OSError, subprocess.TimeoutExpired):

@@ -1,7 +1,7 @@
-"""The WireGuard devices of the demo, the laboratory and the tests.
+"""WireGuard devices for the demo, the lab and the tests.
 
-They are the kernel's where it has WireGuard, so that a run says something about this kernel. Otherwise, and with
-RAFTSTORE_WIREGUARD_GO=1, each one is a `wireguard-go`.
+They are kernel devices if the kernel has WireGuard, so that a run exercises this kernel. Otherwise, or with
+RAFTSTORE_WIREGUARD_GO=1, each is a `wireguard-go` process.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ FORCE_WIREGUARD_GO = "RAFTSTORE_WIREGUARD_GO"  # the name of the environment var
 
 
 def uses_kernel() -> bool:
-    """Return whether `make_device` makes devices of the kernel."""
+    """Return whether `make_device` creates kernel devices."""
     return os.environ.get(FORCE_WIREGUARD_GO, "") in ("", "0") and _kernel_has_wireguard()
 
 
 def implementation() -> str:
-    """Return in words which kind of device `make_device` makes."""
+    """Describe which kind of device `make_device` creates."""
     return "the kernel's WireGuard" if uses_kernel() else "wireguard-go"
 
 
 @functools.cache
 def _kernel_has_wireguard() -> bool:
-    """Make a device in a network namespace that vanishes at once. That also loads the kernel's module."""
+    """Try to create a device in a throwaway network namespace. This also loads the kernel module."""
     try:
         run("ip", "link", "add", "probe", "type", "wireguard", within=["unshare", "--net"])
     except (CommandError, OSError):
@@ -41,18 +41,18 @@ def _kernel_has_wireguard() -> bool:
 
 
 def why_no_tunnel() -> str:
-    """Return what this machine lacks for gateways, or an empty text. `Namespace` tells if rights are missing."""
+    """Return what this machine lacks for gateways, or an empty string. `Namespace` reports missing privileges."""
     packages = {"wg": "wireguard-tools", "wireguard-go": "wireguard-go", "tc": "iproute2"}
     if uses_kernel():
         del packages["wireguard-go"]
     missing = [package for program, package in packages.items() if which(program) is None]
     if missing:
-        return f"type `apt install {' '.join(missing)}` first"
+        return f"run `apt install {' '.join(missing)}` first"
     return "" if uses_kernel() or Path("/dev/net/tun").exists() else "there is no /dev/net/tun"
 
 
 def make_device(host: Namespace, name: str = "wg0") -> WireguardDevice:
-    """Make a device without a key or an address, which a gateway can adopt. It ends with its host."""
+    """Create a device with no key or address, for a gateway to adopt. It is removed along with its host."""
     return KernelDevice(host, name) if uses_kernel() else UserspaceDevice(host, name)
 
 
@@ -69,9 +69,9 @@ class WireguardDevice(ABC):
         """Remove the device with all its peers. No packet passes afterwards."""
 
     def connect(self, configuration: str) -> None:
-        """Be a stock client, which knows nothing of a cluster. Do what `wg-quick up` does with this configuration.
+        """Act as a stock client that is unaware of the cluster, as `wg-quick up` would with this configuration.
 
-        `nodad` makes the IPv6 address usable at once. Without it, the kernel allows that only a moment later.
+        `nodad` makes the IPv6 address usable immediately, rather than after duplicate address detection.
         """
         lines = configuration.splitlines()
         values = dict(line.split(" = ") for line in lines if " = " in line)
@@ -85,25 +85,25 @@ class WireguardDevice(ABC):
 
 
 class KernelDevice(WireguardDevice):
-    """A device of the kernel's WireGuard. It has no process, so nothing can make it hang."""
+    """A kernel WireGuard device. It has no process, so nothing can make it hang."""
 
     def __init__(self, host: Namespace, name: str) -> None:
         super().__init__(host, name)
         host.run("ip", "link", "add", name, "type", "wireguard")
 
     def remove(self) -> None:
-        """Delete the device, unless it is gone already."""
+        """Delete the device, unless it is already gone."""
         self.is_removed = True
         if self.host.is_running:
             run("ip", "link", "delete", self.name, within=self.host.enter, ignore=error_texts.NO_DEVICE)
 
 
 class UserspaceDevice(WireguardDevice):
-    """The device of a `wireguard-go`."""
+    """A device backed by a `wireguard-go` process."""
 
     def __init__(self, host: Namespace, name: str) -> None:
         super().__init__(host, name)
-        self.socket = f"/proc/{host.pid}/root/run/wireguard/{name}.sock"  # where it takes orders
+        self.socket = f"/proc/{host.pid}/root/run/wireguard/{name}.sock"  # its control socket
         environment = {**os.environ, "WG_PROCESS_FOREGROUND": "1"}
         self.process = ChildProcess([*host.enter, "wireguard-go", name], env=environment)
         host.processes.append(self.process)
@@ -114,6 +114,6 @@ class UserspaceDevice(WireguardDevice):
             return probe.connect_ex(self.socket) == 0
 
     def remove(self) -> None:
-        """Kill the process, which takes its device along."""
+        """Kill the process, which also removes its device."""
         self.is_removed = True
         self.process.kill()

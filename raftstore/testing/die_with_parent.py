@@ -1,4 +1,4 @@
-"""A script that does what `setpriv --pdeathsig KILL` does, for Linux machines whose `setpriv` is missing or cannot.
+"""A script that does what `setpriv --pdeathsig KILL` does, where `setpriv` is missing or lacks that option.
 
 It runs without site-packages, so it imports only the standard library.
 """
@@ -13,7 +13,7 @@ _CANNOT_RUN = 127  # the exit status of a shell that does not find a program
 
 
 def main(command: list[str]) -> None:
-    """Become this command, which the kernel kills when the thread that started this process ends."""
+    """Exec this command, which the kernel kills when the thread that started this process exits."""
     if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL)) != 0:
         sys.exit(f"prctl: {os.strerror(ctypes.get_errno())}")
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and the command would inherit that.

@@ -18,7 +18,7 @@ from raftstore.system.socket_paths import UNIX_PATH_BYTES_MAX
 
 CONFIG_NAME = "cluster.conf"
 SMALL_DISK = {"disk_free_min_bytes": 16 << 20, "wal_segment_bytes": 8 << 20}  # temporary directories are often small
-SOCKET_ROOM = 60  # how many bytes the path of a socket has behind the temporary directory
+SOCKET_ROOM = 60  # the bytes that a socket's path needs after the temporary directory
 
 Nodes = int | Sequence[str] | Mapping[str, Mapping[str, Any]]
 
@@ -56,7 +56,7 @@ def write_cluster(directory: Path, nodes: Mapping[str, Mapping[str, Any]], **set
 
 
 def write_config(path: Path, nodes: Mapping[str, Mapping[str, Any]], **settings: Any) -> ClusterConfig:
-    """Do what `write_cluster` does, but without certificates. `path` is the file to write."""
+    """Like `write_cluster`, but without certificates. `path` is the file to write."""
     given = {"cluster": "local", **settings, "storage": {**SMALL_DISK, **settings.get("storage", {})}}
     tables: list[tuple[str, Mapping[str, Any]]] = [
         ("", {key: value for key, value in given.items() if not isinstance(value, Mapping)})
@@ -68,15 +68,15 @@ def write_config(path: Path, nodes: Mapping[str, Mapping[str, Any]], **settings:
 
 
 def _lines(table: Mapping[str, Any]) -> str:
-    """Write the keys of one table. TOML and JSON write texts and whole numbers in the same way."""
+    """Write the keys of one table. TOML and JSON write strings and integers in the same way."""
     return "".join(f"{key} = {json.dumps(value)}\n" for key, value in table.items())
 
 
 def temporary_directory() -> Path:
-    """Make a private directory and return its path. The caller must remove it.
+    """Create a private directory and return its path. The caller must remove it.
 
-    The path of a socket may have only about 100 bytes. So if the usual place for temporary files has a long path, the
-    directory is made in /tmp or else in the working directory.
+    A socket path is limited to about 100 bytes. So if the default temporary directory has a long path, this falls back
+    to /tmp and then to the working directory.
     """
     for parent in (None, "/tmp", os.getcwd()):
         with contextlib.suppress(OSError):
@@ -84,19 +84,19 @@ def temporary_directory() -> Path:
             if len(str(path)) + SOCKET_ROOM <= UNIX_PATH_BYTES_MAX or parent == os.getcwd():
                 return path
             path.rmdir()
-    raise TransportError("No temporary directory can be made. Set TMPDIR to a directory in which you may write.")
+    raise TransportError("Cannot create a temporary directory. Set TMPDIR to a writable directory.")
 
 
 def free_ports(count: int) -> list[int]:
     """Return free ports of 127.0.0.1.
 
-    For about a minute the system gives none of them to a program that asks for any free port.
+    For about a minute, the kernel will not assign any of them as an ephemeral port.
     """
     return [_reserved_port() for _ in range(count)]
 
 
 def _reserved_port() -> int:
-    """Return a port on which a connection has just ended.
+    """Return a port on which a connection has just been closed.
 
     For about a minute the kernel gives such a port only to a server that asks for it by number, as our nodes do.
     """

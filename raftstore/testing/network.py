@@ -1,9 +1,9 @@
-"""Three WireGuard gateways on hosts of their own, in network namespaces of this machine.
+"""Three WireGuard gateways on separate hosts, in network namespaces of this machine.
 
     clients ---- outer ---- gateways ---- inner ---- inside host
 
 Everything has IPv4 and IPv6 addresses. Only the inside host and the gateways are on the inner network. The tunnel
-addresses of the clients are a free part of it.
+addresses of the clients are an unused part of it.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from raftstore.testing.namespace import Namespace
 from raftstore.testing.processes import LocalProcesses
 from raftstore.wireguard.clients.keys import new_key
 
-SIDES = {"outer": ("203.0.113", "fd01"), "inner": ("10.20.0", "fd02")}  # the networks, without the numbers of hosts
-SHARED = ("203.0.113.100", "fd01::100")  # the addresses that clients call
+SIDES = {"outer": ("203.0.113", "fd01"), "inner": ("10.20.0", "fd02")}  # the networks, without the host part
+SHARED = ("203.0.113.100", "fd01::100")  # the addresses that clients connect to
 PORT = 51820
 CLIENTS = ("10.20.128.0/17", "fd02::8:0/112")
 INSIDE = ("10.20.0.100", "fd02::100")
@@ -48,7 +48,7 @@ class GatewayNetwork:
         self.near = self.add_host(outer=201)
 
     def add_host(self, **numbers: int) -> Namespace:
-        """Make a host. `numbers` says to which networks it belongs, and its number in each."""
+        """Create a host. `numbers` maps each network that it joins to its host number there."""
         host = Namespace()
         self._hosts.append(host)
         host.run("ip", "link", "set", "lo", "up")
@@ -66,7 +66,7 @@ class GatewayNetwork:
         self.switch.ip(cable, f"link set {port} master {bridge} up")
 
     def close(self) -> None:
-        """Remove all hosts, and end every `wireguard-go` on them."""
+        """Remove all hosts, and kill every `wireguard-go` on them."""
         for host in self._hosts:
             host.kill()
 
@@ -74,8 +74,8 @@ class GatewayNetwork:
 class Site(LocalProcesses):
     """The gateways in their network.
 
-    `timing` and `keys` go into the tables [timing] and [wireguard] of cluster.conf. `net` is another network with three
-    gateways than that of the picture.
+    `timing` and `keys` go into the tables [timing] and [wireguard] of cluster.conf. `net` replaces the pictured
+    network, and must have three gateways.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class Site(LocalProcesses):
         (self.directory / "server.key").write_text(SERVER_KEY)
 
     def enter(self, node_id: str) -> list[str]:
-        """Let each node run on its own host."""
+        """Run each node on its own host."""
         return self.hosts[node_id].enter
 
     def close(self) -> None:

@@ -1,7 +1,7 @@
-"""Runs each node of a cluster as a process of its own, so that single nodes can be killed, frozen and started again.
+"""Runs each node of a cluster in a separate process, so that individual nodes can be killed, frozen and restarted.
 
-`ProcessCluster` does that for any program, and all rigs and `jepsen_like` build on it. `LocalProcesses` adds the files
-and the command of `raftstore run`.
+`ProcessCluster` does that for any program, and all fixtures and `jepsen_like` build on it. `LocalProcesses` adds the
+files and the command of `raftstore run`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from pathlib import Path
 from typing import Any, Self
 
-import raftstore.client  # It loads `Client` only when that is used, which takes long. Embedded nodes do not need it.
+import raftstore.client  # Loads the slow `Client` import lazily. Embedded nodes do not need it.
 from raftstore.client import NoAnswer, Unreachable
 from raftstore.errors import RaftstoreError
 from raftstore.status import Status
@@ -29,13 +29,13 @@ LOG_SHOWN_CHARS = 3_000
 
 
 class NodeFailed(RaftstoreError):  # noqa: N818 - says what happened
-    """The process of a node has ended by itself, or was not ready in time. The message shows the end of its log."""
+    """The process of a node exited unexpectedly, or was not ready in time. The message shows the end of its log."""
 
 
 class ProcessCluster:
     """Starts, kills and freezes one process for each node, and waits for them. Their logs go into `directory`.
 
-    Use this from the main thread. The kernel kills each process when the thread that started it ends.
+    Use this from the main thread. The kernel kills each process when the thread that started it exits.
     """
 
     def __init__(self, node_ids: Iterable[str], directory: Path) -> None:
@@ -60,18 +60,18 @@ class ProcessCluster:
         kill_all([self.processes[node_id] for node_id in node_ids])
 
     def freeze(self, *node_ids: str) -> None:
-        """Stop these processes where they are (SIGSTOP), until `thaw` lets them go on."""
+        """Pause these processes (SIGSTOP) until `thaw` is called."""
         for node_id in node_ids:
             self.processes[node_id].pause()
 
     def thaw(self, *node_ids: str) -> None:
-        """Let frozen processes go on (SIGCONT)."""
+        """Resume frozen processes (SIGCONT)."""
         for node_id in node_ids:
             self.processes[node_id].resume()
 
-    # --- looking at nodes ----------------------------------------------------------------------------------------
+    # --- inspecting nodes ----------------------------------------------------------------------------------------
     def is_running(self, node_id: str) -> bool:
-        """Return whether the node has a process that has not ended. A frozen one counts."""
+        """Return whether the node has a process that has not exited. A frozen one counts."""
         return node_id in self.processes and self.processes[node_id].is_running
 
     def is_frozen(self, node_id: str) -> bool:
@@ -79,11 +79,11 @@ class ProcessCluster:
         return self.is_running(node_id) and self.processes[node_id].is_paused
 
     def running(self) -> list[str]:
-        """Return the ids of the nodes whose processes run and are not frozen."""
+        """Return the ids of the nodes whose processes are running and not frozen."""
         return [node_id for node_id in self.processes if self.is_running(node_id) and not self.is_frozen(node_id)]
 
     def pids(self) -> dict[str, int]:
-        """Return the id of each process that has not ended."""
+        """Return the id of each process that has not exited."""
         return {node_id: process.pid for node_id, process in self.processes.items() if process.is_running}
 
     def endpoint(self, node_id: str) -> str:
@@ -91,17 +91,17 @@ class ProcessCluster:
         return f"unix:{self.directory}/run/{node_id}.sock"
 
     def log(self, node_id: str) -> str:
-        """Return all that the node has logged."""
+        """Return everything that the node has logged."""
         path = self.log_path(node_id)
         return path.read_text(errors="replace") if path.exists() else ""
 
     def log_path(self, node_id: str) -> Path:
-        """Return the file that gets the output of all processes of the node."""
+        """Return the file that collects the output of all processes of the node."""
         return self.directory / f"{node_id}.log"
 
     # --- waiting -------------------------------------------------------------------------------------------------
     async def wait_ended(self, node_id: str, within_s: float) -> None:
-        """Wait until the node's process has ended, and kill it if that takes longer."""
+        """Wait until the node's process has exited, and kill it if that takes longer."""
         process = self.processes[node_id]
         try:
             await until(lambda: not process.is_running, within_s=within_s)
@@ -115,7 +115,7 @@ class ProcessCluster:
         within_s: float,
         too_late: Callable[[], Exception],
     ) -> None:
-        """Wait until something has held for each of these nodes. Raises `_ended` for a node that ends before."""
+        """Wait until a condition has held for each of these nodes. Raises `_ended` if a node exits first."""
         waiting = list(node_ids)
 
         async def has_held_for_all() -> bool:
@@ -128,8 +128,8 @@ class ProcessCluster:
         await until(has_held_for_all, within_s=within_s, poll_s=POLL_S, error=lambda _: too_late())
 
     def _ended(self, node_id: str) -> Exception:
-        """Return the error for a node that has ended while somebody waited for it."""
-        return self._failed(f"the process of {node_id} has ended", node_id)
+        """Return the error for a node that exited while it was being waited for."""
+        return self._failed(f"the process of {node_id} has exited", node_id)
 
     def _failed(self, what: str, *node_ids: str) -> NodeFailed:
         logs = (f"The log of {node_id} ends with:\n{self.log(node_id)[-LOG_SHOWN_CHARS:]}" for node_id in node_ids)
@@ -137,7 +137,7 @@ class ProcessCluster:
 
 
 class LocalProcesses(ProcessCluster):
-    """Runs each node of a cluster as a process of its own (`raftstore run`). For example::
+    """Runs each node of a cluster in a separate `raftstore run` process. For example::
 
         async with LocalProcesses(3) as cluster:
             session = await cluster.clients["vpn-1"].create("alice")
@@ -147,7 +147,7 @@ class LocalProcesses(ProcessCluster):
     tables. `settings` are keys of cluster.conf, as for `local_cluster`. The files of the cluster go into `directory`,
     or into a temporary one. **The directory is removed at the end in both cases.**
 
-    Use this from the main thread. The kernel kills each process when the thread that started it ends.
+    Use this from the main thread. The kernel kills each process when the thread that started it exits.
     """
 
     def __init__(self, nodes: Nodes = 3, *, directory: Path | None = None, **settings: Any) -> None:
@@ -186,7 +186,7 @@ class LocalProcesses(ProcessCluster):
         return raftstore.client.Client(self.endpoint(node_id), timeout_s=CALL_TIMEOUT_S, node_id=node_id)
 
     async def bootstrap(self) -> None:
-        """Bootstrap the cluster, when all nodes have been started. Sticky nodes need no such order."""
+        """Bootstrap the cluster, once all nodes have been started. Sticky clusters need no bootstrap."""
         if self.config.is_sticky:
             return
         for node_id in self.node_ids:
@@ -198,10 +198,9 @@ class LocalProcesses(ProcessCluster):
                 raise self._failed(f"the bootstrap has failed: {problem}", *self.node_ids) from None
 
     def start(self, *node_ids: str, config: Path | None = None, env: Mapping[str, str] | None = None) -> None:
-        """Start these nodes, and return before they are ready.
+        """Start these nodes, without waiting for them to be ready.
 
-        `config` is the path of another file than the cluster's own cluster.conf. `env` adds variables to the
-        environment.
+        `config` is the path of an alternative cluster.conf. `env` adds variables to the environment.
         """
         for node_id in node_ids:
             arguments = ["run", "--config", str(config or self.directory / CONFIG_NAME), "--node", node_id]
@@ -209,11 +208,11 @@ class LocalProcesses(ProcessCluster):
             self.start_process(node_id, command, env)
 
     def program(self) -> list[str]:
-        """Return the command `raftstore`, which may be that of another installation."""
+        """Return the `raftstore` command, which may belong to another installation."""
         return [sys.executable, "-m", "raftstore"]
 
     def enter(self, node_id: str) -> list[str]:
-        """Return what to put before the command of this node, so that it runs somewhere else."""
+        """Return a prefix for this node's command, to run it somewhere else."""
         return []
 
     def options(self, node_id: str) -> list[str]:
@@ -221,14 +220,14 @@ class LocalProcesses(ProcessCluster):
         return ["--debug-faults"]
 
     async def status(self, node_id: str) -> Status | None:
-        """Return what the node says about itself, or None if it does not answer."""
+        """Return the node's status, or None if it does not respond."""
         async with self.client(node_id) as client:
             with contextlib.suppress(Unreachable, NoAnswer):
                 return await client.status()
         return None
 
     async def wait_ready(self, *node_ids: str) -> None:
-        """Wait until these nodes can serve. Raises NodeFailed if one of them ends or takes longer than READY_WAIT_S."""
+        """Wait until these nodes can serve. Raises NodeFailed if one exits or takes longer than READY_WAIT_S."""
         for node_id in node_ids:
             await self._wait_for_status(node_id, lambda status: bool(status.get("ready")), "was not ready")
 

@@ -1,7 +1,7 @@
-"""Waits for a condition that has no event to wait for, by asking again and again.
+"""Polls for a condition that has no event to wait on.
 
-`until` is for a program with an event loop, and `wait_until` blocks its thread. Both have a bound, and say what they
-have waited for when it is reached.
+`until` is for a program with an event loop, and `wait_until` blocks its thread. Both have a timeout, and report what
+they were waiting for when it expires.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from typing import TypeVar, cast
 
 T = TypeVar("T")
 
-PATIENCE_S = 60.0  # Only a wait that fails takes so long. It is generous, because the machine may be busy.
+PATIENCE_S = 60.0  # Only a failing wait takes this long. It is generous because the machine may be busy.
 POLL_S = 0.005
-BLOCKING_POLL_S = 0.01  # Those who block mostly start a program or send a packet each time.
+BLOCKING_POLL_S = 0.01  # Blocking callers usually start a program or send a packet on each poll.
 
 
 class WaitFailed(Exception):  # noqa: N818 - says what happened
-    """What was waited for did not happen in time.
+    """The condition did not become true in time.
 
-    It is no `TimeoutError`, because that is an `OSError`, which code around sockets often forgives.
+    It is not a `TimeoutError`, because that is an `OSError`, which socket code often suppresses.
     """
 
 
@@ -36,10 +36,10 @@ async def until(
     forgiven: tuple[type[Exception], ...] = (),
     error: Callable[[str], Exception] = WaitFailed,
 ) -> T:
-    """Call `ask` until its answer is true, and return that answer. An answer that can be awaited is awaited first.
+    """Call `ask` until it returns a truthy result, and return that. An awaitable result is awaited first.
 
-    An exception in `forgiven` counts as a false answer, and any other one ends the wait. After `within_s` a call that
-    is under way is cancelled. Then `error` gets a sentence that names `what`, and makes the exception to raise.
+    An exception in `forgiven` counts as a false result, and any other propagates. After `within_s`, a call in progress
+    is cancelled, and `error` is called with a message that names `what` to build the exception.
     """
     try:
         async with asyncio.timeout(within_s) as bound:
@@ -64,7 +64,7 @@ def wait_until(
     poll_s: float = BLOCKING_POLL_S,
     error: Callable[[str], Exception] = WaitFailed,
 ) -> T:
-    """Do what `until` does, but block this thread. It forgives no exception, and cannot cancel a call of `ask`."""
+    """Like `until`, but blocks this thread. It suppresses no exceptions, and cannot cancel a call to `ask`."""
     deadline = time.monotonic() + within_s
     while not (answer := ask()):
         if time.monotonic() > deadline:

@@ -1,4 +1,4 @@
-"""`WorkerHost` gives a process beside `raftstore run` the calls and the handles of `SessionHost`, in both forms."""
+"""`WorkerHost` and its blocking variant: the `SessionHost` API for a process alongside `raftstore run`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftstore.types import Binding, Reason, Session
 T = TypeVar("T")
 
 WORKER_START_MS = 30_000  # how long `WorkerHost.start` waits for its node by default
-WORKER_LAST_CALLBACKS_S = 5.0  # how long a blocking worker that stops waits for its calls, and then for its callbacks
+WORKER_LAST_CALLBACKS_S = 5.0  # how long a stopping blocking worker waits for its calls, and then for its callbacks
 
 
 def _worker_at(socket: str | os.PathLike[str], make_handle: MakeHandle, options: Options) -> WorkerClient:
@@ -35,17 +35,17 @@ def _worker_at(socket: str | os.PathLike[str], make_handle: MakeHandle, options:
 
 
 class WorkerHost:
-    """`SessionHost` for a process beside `raftstore run`. `socket` is the path of that node's API. For example::
+    """`SessionHost` for a process alongside `raftstore run`. `socket` is that node's API socket. For example::
 
         async with WorkerHost("run/vpn-1.sock", keep_alive=True) as host:
             handle = await host.login("alice", binding=binding, value=sealed_key)
 
-    The other arguments, the calls and the handles are those of `SessionHost`. A node can have many workers, each with
-    its own options. Each arrival goes to one of those that have `on_arrival`.
+    The other arguments, the methods and the handles are the same as for `SessionHost`. A node can have many workers,
+    each with its own options. Each arriving session goes to one of the workers that have an `on_arrival` callback.
 
-    The host connects in the background, and again after the node has restarted. Without a connection its calls raise
-    `Unavailable`. It renews one deadline for all its handles on the event loop where it was made or first used. If that
-    loop is blocked for most of the node's `loop_stall_max_ms`, all handles end.
+    The host connects in the background, and reconnects after the node restarts. While disconnected, its methods raise
+    `Unavailable`. It renews one deadline for all its handles on the event loop where it was created or first used. If
+    that loop is blocked for most of the node's `loop_stall_max_ms`, all handles end.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class WorkerHost:
         on_release: Callable[[SessionHandle], Awaitable[bytes | None] | bytes | None] | None = None,
     ) -> None:
         self._worker = _worker_at(socket, SessionHandle, Options(ttl_ms, keep_alive, on_arrival, on_release))
-        with suppress(RuntimeError):  # No loop runs yet, so the first call connects.
+        with suppress(RuntimeError):  # No loop is running yet, so the first call connects.
             self._worker.begin()
 
     async def __aenter__(self) -> Self:
@@ -75,12 +75,12 @@ class WorkerHost:
     async def start(self, *, wait_ms: int = WORKER_START_MS) -> None:
         """Wait until the node is connected and holds its lease. Raises Unavailable after `wait_ms`.
 
-        Raises InvalidArgument at once if the node is a gateway, or has a `SessionHost` of its own.
+        Raises InvalidArgument immediately if the node is a gateway, or has a `SessionHost` of its own.
         """
         await self._worker.on_own_loop(self._worker.start(wait_ms))
 
     async def stop(self) -> None:
-        """End and release all handles, and disconnect. Without this their sessions wait for the deadline."""
+        """End and release all handles, and disconnect. Otherwise their sessions wait for the deadline to pass."""
         if not self._worker.is_forked:
             await self._worker.on_own_loop(self._worker.stop())
 
@@ -94,13 +94,13 @@ class WorkerHost:
         policy: str | None = None,
         timeout_ms: int | None = None,
     ) -> SessionHandle:
-        """Begin a new life of the session. See `SessionHost.login`."""
+        """Start a new life of the session. See `SessionHost.login`."""
         call = self._worker.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
         handle: SessionHandle = await self._worker.on_own_loop(call)
         return handle
 
     async def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
-        """Return the living session. See `SessionHost.get`."""
+        """Return the live session. See `SessionHost.get`."""
         return await self._worker.on_own_loop(self._worker.get(session_id, timeout_ms))
 
     async def reconnect(
@@ -121,9 +121,9 @@ class WorkerHost:
 
 
 class BlockingWorkerHost:
-    """`WorkerHost` for programs with threads. Any thread may call it, and each call blocks until it is done.
+    """`WorkerHost` for threaded programs. Any thread may call it, and each call blocks until it is done.
 
-    It renews its deadline on a thread of its own, so neither a busy program nor a blocked callback ends its handles.
+    It renews its deadline on a dedicated thread, so neither a busy program nor a blocked callback ends its handles.
     Callbacks run on another thread, as those of a `BlockingNode` do.
     """
 
@@ -148,7 +148,7 @@ class BlockingWorkerHost:
         self._worker.begin()
 
     def _run(self, work: Coroutine[object, None, T]) -> T:
-        """Run a coroutine on the worker's loop, in the caller's context, and block until it has ended."""
+        """Run a coroutine on the worker's loop, in the caller's context, and block until it finishes."""
         if not self._calls.is_running:
             work.close()
             raise self._worker.why_unusable() or Unavailable(Reason.NODE_STOPPING, "this host's thread has ended")
@@ -157,7 +157,7 @@ class BlockingWorkerHost:
             try:
                 return call.result()
             finally:
-                call.cancel()  # This thread may have been interrupted, for example by Ctrl-C, and then nobody waits.
+                call.cancel()  # This thread may have been interrupted, for example by Ctrl-C.
 
     def __enter__(self) -> Self:
         try:
@@ -175,7 +175,7 @@ class BlockingWorkerHost:
         self._run(self._worker.start(wait_ms))
 
     def stop(self) -> None:
-        """End and release all handles, disconnect, and end the host's threads."""
+        """End and release all handles, disconnect, and stop the host's threads."""
         if self._calls.is_running:
             with suppress(Unavailable):  # Another thread has stopped the host meanwhile.
                 self._run(self._worker.stop())
@@ -193,13 +193,13 @@ class BlockingWorkerHost:
         policy: str | None = None,
         timeout_ms: int | None = None,
     ) -> BlockingSessionHandle:
-        """Begin a new life of the session. See `SessionHost.login`."""
+        """Start a new life of the session. See `SessionHost.login`."""
         call = self._worker.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
         handle: BlockingSessionHandle = self._run(call)
         return handle
 
     def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
-        """Return the living session. See `SessionHost.get`."""
+        """Return the live session. See `SessionHost.get`."""
         return self._run(self._worker.get(session_id, timeout_ms))
 
     def reconnect(

@@ -16,13 +16,13 @@ _END_OF_HEAD = b"\r\n\r\n"
 
 
 async def dial(path: str, protocol: asyncio.Protocol) -> None:
-    """Connect `protocol` to the node. Raises OSError, or the RaftstoreError that the node has answered."""
+    """Connect `protocol` to the node. Raises OSError, or the RaftstoreError that the node responded with."""
     loop = asyncio.get_running_loop()
     connection = socket.socket(socket.AF_UNIX)
     try:
         connection.setblocking(False)
         with short_path(path) as reachable:
-            connection.connect(reachable)  # On a Unix socket this succeeds or fails at once.
+            connection.connect(reachable)  # On a Unix socket this succeeds or fails immediately.
         await loop.sock_sendall(connection, _REQUEST.encode())
         answer = await _read_until(connection, b"", _END_OF_HEAD)
         head, _, body = answer.partition(_END_OF_HEAD)

@@ -1,7 +1,8 @@
-"""The handles of a worker, from the node's message to their release, and the callbacks that hear of them.
+"""A worker's handles, from the node's message to their release, and the callbacks for them.
 
-A new handle waits until a deadline runs, because it would be false for good otherwise. It also waits for the
-`on_release` of its session's previous handle, which the node does not do for a worker that it has given up.
+A new handle is held back until the worker has a valid deadline, because it would otherwise be permanently false. It
+also waits for the `on_release` of its session's previous handle, because the node does not wait for a worker that it
+has given up on.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ WORKER_STOPPING = "WORKER_STOPPING"
 
 _PROBLEM_CHARS_MAX = 200
 
-Deliver = Callable[[BaseHandle | None], object]  # gets the handle, or None if it has ended before the program saw it
+Deliver = Callable[[BaseHandle | None], object]  # receives the handle, or None if it ended before the program saw it
 
 
 @dataclass(eq=False, slots=True)
 class Held:
-    """A handle, until the node has been told of its release."""
+    """A handle, until the node has been notified of its release."""
 
     link: NodeLink
     number: int
@@ -49,7 +50,7 @@ class Held:
 
 
 class HeldHandles:
-    """For the worker's event loop. It observes one connection after the other."""
+    """Used only on the worker's event loop. It observes each connection in turn."""
 
     def __init__(
         self,
@@ -68,7 +69,7 @@ class HeldHandles:
         self._by_number: dict[tuple[NodeLink, int], Held] = {}
         self._undelivered: dict[Held, None] = {}
         self._releasing: dict[str, list[Held]] = {}  # by session, the new handles that wait for its `on_release`
-        self._failed: dict[str, Held] = {}  # by session, the handle whose `on_release` may be asked for again
+        self._failed: dict[str, Held] = {}  # by session, the handle whose `on_release` may be retried
         self._backlog = Backlog(self._call_on_release)
         self._tasks: set[asyncio.Task[None]] = set()
         self.is_stopping = False
@@ -77,7 +78,7 @@ class HeldHandles:
 
     @property
     def is_releasing(self) -> bool:
-        """Whether an `on_release` is running or due."""
+        """Whether an `on_release` is running or pending."""
         return bool(self._releasing)
 
     def find(self, handle: BaseHandle) -> Held | None:
@@ -86,7 +87,7 @@ class HeldHandles:
 
     # --- new handles -----------------------------------------------------------------------------------------------
     def open(self, link: NodeLink, message: Message, deliver: Deliver) -> None:
-        """Make the handle that a message describes, and deliver it as soon as the program may serve it."""
+        """Create the handle that a message describes, and deliver it as soon as the program may serve it."""
         handle = self._make_handle(session_from(message["session"]), link.holds, self._writes)
         held = Held(link, message["handle"], handle, deliver)
         self._by_handle[handle] = self._by_number[link, held.number] = held
@@ -116,7 +117,7 @@ class HeldHandles:
             self._dispatcher.notify(self._call_on_arrival, handle)
 
     async def _call_on_arrival(self, handle: BaseHandle) -> None:
-        """If the callback fails, nobody holds the handle, and the node would keep its session alive."""
+        """If the callback fails, nothing holds the handle, and the node would keep its session alive."""
         assert self._on_arrival is not None
         try:
             result = self._on_arrival(handle)
@@ -134,10 +135,10 @@ class HeldHandles:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    # --- news of the connection ------------------------------------------------------------------------------------
+    # --- connection events -----------------------------------------------------------------------------------------
     def ended(self, link: NodeLink, number: int, reason: str) -> None:
         held = self._by_number.get((link, number))
-        if held is not None:  # Otherwise the confirmation has crossed this event.
+        if held is not None:  # Otherwise the confirmation crossed this event in flight.
             self.end(held, reason)
 
     def forget(self, link: NodeLink, number: int) -> None:
@@ -166,7 +167,7 @@ class HeldHandles:
             self.end(held, WORKER_STOPPING)
 
     def cancel(self) -> None:
-        """Give up the callbacks that are still due."""
+        """Cancel the pending callbacks."""
         self._backlog.cancel()
 
     def _of(self, link: NodeLink) -> list[Held]:
@@ -174,7 +175,7 @@ class HeldHandles:
 
     # --- releases --------------------------------------------------------------------------------------------------
     def end(self, held: Held, reason: str) -> None:
-        """Make the handle false, call `on_release` unless that is under way, and then tell the node."""
+        """Make the handle false, call `on_release` unless it is already running, and then notify the node."""
         held.handle._end(reason)
         if held.deliver is not None:
             deliver, held.deliver = held.deliver, None
@@ -199,11 +200,11 @@ class HeldHandles:
         try:
             result = await self._dispatcher.run_release([self._on_release], held.handle)
         except Exception as problem:
-            log.exception("on_release has failed or timed out for session %s. The worker goes on.", held)
+            log.exception("on_release has failed or timed out for session %s. The worker continues.", held)
             held.link.send({"op": "released", "handle": held.number, "problem": ascii(problem)[:_PROBLEM_CHARS_MAX]})
             if held.link.is_connected and held.handle in self._by_handle:
                 self._failed[held.handle.session_id] = held
-            else:  # Nobody will ask again.
+            else:  # The node will not retry.
                 self._forget(held)
         else:
             self._confirm(held, _last_value(held, result))
@@ -226,7 +227,7 @@ class HeldHandles:
 def _last_value(held: Held, result: object) -> bytes | None:
     if type(result) is not bytes:
         return None
-    if not MAYBE_VALUE.allows(result):  # To fail would keep the session here for ever.
+    if not MAYBE_VALUE.allows(result):  # Failing would keep the session here forever.
         log.error("the last value of session %s is not saved: it %s", held, MAYBE_VALUE.problem)
         return None
     return result

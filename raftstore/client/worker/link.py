@@ -1,7 +1,8 @@
 """One connection of a worker to its node: its requests, its events and its deadline.
 
-Messages are handled one by one, and a `release` event makes its handle false before the next line is looked at. So the
-worker has applied all earlier events when it takes a deadline. raftstore/store/node/workers/deadline.py says why.
+Messages are handled in order, and a `release` event makes its handle false before the next line is read. So by the time
+the worker accepts a deadline, it has applied all earlier events. raftstore/store/node/workers/deadline.py explains why
+that matters.
 """
 
 from __future__ import annotations
@@ -19,18 +20,18 @@ from raftstore.types import OpId
 
 log = logging.getLogger("raftstore.worker")
 
-WORKER_ASKS_PER_DEADLINE = 4  # A worker asks again when one in so many parts of its deadline has passed.
-WORKER_ASK_MIN_S = 0.02  # It asks at most so often, for example while its node has no lease.
-WORKER_SILENCE_MAX_S = 5.0  # A worker without a deadline gives its connection up if the node is silent for so long.
+WORKER_ASKS_PER_DEADLINE = 4  # A worker renews after 1/N of its remaining deadline has passed.
+WORKER_ASK_MIN_S = 0.02  # the minimum interval between requests, for example while the node has no lease
+WORKER_SILENCE_MAX_S = 5.0  # A worker without a deadline disconnects if the node is silent this long.
 
-OnAnswer = Callable[[Message | None], object]  # gets the answer, or None if the connection has ended first
+OnAnswer = Callable[[Message | None], object]  # receives the response, or None if the connection closes first
 
 
 class LinkObserver(Protocol):
-    """What a worker does with the news of a connection."""
+    """Receives the events of a connection."""
 
     def arrived(self, link: NodeLink, event: Message) -> None:
-        """Take the handle of a session that has arrived."""
+        """Accept the handle of a session that has arrived."""
 
     def ended(self, link: NodeLink, number: int, reason: str) -> None:
         """Make a handle false before returning, and have it released."""
@@ -42,16 +43,16 @@ class LinkObserver(Protocol):
         """End all live handles, because the deadline has passed."""
 
     def renewed(self, link: NodeLink) -> None:
-        """Note that a deadline runs again."""
+        """Handle the deadline becoming valid again."""
 
     def disconnected(self, link: NodeLink) -> None:
-        """End all handles, because no event can arrive any more."""
+        """End all handles, because no more events can arrive."""
 
 
 class NodeLink(Lines):
     """Any thread may call `holds`. The rest is for the worker's event loop."""
 
-    op_id: OpId  # names the node's process for an OutcomeUnknown, since the hello
+    op_id: OpId  # identifies the node's process in an OutcomeUnknown. Set after the hello.
 
     def __init__(self, clock: Clock, observer: LinkObserver) -> None:
         super().__init__()
@@ -66,11 +67,11 @@ class NodeLink(Lines):
 
     @property
     def in_flight(self) -> int:
-        """How many requests have no answer yet."""
+        """The number of requests awaiting a response."""
         return len(self._waiting)
 
     def request(self, message: Message, on_answer: OnAnswer) -> None:
-        """Send a request. `on_answer` is called once, in the order of the stream."""
+        """Send a request. `on_answer` is called once, in stream order."""
         self._last_id += 1
         message["id"] = self._last_id
         self._waiting[self._last_id] = on_answer
@@ -84,7 +85,7 @@ class NodeLink(Lines):
                 self._waiting[message["id"]](message)
                 del self._waiting[message["id"]]
         except (KeyError, TypeError, ValueError) as problem:
-            raise ProtocolError(f"the node has sent a message that makes no sense: {problem!r}") from None
+            raise ProtocolError(f"the node sent an invalid message: {problem!r}") from None
 
     def _apply(self, event: Message) -> None:
         match event["event"]:
@@ -98,7 +99,7 @@ class NodeLink(Lines):
                 raise ProtocolError(f"the node says: {event['problem']}")
 
     def broken(self, problem: str) -> None:
-        log.warning("this worker closes its connection: %s", problem)
+        log.warning("this worker is closing its connection: %s", problem)
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
@@ -112,7 +113,7 @@ class NodeLink(Lines):
         self.closed.set()
 
     def forget_after_fork(self) -> None:
-        """Give up this copy of the connection, because a child that read from it would take the parent's events."""
+        """Abandon this copy of the connection, because a child that read from it would steal the parent's events."""
         self._until_ns = 0
         connection = self.transport.get_extra_info("socket") if self.is_connected else None
         self.is_connected = False
@@ -122,12 +123,12 @@ class NodeLink(Lines):
 
     # --- the deadline ----------------------------------------------------------------------------------------------
     def holds(self, _session_id: str = "", _epoch: int = 0) -> bool:
-        """Return whether the deadline runs. This is what each handle asks."""
-        until_ns = self._until_ns  # The clock is read last, so a pause in between gives no wrong yes.
+        """Return whether the deadline is still in the future. Every handle check calls this."""
+        until_ns = self._until_ns  # The clock is read last, so a pause cannot cause a false positive.
         return self._now_ns() < until_ns
 
     def ask_for_deadline(self) -> None:
-        """Ask now, and from then on again after each answer."""
+        """Request a deadline now, and again after each response."""
         self.request({"op": "deadline"}, partial(self._granted, self._now_ns()))
         if self._watch is None:
             self._watch = self._loop.call_later(WORKER_SILENCE_MAX_S, self._give_up)
@@ -144,15 +145,15 @@ class NodeLink(Lines):
         self._watch_deadline()
 
     def _deadline_ns(self, asked_ns: int, valid_ms: int) -> int:
-        """A deadline counts from before the request, because the answer may have been delayed for any time."""
+        """A deadline counts from before the request, because the response may have been delayed arbitrarily."""
         return asked_ns + valid_ms * 1_000_000
 
     def _take(self, until_ns: int) -> None:
-        """Move the deadline on. Handles that may have been false in between end first, so that they stay false."""
+        """Extend the deadline. Handles that may have been false meanwhile are ended first, so that they stay false."""
         previous_ns = self._until_ns
         had_gap = self._report_gap(previous_ns)
         self._until_ns = max(previous_ns, until_ns)
-        if not had_gap:  # This thread may have been paused just before it stored the new end.
+        if not had_gap:  # This thread may have been paused just before it stored the new deadline.
             had_gap = self._report_gap(previous_ns)
         if had_gap and self.holds():
             self._observer.renewed(self)

@@ -1,6 +1,6 @@
-"""Keeps a worker connected to its node, and makes the calls of its host and of its handles.
+"""Keeps a worker connected to its node, and implements the methods of its host and its handles.
 
-It runs on one event loop, and takes its clock and its way to connect as arguments. So the simulator can run it.
+It runs on one event loop, and takes its clock and its connect function as arguments, so that the simulator can run it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 log = logging.getLogger("raftstore.worker")
 
-WORKER_CONNECT_AGAIN_S = 0.1  # how long a worker waits before it tries to connect again
+WORKER_CONNECT_AGAIN_S = 0.1  # the delay between connection attempts
 
 _MAYBE_SESSION_ID = ops.Word("session_id", optional=True)
 _POLICY = ops.Choice("policy", POLICIES, optional=True)
@@ -45,7 +45,7 @@ _POLL_S = 0.01
 
 Connect = Callable[[asyncio.Protocol], Awaitable[None]]  # gives the protocol a transport to the node, or raises OSError
 
-_WORKERS: WeakSet[WorkerClient] = WeakSet()  # all that this process has, so that a forked child can disable its copies
+_WORKERS: WeakSet[WorkerClient] = WeakSet()  # all workers in this process, so that a forked child can disable them
 
 
 class Options(NamedTuple):
@@ -58,7 +58,7 @@ class Options(NamedTuple):
 
 
 class WorkerClient:
-    """What both forms of `WorkerHost` do. `endpoint` names the node in errors."""
+    """The implementation behind both variants of `WorkerHost`. `endpoint` names the node in errors."""
 
     def __init__(
         self, endpoint: str, connect: Connect, clock: Clock, make_handle: MakeHandle, options: Options
@@ -76,9 +76,9 @@ class WorkerClient:
         self._options = options
         self._held = HeldHandles(make_handle, self, self.dispatcher, options.on_arrival, options.on_release)
         self._link: NodeLink | None = None  # the newest connection
-        self._is_greeted = False  # whether the node has accepted that one
+        self._is_greeted = False  # whether the node has accepted it
         self._attempted = asyncio.Event()  # set and replaced after each attempt to connect
-        self._problem: RaftstoreError | None = None  # why the last one has failed
+        self._problem: RaftstoreError | None = None  # why the last attempt failed
         self._running: asyncio.Task[None] | None = None
         _WORKERS.add(self)
 
@@ -90,7 +90,7 @@ class WorkerClient:
             self._running = self.dispatcher.loop.create_task(self._keep_connected())
 
     async def start(self, wait_ms: int) -> None:
-        """Return when the worker has a deadline. Raises why not after `wait_ms`, or at once if the node refuses it."""
+        """Wait until the worker has a deadline. Raises after `wait_ms`, or immediately if the node refuses it."""
         until_ns = self._clock.now_ns() + wait_ms * 1_000_000
         while True:
             try:
@@ -125,7 +125,7 @@ class WorkerClient:
         while self._held.is_releasing:  # noqa: ASYNC110 - The caller bounds it.
             await asyncio.sleep(_POLL_S)
         if link is not None and link is self._link and self._is_greeted and link.is_connected:
-            await _ask(link, {"op": "leave"})  # When this is answered, the node has read all confirmations.
+            await _ask(link, {"op": "leave"})  # Once this is answered, the node has read all confirmations.
 
     async def _keep_connected(self) -> None:
         while self.why_unusable() is None:
@@ -174,7 +174,7 @@ class WorkerClient:
         attempted.set()
 
     def why_unusable(self) -> Unavailable | None:
-        """Return the error for each call from now on, if there is one. Any thread may ask."""
+        """Return the error that every further call raises, if any. Thread-safe."""
         if self.is_forked:
             return _forked()
         return Unavailable(Reason.NODE_STOPPING, "this host was stopped") if self._held.is_stopping else None
@@ -196,12 +196,12 @@ class WorkerClient:
         return self._link if self._is_greeted and self._link is not None and self._link.is_connected else None
 
     def forget_after_fork(self) -> None:
-        """Do nothing any more, because this is the copy in a forked child."""
-        self.is_forked = self._running is not None  # Otherwise the child may begin by itself.
+        """Disable this object, because it is a forked child's copy."""
+        self.is_forked = self._running is not None  # If it was never started, the child may start it.
         if self._link is not None:
             self._link.forget_after_fork()
 
-    # --- the calls of a host ---------------------------------------------------------------------------------------
+    # --- host methods ----------------------------------------------------------------------------------------------
     async def login(
         self,
         session_id: str | None,
@@ -211,14 +211,14 @@ class WorkerClient:
         policy: str | None,
         timeout_ms: int | None,
     ) -> Any:
-        """Begin a new life of the session, and return its handle."""
+        """Start a new life of the session, and return its handle."""
         _MAYBE_SESSION_ID.validate(session_id)
         _POLICY.validate(policy)
         fields = _shared_fields(binding, value, ttl_ms, timeout_ms)
         return await self._bind({"op": "login", "session_id": session_id, "policy": policy, **fields})
 
     async def get(self, session_id: str, timeout_ms: int | None) -> Session:
-        """Return the living session."""
+        """Return the live session."""
         ops.SESSION_ID.validate(session_id)
         _TIMEOUT_MS.validate(timeout_ms)
         link = await self._connected()
@@ -267,7 +267,7 @@ class WorkerClient:
         raise OutcomeUnknown(link.op_id, Reason.LEASE_LOST if link.is_connected else Reason.NODE_STOPPING, session_id)
 
     def _bound(self, link: NodeLink, outcome: asyncio.Future[Any], answer: Message | None) -> None:
-        """The handle exists before the next line is read, because that may be the event that ends it."""
+        """Create the handle before the next line is read, because that may be the event that ends it."""
 
         def deliver(handle: BaseHandle | None) -> None:
             if handle is not None and outcome.cancelled():
@@ -280,7 +280,7 @@ class WorkerClient:
             self._held.open(link, answer, deliver)
 
     async def _awaited_for(self, session_id: str | None, outcome: Awaitable[Any]) -> Any:
-        """Await a call that may need `on_release` for this session. A blocked callback may have made it."""
+        """Await a call that may need `on_release` for this session. The caller may be a blocked callback."""
         if self.dispatcher.threads is None:
             return await outcome
         self._held.contexts[session_id] = copy_context()
@@ -293,7 +293,7 @@ class WorkerClient:
         if "error" in answer:
             raise_outcome(self._endpoint, 101, answer["error"])
 
-    # --- the calls of a handle -------------------------------------------------------------------------------------
+    # --- handle methods --------------------------------------------------------------------------------------------
     async def save(self, handle: BaseHandle, value: bytes, timeout_ms: int | None) -> None:
         """Replace the value of the handle's session."""
         _VALUE.validate(value)
@@ -354,7 +354,7 @@ class WorkerClient:
 
 
 def _ask(link: NodeLink, request: Message) -> asyncio.Future[Message | None]:
-    """Send a request over a connection that is open. The result is None if it ends before the answer."""
+    """Send a request over an open connection. The result is None if it closes before the response."""
     answer: asyncio.Future[Message | None] = asyncio.get_running_loop().create_future()
     link.request(request, partial(settle, answer))
     return answer
@@ -362,11 +362,11 @@ def _ask(link: NodeLink, request: Message) -> asyncio.Future[Message | None]:
 
 def _check_room(link: NodeLink) -> None:
     if link.in_flight >= WORKER_CALLS_MAX:
-        raise Unavailable(Reason.OVERLOADED, f"this worker has {WORKER_CALLS_MAX} calls under way; try again")
+        raise Unavailable(Reason.OVERLOADED, f"this worker has {WORKER_CALLS_MAX} calls in progress; try again")
 
 
 def _shared_fields(binding: Binding, value: bytes | None, ttl_ms: int | None, timeout_ms: int | None) -> Message:
-    """Return the checked fields that a login and a reconnect share."""
+    """Return the validated fields that a login and a reconnect share."""
     BINDING.validate(binding)
     MAYBE_VALUE.validate(value)
     TTL_MS.validate(ttl_ms)
@@ -377,7 +377,7 @@ def _shared_fields(binding: Binding, value: bytes | None, ttl_ms: int | None, ti
 
 
 def _forked() -> Unavailable:
-    detail = "this host belongs to the parent process; make a new one in each process, after the fork"
+    detail = "this host belongs to the parent process; create a new one in each process, after the fork"
     return Unavailable(Reason.NODE_STOPPING, detail)
 
 

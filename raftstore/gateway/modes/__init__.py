@@ -1,1 +1,1 @@
-"""The ways in which clients' packets reach the gateways. Begin at `mode.py`, which says what a mode may do."""
+"""The ways in which clients' packets reach the gateways. Start with `mode.py`, which says what a mode may do."""

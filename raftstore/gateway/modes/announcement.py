@@ -1,4 +1,4 @@
-"""Tells the network again and again that the virtual IP is here. `floating.py` decides when that begins and ends."""
+"""Repeatedly announces to the network that the virtual IP is here. `floating.py` decides when to start and stop."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from raftstore.gateway.loops import GUARD_S
 from raftstore.status import AddressState, AddressStatus
 from raftstore.system.clock import SystemClock
 
-NEW_ROUND_NS = 60 * 10**9  # for how long the last gateway tries, before the others are asked again
-RETRY_PAUSES_S = (1.0, 2.0, 5.0)  # after failures in a row. The last one is repeated.
-FIRST_PAUSES_S = (5.0, 10.0, 15.0)  # at most, before the first repetitions
+NEW_ROUND_NS = 60 * 10**9  # how long the last gateway keeps trying before the others are tried again
+RETRY_PAUSES_S = (1.0, 2.0, 5.0)  # after consecutive failures. The last value repeats.
+FIRST_PAUSES_S = (5.0, 10.0, 15.0)  # upper bounds on the delays before the first repeats
 
 log = logging.getLogger("raftstore.gateway")
 
-# Gets the epoch, and returns when packets for the virtual IP come to this machine. If it is cancelled, it must end all
-# that it has begun, as far as it can.
+# Takes the epoch, and returns once packets for the virtual IP reach this machine. If cancelled, it must stop whatever
+# it has started, as far as it can.
 Announce = Callable[[int], Awaitable[None]]
 
 
 class AnnounceSchedule(NamedTuple):
-    """How long an announcement may take before it is cancelled and has failed, and how often it is repeated."""
+    """The timeout of an announcement, and how often it is repeated."""
 
     timeout_s: float = 30.0
-    every_s: float = 30.0  # With 0 it is not repeated.
+    every_s: float = 30.0  # 0 disables repeats.
 
     def pauses_s(self) -> Iterable[float]:
         """Return the pause before each repetition."""
@@ -40,9 +40,10 @@ USUAL_SCHEDULE = AnnounceSchedule()
 
 
 class Announcement:
-    """The announcements of one gateway under one epoch. They begin at once, and go on until `cancel`.
+    """The announcements of one gateway under one epoch. They start immediately and continue until `cancel`.
 
-    An attempt begins only while `is_held` is true. After a pause of the process, it may be due before `cancel` does.
+    An attempt starts only while `is_held` is true, because after a process pause it may come due before `cancel` is
+    called.
     """
 
     def __init__(
@@ -56,10 +57,10 @@ class Announcement:
     ) -> None:
         self.epoch = epoch
         self.begun_ns = SystemClock.now_ns()
-        self.succeeded_ns = 0  # when it first succeeded, or took over a success from before an outage
+        self.succeeded_ns = 0  # when it first succeeded, or inherited a success from before an outage
         self.announced_at: int | None = None  # the Unix time of the last success
-        self.failures = 0  # in a row
-        self.problem: str | None = None  # why the last attempt has failed
+        self.failures = 0  # consecutive
+        self.problem: str | None = None  # why the last attempt failed
         self._node_id = node_id
         self._announce = announce
         self._schedule = schedule
@@ -69,26 +70,26 @@ class Announcement:
 
     @property
     def has_succeeded(self) -> bool:
-        """Whether the network has been told at least once."""
+        """Whether at least one announcement has succeeded."""
         return self.announced_at is not None
 
     def is_round_over(self) -> bool:
-        """Return whether the gateways that have failed to announce the address may be asked again."""
+        """Return whether the gateways that failed to announce the address may be tried again."""
         return SystemClock.now_ns() > self.begun_ns + NEW_ROUND_NS
 
     def continue_from(self, previous: Announcement) -> None:
-        """Count a success from before an outage, if nobody else has held the address since."""
+        """Count a success from before an outage, if no other gateway has held the address since."""
         if previous.epoch == self.epoch and previous.has_succeeded:
             self.announced_at = previous.announced_at
             self.succeeded_ns = self.begun_ns
             self._on_success()
 
     def cancel(self) -> None:
-        """Announce no more, and break off an attempt that is under way."""
+        """Stop announcing, and abort any attempt in progress."""
         self._task.cancel()
 
     def status(self) -> AddressStatus:
-        """Return how far this has come."""
+        """Return the state of the announcement."""
         problem = self.problem
         announced_at = self.announced_at
         if announced_at is not None:
@@ -108,15 +109,15 @@ class Announcement:
             await self._try()
 
     async def _try(self) -> bool:
-        while not self._is_held():  # noqa: ASYNC110 - `cancel` comes as soon, unless the lease is back
+        while not self._is_held():  # noqa: ASYNC110 - `cancel` follows shortly, unless the lease returns
             await asyncio.sleep(GUARD_S)
         timeout_s = self._schedule.timeout_s
         deadline = asyncio.timeout(timeout_s)
         try:
             async with deadline:
                 await self._announce(self.epoch)
-        except Exception as found:  # Whatever it is, the address may be elsewhere.
-            problem = f"it did not end within {timeout_s:g} s" if deadline.expired() else str(found) or repr(found)
+        except Exception as found:  # Whatever the error, the address may be elsewhere.
+            problem = f"it did not finish within {timeout_s:g} s" if deadline.expired() else str(found) or repr(found)
             if problem != self.problem:
                 log.warning("%s cannot announce the virtual IP: %s", self._node_id, problem)
             self.problem = problem

@@ -1,19 +1,23 @@
-"""The mode `balanced`: a router or load balancer chooses a gateway for each client, and that gateway fetches it.
+"""`balanced` mode: a router or load balancer chooses a gateway for each client, and that gateway fetches it.
 
-1. **Every gateway can shake hands with every client,** and lets no packet of it pass by that. The data path sees to it.
-2. **Only a proof moves a client.** A proof is a handshake that the client has completed with this gateway. It needs an
-   answer to a fresh message, so it can be neither forged nor replayed. The owner is not asked whether it still hears
-   the client, because the client has changed its keys already. A proof is used once, and forgotten after `PROOF_NS`.
-3. **A hint only calls.** A hint is a packet from the client's last endpoint, which anybody can forge. It starts one
-   round of handshake initiations, and the client's answer is the proof. There is one round for each client and epoch in
-   `CALL_PAUSE_NS`.
-4. **A gateway neither calls nor fetches** while it is drained, or is unhealthy and knows of a fitter one.
-5. **The automatic takeover stays.** It may choose a gateway that hears nothing of the client. But its handshake
-   initiation makes a silent client answer, and that answer is a hint for the right one.
-6. **Silence proves little,** because the balancer may still send the answers to a gateway that is lost. So it only
-   warns at first. It counts if the gateway hears no client at all, and no other one fetches them within `DETOUR_NS`.
+1. **Every gateway can complete a handshake with every client,** without letting any of its packets pass. The data path
+   ensures this.
+2. **Only a proof moves a client.** A proof is a handshake that the client has completed with this gateway. It needs a
+   response to a fresh message, so it can be neither forged nor replayed. The owner is not asked whether it still hears
+   the client, because the client has already switched keys. A proof is used once, and forgotten after `PROOF_NS`.
+3. **A hint only triggers a handshake.** A hint is a packet from the client's last endpoint, which anyone can forge. It
+   starts one round of handshake initiations, and the client's response is the proof. There is at most one round per
+   client and epoch every `CALL_PAUSE_NS`.
+4. **A gateway neither initiates handshakes nor fetches clients** while it is drained, or is unhealthy and knows of a
+   healthier one.
+5. **Automatic takeover still applies.** It may choose a gateway that the client's packets do not reach. But that
+   gateway's handshake initiation makes a silent client respond, and the response is a hint for the right gateway.
+6. **Silence proves little,** because the load balancer may still be sending the responses to a lost gateway. So at
+   first it is only a warning. It counts against the gateway if it hears no client at all, and no other gateway fetches
+   them within `DETOUR_NS`.
 
-A call holds the session's lock, as `carry` and `release` do. So it never gives back what a release has taken away.
+Initiating a handshake holds the session's lock, as `carry` and `release` do, so it can never restore what a release has
+removed.
 """
 
 from __future__ import annotations
@@ -32,35 +36,35 @@ from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 
 LISTEN_S = 0.05
-# So long a completed handshake lets a gateway fetch a client, which may be elsewhere by then. A proof lasts at least
-# two leases, to outlast a dead owner.
+# How long a completed handshake entitles a gateway to fetch a client, which may have moved on since. A proof lasts at
+# least two lease periods, so that it outlasts a dead owner.
 PROOF_NS = 10 * 10**9
-# Between two rounds of handshake initiations that hints cause. A client that gets no answer begins a handshake itself
-# after this time.
+# The minimum interval between rounds of handshake initiations triggered by hints. A client that gets no reply starts
+# its own handshake after this time.
 CALL_PAUSE_NS = 15 * 10**9
-DETOUR_NS = 45 * 10**9  # for a balancer to notice a lost gateway, and for a client to begin a handshake then
-LISTENING = "listening for clients"  # what it is called in the log
+DETOUR_NS = 45 * 10**9  # time for a balancer to notice a lost gateway, and for a client to start a handshake
+LISTENING = "listening for clients"  # the task's name in the log
 CALLS = "handshake initiations"
 
 
 class Heard(NamedTuple):
-    """What has arrived at a data path since it was last asked. All addresses are "host:port"."""
+    """What has arrived at a data path since it was last polled. All addresses are "host:port"."""
 
-    proofs: Mapping[str, str]  # from where clients that are not served here have completed handshakes, by session id
-    senders: Collection[str]  # from where packets have come. Their number is bounded.
+    proofs: Mapping[str, str]  # by session id, the endpoints of handshakes completed by clients not served here
+    senders: Collection[str]  # the source addresses of packets. Their number is bounded.
 
 
 class ListeningPath(Protocol):
-    """What the mode needs of a data path beyond `Gateway`."""
+    """What the mode needs from a data path beyond `Gateway`."""
 
     async def listen(self) -> Heard:
-        """Return what is new. Each handshake is told once."""
+        """Return what has arrived since the last call. Each handshake is reported once."""
 
     async def call(self, session_id: str, remote: str) -> None:
-        """Begin one round of handshake initiations to this endpoint, which ends by itself.
+        """Start one round of handshake initiations to this endpoint. The round stops on its own.
 
-        No packet of a client that is not installed may pass by that. One that is installed stays so, and if it has a
-        working session here, nothing happens.
+        This must not let packets pass for a client that is not installed. An installed client stays installed, and if
+        it has a working session here, nothing happens.
         """
 
 
@@ -88,16 +92,16 @@ class Balanced(FetchingMode):
         super().__init__(context)
         self._listener = listener
         self._proofs: dict[str, Proof] = {}
-        self._endpoints: dict[str, str] = {}  # where each client was last, as far as the cluster knows
+        self._endpoints: dict[str, str] = {}  # each client's last endpoint known to the cluster
         self._clients_at: dict[str, set[str]] = {}  # by endpoint. A NAT may have given the same one to several in turn.
         self._calls: dict[str, Initiation] = {}
 
     def steering(self) -> Steering:
-        """Let a drain wait until the balancer has sent the clients elsewhere. Those that sleep would never be."""
+        """Make a drain wait until the balancer has redirected the clients, except idle ones, which never would be."""
         return Steering(is_fetched=_is_awake, fetch_timeout_s=NETWORK_LEAVES_S)
 
     def start(self) -> None:
-        """Begin to listen."""
+        """Start listening."""
         self._context.repeat(LISTENING, self._listen, LISTEN_S)
 
     def _takes_clients(self) -> bool:
@@ -123,31 +127,31 @@ class Balanced(FetchingMode):
         return proof.remote if proof is not None and SystemClock.now_ns() < proof.until_ns else None
 
     def fetch_with(self, session: Session) -> Binding | None:
-        """Fetch a client that has proven to be here."""
+        """Fetch a client that has proved that it reaches this gateway."""
         remote = self._proven_at(session.session_id)
         return NOWHERE._replace(remote=remote) if remote is not None and self._takes_clients() else None
 
     def note_fetched(self, session_id: str, binding: Binding) -> None:
-        """Use the proof up, because whoever fetches the client from here has a newer one."""
+        """Consume the proof, because any gateway that later fetches the client from here has a newer one."""
         if self._proven_at(session_id) == binding.remote:
             del self._proofs[session_id]
 
     def install_with(self, session_id: str) -> Binding | None:
-        """Use the proof up. Its endpoint is newer than what the cluster knows."""
+        """Consume the proof. Its endpoint is newer than what the cluster knows."""
         remote = self._proven_at(session_id)
         self._proofs.pop(session_id, None)
         return None if remote is None else NOWHERE._replace(remote=remote)
 
     # --- hints --------------------------------------------------------------------------------------------------------
     def see(self, session: Session) -> None:
-        """Remember where the client was last."""
+        """Remember the client's last endpoint."""
         self._forget_endpoint(session.session_id)
         if (remote := (session.last_binding or NOWHERE).remote) != NOWHERE.remote:
             self._endpoints[session.session_id] = remote
             self._clients_at.setdefault(remote, set()).add(session.session_id)
 
     def forget(self, session_id: str) -> None:
-        """Forget all about a client. A proof holds only for the key with which it was made."""
+        """Forget a client. A proof is valid only for the key with which it was made."""
         self._forget_endpoint(session_id)
         self._proofs.pop(session_id, None)
         self._calls.pop(session_id, None)
@@ -159,7 +163,7 @@ class Balanced(FetchingMode):
                 del self._clients_at[remote]
 
     async def _follow_hints(self, senders: Collection[str]) -> None:
-        """Call the clients that were last at these endpoints. One that fails keeps no other from being called."""
+        """Initiate handshakes with the clients last seen at these endpoints. One failure does not stop the rest."""
         hints = [(session_id, remote) for remote in senders for session_id in sorted(self._clients_at.get(remote, ()))]
         outcomes = await asyncio.gather(*starmap(self._call, hints), return_exceptions=True)
         for error in filter(None, outcomes):
@@ -182,14 +186,14 @@ class Balanced(FetchingMode):
         last = self._calls.get(session.session_id)
         return last is None or last.epoch != session.epoch or SystemClock.now_ns() >= last.at_ns + CALL_PAUSE_NS
 
-    # --- what operators are told --------------------------------------------------------------------------------------
+    # --- status for operators -----------------------------------------------------------------------------------------
     def problem(self) -> str | None:
-        """A gateway that cannot listen would fetch nobody, so the balancer had better choose another one."""
+        """A gateway that cannot listen would fetch no clients, so the balancer should choose another one."""
         error = self._context.last_error(LISTENING)
         return error and f"it cannot listen for clients: {error}"
 
 
 def _is_awake(session: Session) -> bool:
-    """Return whether the client has sent something lately, as far as its gateway has told the cluster."""
+    """Return whether the client was recently active, according to what its gateway reported."""
     binding = session.binding or NOWHERE
     return binding.remote != NOWHERE.remote and binding.transport_id == NOWHERE.transport_id

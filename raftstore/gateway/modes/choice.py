@@ -1,16 +1,16 @@
-"""Decides from reports alone whether the virtual IP should leave its holder. Nothing here has a socket or a clock.
+"""Decides from reports alone whether the virtual IP should leave its holder. It uses no sockets or clocks.
 
-Checks and probes cannot see every fault, and cannot always say whose it is. What clients get is the final test:
+Checks and probes cannot detect every fault, and cannot always attribute one. Client traffic is the final test:
 
-- **A trial.** If clients ask and get nothing, each other healthy gateway is tried once, provided that several clients
-  are affected or a probe fails. Then the address rests, until an answer comes or a check changes.
+- **A trial.** If clients send and get no reply, each other healthy gateway is tried once, provided that several clients
+  are affected or a probe fails. Then the address stays put until a client gets a reply or a check result changes.
 - **The return.** The address goes back to its *home*, where clients were last served, unless its new holder proves
-  itself by answering a client. While the holder's forwarding is disputed, an answer proves it only in a trial, because
-  a broken gateway may still answer for itself, for example with a resolver.
+  itself by replying to a client. While the holder's forwarding is disputed, a reply counts only during a trial, because
+  a broken gateway may still send replies of its own, for example from a DNS resolver.
 
-A holder with a fault of its own gives the address to a fitter gateway, as in every mode (`health.py`).
+A holder with a fault of its own gives the address to a healthier gateway, as in every mode (`health.py`).
 
-A choice is only a wish. The address moves by an ordinary hand-over, so a wrong choice cannot make two holders.
+A choice is only a request. The address moves by an ordinary handover, so a wrong choice cannot result in two holders.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ import orjson
 
 CHOICE_LEVEL = 4  # A gateway of an earlier release would neither keep the memory nor return the address.
 SEVERAL_CLIENTS = 2
-PROOF_MS = 10_000  # how long a new holder has to answer a client
-IDLE_TRIAL_MS = 40_000  # how long a trial waits for clients that asked before it, and have not asked again yet
-QUIET_MS = 8_000  # If any client got an answer within this time, the trouble of the others is their own.
-COSTLY_WAIT_MS = 22_000  # A trial that would break connections waits so much longer, so that a server can restart.
+PROOF_MS = 10_000  # how long a new holder has to reply to a client
+IDLE_TRIAL_MS = 40_000  # how long a trial waits for previously unanswered clients to send again
+QUIET_MS = 8_000  # If any client got a reply within this time, the other clients' problems are their own.
+COSTLY_WAIT_MS = 22_000  # extra delay before a trial that would break connections, so that a server can restart
 TRIED_MAX = 4  # gateways in one round of trials, including the first. The memory has no room for more.
-REFUSAL_MS = 300_000  # for how long the address does not return to a home that has failed to announce it
-CALM_MS = 3_600_000  # After so long without a move of its kind, a back-off starts from its shortest pause again.
+REFUSAL_MS = 300_000  # how long the address avoids a home that failed to announce it
+CALM_MS = 3_600_000  # A backoff resets after this long without a move of its kind.
 ROUND_PAUSES_MS = (60_000, 120_000, 240_000, 480_000, 900_000)  # between rounds of trials. The last one repeats.
-RETURN_PAUSES_MS = (30_000, 60_000, 120_000, 300_000)  # likewise between returns
+RETURN_PAUSES_MS = (30_000, 60_000, 120_000, 300_000)  # the same between returns
 
 
 class MoveBackoff(NamedTuple):
-    """How often a kind of move has happened lately, and when it did last."""
+    """How many moves of one kind have happened recently, and when the last one did."""
 
     moves: int = 0
     last_ms: int = 0
@@ -50,13 +50,13 @@ class MoveBackoff(NamedTuple):
 
 
 class Memory(NamedTuple):
-    """What one holder hands down to the next, as the value of the address's session. Times are cluster time."""
+    """The state that each holder passes to the next, as the value of the address's session. Times are cluster time."""
 
-    home: str = ""  # Without one, the next gateway that announces the address becomes it.
+    home: str = ""  # If empty, the next gateway to announce the address becomes the home.
     announcer: str = ""  # the last gateway whose announcement succeeded, so the network still delivers there
-    tried: tuple[str, ...] = ()  # since the last answer, beginning with the gateway at which the clients asked first
-    is_trial: bool = False  # whether the last of them has yet to show what it can do
-    checks: int = 0  # a checksum of what the checks said when the address came to rest, or 0
+    tried: tuple[str, ...] = ()  # since the last reply, starting with the gateway where clients first went unanswered
+    is_trial: bool = False  # whether the last of them is still on trial
+    checks: int = 0  # a checksum of the check results when the trials ended, or 0
     home_refused_ms: int = 0  # when the home last failed to announce the address, or 0
     rounds: MoveBackoff = MoveBackoff()
     returns: MoveBackoff = MoveBackoff()
@@ -95,14 +95,14 @@ class Situation(NamedTuple):
 
     now_ms: int
     holder: str
-    healthy: Sequence[str]  # the other gateways that hold a lease, are not drained and have no fault of their own
-    has_own_fault: bool  # whether the holder has one that its clients do not excuse
+    healthy: Sequence[str]  # the other gateways that hold a lease, are not drained and have no local fault
+    has_own_fault: bool  # whether the holder has one that client traffic does not override
     is_forwarding_disputed: bool  # whether a disputed probe may mean that the holder forwards nothing
     fails_probe: bool  # whether any probe of the holder fails, disputed or not
     has_answered: bool  # whether it has sent data to a client since its announcement
-    quiet_ms: int  # how long its counters have shown no answer, counted from the announcement at the earliest
-    asking: int  # how many clients keep asking and get nothing
-    asking_ms: int = 0  # for how long some have counted as asking
+    quiet_ms: int  # how long its counters have shown no reply, counted from the announcement at the earliest
+    asking: int  # how many clients keep sending and get no reply
+    asking_ms: int = 0  # how long some clients have gone unanswered
     is_move_costly: bool = False  # whether it hears clients whose connections a move would break, as under NAT
 
 
@@ -148,14 +148,14 @@ def _can_prove_itself(situation: Situation, memory: Memory) -> bool:
 
 
 def _has_failed_to_prove_itself(situation: Situation, memory: Memory) -> bool:
-    """A holder whose answers would prove nothing need not be waited for."""
+    """There is no need to wait for a holder whose replies would prove nothing."""
     if not _can_prove_itself(situation, memory) or _is_starving(situation):
         return True
     return situation.quiet_ms >= (IDLE_TRIAL_MS if memory.is_trial and not situation.asking else PROOF_MS)
 
 
 def _reopen_if_checks_changed(situation: Situation, memory: Memory) -> Memory:
-    """The checks are compared only while the address rests, because each move changes what they cover."""
+    """The checks are compared only between rounds of trials, because each move changes what they cover."""
     if not memory.tried or memory.is_trial:
         return memory
     said = situation.holder, sorted(situation.healthy), situation.has_own_fault, situation.fails_probe
@@ -175,7 +175,7 @@ def _next_trial(situation: Situation, memory: Memory) -> NextMove | None:
             return None
         memory = memory._replace(rounds=memory.rounds.after_move(situation.now_ms))
     memory = memory._replace(tried=(*tried, untried[0]), is_trial=True, checks=0)
-    return NextMove(memory, untried[0], "clients ask here and get nothing")
+    return NextMove(memory, untried[0], "its clients get no replies")
 
 
 def _may_return(situation: Situation, memory: Memory) -> bool:
@@ -184,10 +184,10 @@ def _may_return(situation: Situation, memory: Memory) -> bool:
 
 
 def _return_home(situation: Situation, memory: Memory) -> NextMove | None:
-    """The back-off protects clients that are served from a home that keeps failing. It holds up nobody who asks."""
+    """The backoff protects working clients from a home that keeps failing. It never delays unanswered clients."""
     if not _may_return(situation, memory):
         return None
-    if not memory.is_trial:  # The end of a trial is limited by the back-off of the rounds.
+    if not memory.is_trial:  # The end of a trial is limited by the backoff between rounds.
         is_urgent = situation.asking > 0 and situation.quiet_ms >= QUIET_MS
         if not is_urgent and not memory.returns.is_over(situation.now_ms, RETURN_PAUSES_MS):
             return None

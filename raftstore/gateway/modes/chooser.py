@@ -1,4 +1,4 @@
-"""Gathers what `choice.py` needs at the holder of the virtual IP, stores the memory, and makes the moves."""
+"""Collects the input for `choice.py` on the holder of the virtual IP, stores the memory, and makes the moves."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from raftstore.gateway.modes.mode import HealthSummary, ModeContext
 from raftstore.types import Session
 
 ORDER_NOTED_S = 1.0  # how long an operator's move waits for the memory to be stored
-HEARD_NS = 16 * 10**9  # A client that waits for an answer usually repeats itself within this time.
+HEARD_NS = 16 * 10**9  # A client that is waiting for a reply usually retransmits within this time.
 
 log = logging.getLogger("raftstore.gateway")
 
 
 class Chooser:
-    """Call the methods in the event loop. Each `session` is that of the address, which this gateway owns."""
+    """Call all methods on the event loop. `session` is always the virtual IP's, which this gateway owns."""
 
     def __init__(self, context: ModeContext, *, moves_break_connections: bool) -> None:
         self._context = context
         self._moves_break_connections = moves_break_connections
-        self._nobody_asked_ns = 0  # the last reading of the counters at which no client counted as asking
+        self._nobody_asked_ns = 0  # the last reading of the counters at which no client was waiting for a reply
         self.memory: Memory | None = None  # as it was last read, or None below `CHOICE_LEVEL`. Any thread may read it.
 
     def is_available(self) -> bool:
@@ -48,7 +48,7 @@ class Chooser:
         return await self._store(session, memory._replace(home_refused_ms=self._context.cluster_time_ms()))
 
     async def note_order(self, session: Session) -> None:
-        """Forget the home, because an operator moves the address. The move goes on if this fails."""
+        """Forget the home, because an operator is moving the address. The move proceeds even if this fails."""
         if not self.is_available():
             return
         try:
@@ -58,12 +58,12 @@ class Chooser:
             log.warning("%s could not record the move, so the virtual IP may return: %r", self._context.node_id, error)
 
     async def decide(self, session: Session, announced_ns: int, *, without: Collection[str]) -> None:
-        """Take the next step for an address that was announced here at this time. It goes to nobody in `without`."""
+        """Take the next step for an address announced here at this time. Gateways in `without` are excluded."""
         context, previous = self._context, self.memory
         if previous is None:
             return
         situation = self._situation(context.standing(), announced_ns, without)
-        if situation is None:  # What is not measured is unknown, so the address is at home wherever it is.
+        if situation is None:  # Without measurements, the address's current location is its home.
             await self._store(session, Memory(home=context.node_id, announcer=context.node_id))
             return
         memory, to, why = choose(situation, previous)
@@ -78,7 +78,7 @@ class Chooser:
             raise
 
     async def _take_back(self, stored: Session, previous: Memory) -> None:
-        """A move that was refused counts neither as a trial nor towards a back-off."""
+        """A move that was refused counts neither as a trial nor toward a backoff."""
         session = await self._context.get(stored.session_id)
         if session is not None and session.epoch == stored.epoch and session.owner == self._context.node_id:
             with contextlib.suppress(RaftstoreError):

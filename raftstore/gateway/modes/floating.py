@@ -1,27 +1,28 @@
-"""The mode `floating`: one gateway holds the virtual IP, and serves all clients.
+"""`floating` mode: one gateway holds the virtual IP, and serves all clients.
 
-1. **The address is one more client.** It has the session `ADDRESS`, and to carry it means to announce it. So it moves
-   like any client: at a takeover, at a drain, away from an unhealthy gateway, and when an operator says so.
-2. **Its holder fetches all clients,** once the announcement has succeeded. Nobody else begins to serve one, because the
-   answers to its handshake initiations would not reach it. A former holder serves its clients until they are fetched.
+1. **The address is just another client.** It has the session `ADDRESS`, and carrying it means announcing it. So it
+   moves like any client: on a takeover, on a drain, away from an unhealthy gateway, and on an operator's request.
+2. **Its holder fetches all clients** once the announcement has succeeded. No other gateway starts serving one, because
+   the responses to its handshake initiations would not reach it. The previous holder serves its clients until they are
+   fetched.
 3. **A takeover gives the clients straight to the new holder** (`Steering.anchor`).
-4. **The holder says it again.** The gate stops packets, but no request that is on its way to a cloud. So the request of
-   a former holder may take effect after that of the present one. Only saying it again can mend that. It is done soon at
-   first, when that is most likely.
-5. **A holder that cannot announce the address passes it on,** once to each gateway that is able, the fittest first.
-   If none is left, it goes on trying, and begins a new round after a while. A less fit gateway that succeeds keeps the
-   address for as long. A repetition that fails moves nothing, because packets still arrive. After an outage in which
-   the address has kept its epoch, the next announcement counts as a repetition.
-6. **A holder serves the packets that reach it, even without an announcement.** If its own was the last to succeed,
-   the network still delivers to it, so it need not wait. If it cannot announce the address and nobody is left to try,
-   it serves all clients but those of that last gateway, in case a failed request has taken effect.
-7. **The clients' traffic has the last word** on which gateway holds the address (`choice.py`).
+4. **The holder repeats the announcement.** The gate blocks packets, but cannot stop a request that is already on its
+   way to a cloud API. So a previous holder's request may take effect after the current holder's, and only announcing
+   again can fix that. The first repeats come quickly, because that is when it is most likely.
+5. **A holder that cannot announce the address passes it on,** once to each capable gateway, healthiest first. If none
+   is left, it keeps retrying, and starts a new round after a while. A less healthy gateway that succeeds keeps the
+   address for the same period. A failed repeat does not move the address, because packets still arrive. After an outage
+   during which the address kept its epoch, the next announcement counts as a repeat.
+6. **A holder serves the packets that reach it, even without an announcement.** If its own was the last to succeed, the
+   network still delivers to it, so it need not wait. If it cannot announce the address and no other gateway is left to
+   try, it serves all clients except those of that last gateway, in case a failed request has taken effect.
+7. **Client traffic has the final say** on which gateway holds the address (`choice.py`).
 
 The last two need protocol level 4.
 
-**Why no two gateways announce the address.** It is announced only while `owns(ADDRESS)` is true, and the node stops
-that before another one can get the session. What was sent before may arrive late, as may the request of a program whose
-node hangs. Then packets go to a gateway that serves nobody, until rule 4 brings them back.
+**Why two gateways never announce the address.** It is announced only while `owns(ADDRESS)` is true, which ends before
+another node can get the session. Anything sent earlier may arrive late, as may a request from the program of a hung
+node. Packets then go to a gateway that serves no clients, until rule 4 brings them back.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from raftstore.store.gateway_api import Steering
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 
-ANNOUNCE_TRIES = 2  # After so many failures the address goes to another gateway.
+ANNOUNCE_TRIES = 2  # After this many failures the address goes to another gateway.
 HEARING_NS = 10 * 10**9  # The last announcer passes the address on only if it hears no client within this time.
 CHOOSE_EVERY_NS = 500 * 10**6
 
@@ -57,7 +58,7 @@ class Unannounced(Enum):
 
 
 class Floating(FetchingMode):
-    """The rules of the mode. `announce` is all that they need of the network."""
+    """The rules of the mode. `announce` is their only access to the network."""
 
     name = FLOATING
     own_entries = MappingProxyType({ADDRESS: b"the virtual IP"})
@@ -81,21 +82,21 @@ class Floating(FetchingMode):
         self._unannounced = Unannounced.WAITS  # what this gateway does until its current announcement succeeds
 
     def steering(self) -> Steering:
-        """Let all sessions follow the address."""
+        """Make all sessions follow the address."""
         return Steering(anchor=ADDRESS, is_fetched=lambda session: True, fetch_timeout_s=NETWORK_LEAVES_S)
 
     def start(self) -> None:
-        """Begin to look after the address."""
+        """Start managing the address."""
         self._context.repeat("the virtual IP", self._manage_address, GUARD_S)
 
     def close(self) -> None:
-        """Announce the address no more."""
+        """Stop announcing the address."""
         self._is_carried = False
         self._follow_ownership()
 
     # --- the address --------------------------------------------------------------------------------------------------
     def held_epoch(self) -> int | None:
-        """Return the epoch under which this gateway holds the address at this very moment, or None."""
+        """Return the epoch under which this gateway holds the address right now, or None."""
         return self._context.owned_epoch(ADDRESS) if self._is_carried else None
 
     def _current_announcement(self) -> Announcement | None:
@@ -111,16 +112,16 @@ class Floating(FetchingMode):
         return self._unannounced is state and self._current_announcement() is not None
 
     async def note_order(self, session: Session) -> None:
-        """Let the next holder become the home of the address."""
+        """Make the next holder the address's home."""
         await self._chooser.note_order(session)
 
     def carry_own(self, session_id: str) -> None:
-        """Begin to announce the address."""
+        """Start announcing the address."""
         self._is_carried = True
         self._follow_ownership()
 
     def release_own(self, session_id: str) -> None:
-        """Announce the address no more."""
+        """Stop announcing the address."""
         self.close()
 
     def carried_own(self) -> Collection[str]:
@@ -128,7 +129,7 @@ class Floating(FetchingMode):
         return (ADDRESS,) if self._is_carried else ()
 
     def _follow_ownership(self) -> None:
-        """Announce the address while this gateway holds it. After an outage that begins anew."""
+        """Announce the address while this gateway holds it. Start over after an outage."""
         epoch = self.held_epoch()
         if self._announcement is not None and self._announcement.epoch != epoch:
             self._announcement.cancel()
@@ -149,7 +150,7 @@ class Floating(FetchingMode):
             self._last_announcement = self._announcement
 
     async def _manage_address(self) -> None:
-        """Pass the address on if it cannot be announced here, or if `choice.py` says so."""
+        """Pass the address on if it cannot be announced here, or if `choice.py` decides to move it."""
         self._follow_ownership()
         announcement = self._current_announcement()
         if announcement is None or (session := await self._context.get(ADDRESS)) is None:
@@ -163,7 +164,7 @@ class Floating(FetchingMode):
     async def _manage_announced(self, announcement: Announcement, session: Session) -> None:
         context, now_ns = self._context, SystemClock.now_ns()
         refusers = refusers_of(session)
-        # A less fit gateway keeps the refusals for a round. Otherwise the address would go straight back.
+        # A less healthy gateway keeps the refusals for a round. Otherwise the address would go straight back.
         if refusers and (announcement.is_round_over() or context.takes_clients()):
             await context.forget_refusals(await self._chooser.note_refusals(session, refusers))
         elif now_ns >= self._choose_at_ns:
@@ -192,7 +193,7 @@ class Floating(FetchingMode):
 
     # --- the clients --------------------------------------------------------------------------------------------------
     def may_install(self, session_id: str) -> bool:
-        """Let only the holder begin to serve clients."""
+        """Allow only the holder to start serving clients."""
         return self.why_forbidden() is None if session_id == ADDRESS else self.may_serve()
 
     def may_serve(self) -> bool:
@@ -200,7 +201,7 @@ class Floating(FetchingMode):
         return self.expects_answers() or self._is_unannounced(Unannounced.IS_STRANDED)
 
     def tries_others(self) -> bool:
-        """`choice.py` does, if the data path measures its traffic."""
+        """Return True if the data path measures its traffic, because `choice.py` then runs trials."""
         return self._chooser.is_available() and self._context.standing().traffic is not None
 
     def expects_answers(self) -> bool:
@@ -208,12 +209,12 @@ class Floating(FetchingMode):
         return self.is_announced() or self._is_unannounced(Unannounced.IS_REACHED)
 
     def creator(self, able: Placement, session_id: str) -> str | None:
-        """Let new clients begin where the address is, or will be."""
+        """Create new clients' sessions where the address is, or will be."""
         holder = self._context.owner_of(ADDRESS)
         return holder if holder in able.weights else able.preferred_node(ADDRESS)
 
     def evacuation_target(self, fitter: Placement, session_id: str) -> str | None:
-        """Give only the address away. Its next holder fetches the clients."""
+        """Move only the address. Its next holder fetches the clients."""
         return fitter.preferred_node(ADDRESS) if session_id == ADDRESS else None
 
     def fetch_with(self, session: Session) -> Binding | None:
@@ -224,16 +225,16 @@ class Floating(FetchingMode):
             return None  # The network most likely still delivers to that gateway.
         return session.last_binding or NOWHERE
 
-    # --- what operators are told --------------------------------------------------------------------------------------
+    # --- status for operators -----------------------------------------------------------------------------------------
     def why_not_serving(self) -> str | None:
-        """Tell of an address that is this gateway's, and does not lead here."""
+        """Report an address that this gateway holds but that is not routed here."""
         announcement = self._current_announcement()
         if announcement is None or self.expects_answers() or announcement.problem is None:
             return super().why_not_serving()
         return f"it holds the virtual IP, and cannot announce it: {announcement.problem}"
 
     def warnings(self) -> Sequence[str]:
-        """Tell of a repetition that has failed."""
+        """Warn if a repeat announcement has failed."""
         announcement = self._current_announcement()
         if announcement is None or not self.expects_answers() or announcement.problem is None:
             return ()

@@ -1,4 +1,4 @@
-"""The one interface behind which the ways differ in which clients' packets reach the gateways.
+"""The interface for modes, which differ in how clients' packets reach the gateways.
 
 | mode | a client's packets reach | file |
 |---|---|---|
@@ -6,11 +6,11 @@
 | `floating` | the gateway that holds the virtual IP | `floating.py` |
 | `balanced` | the gateway that a router or load balancer chooses | `balanced.py` |
 
-**No mode can make two gateways serve one client.** A mode only wishes: who should ask for a session, and whether a
-client that this node owns is installed yet. All that it gets is a `ModeContext`, which leads neither to the gate nor to
-the data path nor to the node. Sessions change their owners by the ordinary operations. `InstalledClients` alone puts a
-client into the data path, only while the node owns it, and takes it out without asking the mode. So a mode that wishes
-wrongly costs service, and nothing else.
+**No mode can make two gateways serve one client.** A mode only expresses preferences: which gateway should request a
+session, and whether a client that this node owns should be installed yet. All it gets is a `ModeContext`, which gives
+no access to the gate, the data path or the node. Sessions change owners through the ordinary operations. Only
+`InstalledClients` adds a client to the data path, only while the node owns it, and it removes clients without
+consulting the mode. So a faulty mode can cost availability, but nothing else.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raftstore.status import GatewayStatus
 from raftstore.store.gateway_api import Steering
 from raftstore.types import Binding, Session
 
-MODES_LEVEL = 2  # A gateway that speaks only protocol level 1 would end the sessions of a mode, and insist on clients.
+MODES_LEVEL = 2  # A level 1 gateway would terminate a mode's own sessions, and refuse to hand over clients.
 NETWORK_LEAVES_S = 30.0  # how long a drain waits for clients to be fetched
 
 
@@ -45,14 +45,14 @@ class HealthSummary(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ModeContext:
-    """All that a mode can learn and ask for. It holds functions only, and none of them returns a part of the gateway.
+    """Everything that a mode can read or request. It holds only functions, and none returns a part of the gateway.
 
-    Each `str` argument is the id of a session, unless it is the name of a piece of work.
+    Each `str` argument is the id of a session, unless it is the name of a task.
     """
 
     node_id: str
 
-    # The cluster, as this node knows it. None of these waits.
+    # The cluster, as this node knows it. None of these blocks.
     owned_epoch: Callable[[str], int | None]  # as `Node.owned_epoch`
     owner_of: Callable[[str], str | None]
     get: Callable[[str], Awaitable[Session | None]]
@@ -63,43 +63,43 @@ class ModeContext:
 
     # This gateway
     clients: Callable[[], Mapping[str, bytes]]  # as `Gateway.clients`
-    knows_data_path: Callable[[], bool]  # whether it has seen what an earlier process has left, and read its clients
+    knows_data_path: Callable[[], bool]  # whether it has seen what a previous process left behind, and read its clients
     is_installed: Callable[[str], bool]
     is_heard: Callable[[str], bool]  # whether the client is installed, and has sent something here
-    takes_clients: Callable[[], bool]  # whether it is healthy, or none is known to be fitter
+    takes_clients: Callable[[], bool]  # whether it is healthy, or no other is known to be healthier
     standing: Callable[[], HealthSummary]
-    has_heard_since: Callable[[int], bool]  # whether any client was heard after that time of `SystemClock`
-    is_leaving: Callable[[], bool]  # whether it is drained or stops, so that the network is about to leave it
+    has_heard_since: Callable[[int], bool]  # whether any client was heard after that `SystemClock` time
+    is_leaving: Callable[[], bool]  # whether it is draining or stopping, so traffic is about to move away
 
-    # What the mode has seen
+    # Observations by the mode
     note_heard: Callable[[], None]  # A real client has reached this gateway.
 
-    # Wishes. The last four are ordinary operations, as in `GatewaySessions`.
-    enqueue: Callable[[str], None]  # The reconciler asks the mode about this client now, and not in its next round.
+    # Requests. The last four are ordinary operations, as in `GatewaySessions`.
+    enqueue: Callable[[str], None]  # Reconcile this client now rather than in the next round.
     enqueue_all: Callable[[], None]
     move: Callable[[Session, str], Awaitable[None]]
     set_value: Callable[[Session, bytes], Awaitable[Session]]
     pass_on: Callable[[Session], Awaitable[bool]]
     forget_refusals: Callable[[Session], Awaitable[None]]
 
-    # The lock that `carry` and `release` hold. To hold it can delay a release, and then the deadline does not move.
+    # The lock that `carry` and `release` hold. Holding it can delay a release, which blocks the deadline.
     lock: Callable[[str], AbstractAsyncContextManager[None]]
     is_lock_in_use: Callable[[str], bool]
 
-    # Work in the background, as in `Loops`
+    # Background tasks, as in `Loops`
     repeat: Callable[[str, Work, float], None]
     attempt: Callable[[str, Work], Awaitable[bool]]
     last_error: Callable[[str], str | None]
 
 
 class Mode:
-    """The mode `shared`, from which the others derive. A mode may use its context as soon as the gateway starts."""
+    """`shared` mode, and the base class of the others. A mode may use its context as soon as the gateway starts."""
 
     name: ClassVar[str] = SHARED
-    # Whether every gateway hears every client. Only then can another one stand in for a client that is refused here.
+    # Whether every gateway hears every client. Only then can another one take a client that is refused here.
     reaches_all: ClassVar[bool] = True
-    detour_ns: ClassVar[int] = 0  # for how long the answers of clients may go elsewhere without a fault of this gateway
-    own_entries: ClassVar[Mapping[str, bytes]] = MappingProxyType({})  # sessions beside those of the table's clients
+    detour_ns: ClassVar[int] = 0  # how long clients' replies may go elsewhere through no fault of this gateway
+    own_entries: ClassVar[Mapping[str, bytes]] = MappingProxyType({})  # sessions in addition to the table's clients
 
     def __init__(self, context: ModeContext) -> None:
         self._context = context
@@ -109,20 +109,20 @@ class Mode:
         return Steering()
 
     def start(self) -> None:
-        """Begin the mode's own loops."""
+        """Start the mode's own loops."""
 
     def close(self) -> None:
-        """End all that the mode has begun outside of the gateway's loops."""
+        """Stop anything that the mode started outside the gateway's loops."""
 
     # --- the sessions of `own_entries`, which never reach the data path -----------------------------------------------
     def carry_own(self, session_id: str) -> None:
-        """Begin to act for one of them. This does not wait, or its release and the gate would be held up."""
+        """Start acting for one of these sessions. This must not block, or it would delay its release and the gate."""
 
     def release_own(self, session_id: str) -> None:
-        """Act for it no more."""
+        """Stop acting for it."""
 
     def carried_own(self) -> Collection[str]:
-        """Return those for which `carry_own` was called last."""
+        """Return the sessions that are currently carried."""
         return ()
 
     async def note_order(self, session: Session) -> None:
@@ -130,29 +130,29 @@ class Mode:
 
     # --- what the gateway asks about clients --------------------------------------------------------------------------
     def see(self, session: Session) -> None:
-        """Take note of a client's session. This happens once in each sweep of the reconciler."""
+        """Observe a client's session. Called once in each sweep of the reconciler."""
 
     def forget(self, session_id: str) -> None:
-        """Take note that a client was added, changed or removed."""
+        """Handle a client that was added, changed or removed."""
 
     def may_install(self, session_id: str) -> bool:
         """Return whether a client that this node owns should be put into the data path now."""
         return True
 
     def install_with(self, session_id: str) -> Binding | None:
-        """Take note that a client is put into the data path. Returns its endpoint, if the mode knows a newer one."""
+        """Handle a client being installed. Returns its endpoint, if the mode knows a newer one."""
         return None
 
     def may_serve(self) -> bool:
-        """Return whether this gateway should begin to serve the clients that it owns now."""
+        """Return whether this gateway should start serving the clients that it owns now."""
         return True
 
     def tries_others(self) -> bool:
-        """Return whether the mode itself tries other gateways when clients are silent. Then that lowers no rank."""
+        """Return whether the mode itself tries other gateways when clients are silent. If so, its rank is kept."""
         return False
 
     def expects_answers(self) -> bool:
-        """Return whether the answers to this gateway's handshake initiations can arrive here now."""
+        """Return whether responses to this gateway's handshake initiations can arrive here now."""
         return True
 
     def creator(self, able: Placement, session_id: str) -> str | None:
@@ -168,9 +168,9 @@ class Mode:
         return None
 
     def note_fetched(self, session_id: str, binding: Binding) -> None:
-        """Take note that a session has come here with this binding. It may be gone again before it is installed."""
+        """Handle a session that was fetched with this binding. It may leave again before it is installed."""
 
-    # --- what operators are told --------------------------------------------------------------------------------------
+    # --- status for operators -----------------------------------------------------------------------------------------
     def problem(self) -> str | None:
         """Return why this gateway is doubtful in this mode, or None."""
         return None
@@ -180,15 +180,15 @@ class Mode:
         return None
 
     def why_not_serving(self) -> str | None:
-        """Return why clients do not reach this gateway although they should, or None. It moves no client."""
+        """Return why clients do not reach this gateway although they should, or None. This does not move clients."""
         return self.why_forbidden()
 
     def warnings(self) -> Sequence[str]:
-        """Return sentences about what an operator should mend."""
+        """Return messages about problems that an operator should fix."""
         return ()
 
     def status(self) -> GatewayStatus:
-        """Return what the mode adds to the node's status. Any thread may ask."""
+        """Return what the mode adds to the node's status. Thread-safe."""
         return {"mode": self.name}
 
 
@@ -196,13 +196,13 @@ ModeMaker = Callable[[ModeContext], Mode]
 
 
 class FetchingMode(Mode):
-    """What the modes have in common in which the network brings a client's packets to one gateway only.
+    """The base class for modes in which the network delivers a client's packets to only one gateway.
 
     - **That gateway fetches the client.** It asks the owner for the session as `Node.attach` does. So the owner
-      releases the client first, or its lease has ended. The owner may not insist on its first five seconds, because the
-      one who asks knows where the packets arrive.
-    - **A gateway that the network has not chosen hears nobody,** and is healthy all the same.
-    - **The network leaves first** at a drain. The gateway goes on to serve each client until another one fetches it.
+      releases the client first, or its lease has expired. The owner's five-second hold does not apply, because the
+      requesting gateway knows where the packets arrive.
+    - **A gateway that the network has not chosen hears no clients,** but is still healthy.
+    - **On a drain, the traffic moves first.** The gateway keeps serving each client until another gateway fetches it.
     """
 
     reaches_all = False
