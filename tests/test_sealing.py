@@ -42,7 +42,7 @@ def test_the_format_is_the_documented_one():
     ids=["key", "longer key", "purpose", "context"],
 )
 def test_nothing_opens_with_another_key_purpose_or_context(seal, context):
-    with pytest.raises(SealError, match="another key, purpose or context"):
+    with pytest.raises(SealError, match="a different key, purpose or context"):
         seal.open(Seal(KEY).seal(SECRET, "alice"), context)
 
 
@@ -66,11 +66,11 @@ def test_changed_or_cut_bytes_do_not_open():
     ("call", "message"),
     [
         (lambda: Seal(KEY[:31]), "key: must be at least 32 random bytes, but has 31"),
-        (lambda: Seal(KEY.hex()), "key: must be bytes, and not str"),
-        (lambda: Seal(KEY, None), "purpose: must be bytes, and not NoneType"),
-        (lambda: Seal(KEY).seal("secret", "alice"), "plain: must be bytes, and not str"),
-        (lambda: Seal(KEY).seal(SECRET, "\udc80"), "context: must be a text that UTF-8 can encode"),
-        (lambda: Seal(KEY).open(None, "alice"), "sealed: must be bytes, and not NoneType"),
+        (lambda: Seal(KEY.hex()), "key: must be bytes, not str"),
+        (lambda: Seal(KEY, None), "purpose: must be bytes, not NoneType"),
+        (lambda: Seal(KEY).seal("secret", "alice"), "plain: must be bytes, not str"),
+        (lambda: Seal(KEY).seal(SECRET, "\udc80"), "context: must be encodable as UTF-8"),
+        (lambda: Seal(KEY).open(None, "alice"), "sealed: must be bytes, not NoneType"),
     ],
 )
 def test_a_wrong_argument_is_named_and_not_shown(call, message):

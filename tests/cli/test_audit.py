@@ -73,7 +73,7 @@ def test_nobody_owns_a_session_in_the_future(config: Path) -> None:
     """An auditor may have mistyped the date."""
     write(config.parent / "data/vpn-1/audit")
     result = cli("audit", "owner", "alice", "--at", "2999-12-17 21:05", "-c", str(config))
-    assert (result.exit_code, "is still to come" in result.stderr, result.stdout) == (2, True, "")
+    assert (result.exit_code, "is in the future" in result.stderr, result.stdout) == (2, True, "")
 
 
 def test_what_the_files_do_not_hold_is_named(config: Path) -> None:

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.slow
 
 UNIT = Path(__file__).parents[2] / "deploy" / "raftstore@.service"
 LATE = "192.0.2.1"
-WAITS = "waits, because it cannot start yet"
+WAITS = "cannot start yet and is waiting"
 WAIT_S = 60
 
 
@@ -129,7 +129,7 @@ def test_a_hook_waits_for_the_devices_of_its_gate(bare_host, machine) -> None:
     node.run(*options)
     node.logs(WAITS, times=2)
     bare_host.run("ip", "link", "add", "late0", "up", "type", "bridge")
-    node.logs("waits no longer")
+    node.logs("has finished waiting")
     asyncio.run(node.bootstrap())
     node.logs("vpn-1 is ready")
     assert node.log("vpn-1").count(WAITS) == 2
@@ -150,7 +150,7 @@ def test_a_wireguard_gateway_waits_for_its_devices_but_not_for_its_key(bare_host
     bare_host.run("ip", "link", "set", "eth1", "up")
     bare_host.run("ip", "address", "add", "203.0.113.1/24", "dev", "eth0")
     bare_host.run("ip", "address", "add", "10.20.0.1/16", "dev", "eth1")
-    node.logs("waits no longer")
+    node.logs("has finished waiting")
     asyncio.run(node.bootstrap())
     node.logs("vpn-1 is ready")
 
@@ -165,7 +165,7 @@ def test_a_node_waits_until_its_certificate_is_valid(machine) -> None:
     node.run()
     node.logs("is not valid before")
     issue_node(ca, node.config.cluster, "vpn-1").write(files.cert, files.key, overwrite=True)
-    node.logs("waits no longer")
+    node.logs("has finished waiting")
 
 
 def probe(port: int, path: str) -> int:
@@ -192,7 +192,7 @@ def test_a_node_waits_for_the_renewal_of_its_certificate_and_is_alive_meanwhile(
     node.processes["vpn-1"].send_signal(signal.SIGHUP)
     node.logs("received SIGHUP")
     new_key_file.replace(files.key)
-    node.logs("waits no longer")
+    node.logs("has finished waiting")
     asyncio.run(node.bootstrap())
     wait_until(lambda: (probe(health_port, "/livez"), probe(health_port, "/readyz")) == (200, 200))
 
@@ -235,7 +235,7 @@ async def test_attempts_that_fail_alike_are_logged_once_and_come_ever_more_seldo
 def test_a_command_that_hangs_counts_as_a_problem_that_may_pass(monkeypatch) -> None:
     """A gateway that gave up because its data path hung would otherwise end for good at its next start."""
     monkeypatch.setattr(programs, "COMMAND_TIMEOUT_S", 0.01)
-    with pytest.raises(programs.NotReadyYet, match="did not end"):
+    with pytest.raises(programs.NotReadyYet, match="did not finish"):
         programs.run("sleep", "60")
 
 

@@ -50,7 +50,7 @@ def test_wireguard_without_its_programs(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(devices, "which", lambda program: None if program.startswith("w") else program)
     result = CliRunner().invoke(main, ["demo", "--wireguard"])
     assert result.exit_code == 1
-    assert "type `apt install wireguard-tools wireguard-go` first." in result.output
+    assert "run `apt install wireguard-tools wireguard-go` first." in result.output
 
 
 def test_the_kernel_needs_no_wireguard_go_unless_that_is_forced(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,7 +59,7 @@ def test_the_kernel_needs_no_wireguard_go_unless_that_is_forced(monkeypatch: pyt
     monkeypatch.delenv(devices.FORCE_WIREGUARD_GO, raising=False)
     assert devices.why_no_tunnel() == ""
     monkeypatch.setenv(devices.FORCE_WIREGUARD_GO, "1")
-    assert devices.why_no_tunnel() == "type `apt install wireguard-go` first"
+    assert devices.why_no_tunnel() == "run `apt install wireguard-go` first"
 
 
 def test_help_teaches() -> None:

@@ -31,7 +31,7 @@ def test_a_wrong_option_is_explained(cluster: FakeCluster, options: list[str], p
         (('id = "vpn-1"', 'id = "vpn-1"\nrole = "witness"'), "This node is a witness"),
         (
             ("[[node]]", '[wireguard]\naddress = "198.51.100.10"\nclients = ["10.0.0.8/29"]\n[[node]]'),
-            "table [wireguard]",
+            "[wireguard] table",
         ),
     ],
 )

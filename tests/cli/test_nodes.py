@@ -191,7 +191,7 @@ def test_when_nobody_answers_all_are_named(cluster: FakeCluster) -> None:
     ("asked", "revoked", "problem"),
     [
         ("vpn-1", "vpn-2", ""),
-        ("vpn-2", "", "vpn-1 answers there, and not vpn-2"),
+        ("vpn-2", "", "vpn-1 answers there instead of vpn-2"),
         ("vpn-1", "vpn-1", "the certificate of vpn-1 is revoked"),
     ],
 )

@@ -87,7 +87,7 @@ def test_export_names_a_date_that_gets_lost_and_lets_nobody_in_whose_time_has_co
 
 @pytest.mark.parametrize(
     ("level", "when", "said"),
-    [(2, "1d", "needs protocol level 3"), (3, "yesterday", "has passed"), (3, "30", "is not a time")],
+    [(2, "1d", "needs protocol level 3"), (3, "yesterday", "is in the past"), (3, "30", "is not a time")],
 )
 def test_a_refused_date_adds_nobody(gateways, level, when, said):
     use_level(gateways, level)

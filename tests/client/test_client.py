@@ -262,7 +262,7 @@ async def test_calls_beyond_the_bound_wait_their_turn_and_no_longer_than_their_t
         calls = [asyncio.create_task(client.create(f"s{n}")) for n in range(5)]
         await until(lambda: node.running == 2)
         client._timeout_s = 0.02
-        with pytest.raises(Unreachable, match="2 other calls were under way"):
+        with pytest.raises(Unreachable, match="2 other calls were in progress"):
             await client.get("s0")
         node.hold.set()
         await asyncio.gather(*calls)

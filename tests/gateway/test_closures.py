@@ -86,4 +86,4 @@ async def test_a_pause_that_only_the_gate_has_noticed_shows_in_the_status_the_me
     assert metrics["raftstore_gate_closures_last_hour"] == closures["count"]
     assert metrics["raftstore_gate_shut_last_hour_seconds"] == closures["total_ms"] / 1_000
     assert any(remark.endswith("raftstore config set timing busy") for remark in remarks({"vpn-1": status}))
-    assert "the gate of vpn-1 was shut for" in caplog.text
+    assert "the gate of vpn-1 was closed for" in caplog.text

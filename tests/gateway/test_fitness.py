@@ -188,8 +188,8 @@ async def test_a_gateway_that_gives_up_keeps_its_vote_and_comes_back():
         break_programs(first)
         await until(lambda: second.passes(name.encode()) or third.passes(name.encode()))
         assert name in first.kernel and not first.passes(name.encode()) and not first.has_given_up
-        assert "goes on voting" in first.node.status()["not_ready"]
-        with pytest.raises(Unavailable, match="goes on voting") as refusal:
+        assert "keeps voting" in first.node.status()["not_ready"]
+        with pytest.raises(Unavailable, match="keeps voting") as refusal:
             await first.node.create("other")
         assert refusal.value.reason is Reason.LEASE_LOST
 

@@ -319,7 +319,7 @@ def test_the_gate_of_a_former_node_is_noticed(site: Site) -> None:
 def test_a_device_that_limits_its_traffic_is_named(site: Site) -> None:
     """The kernel only says that the names of two queues must match."""
     site.near.run("tc", "qdisc", "add", "dev", "cable", "ingress")
-    with pytest.raises(GateError, match="cable needs a qdisc `clsact`, which takes the place of `ingress`"):
+    with pytest.raises(GateError, match="cable needs a qdisc `clsact`, which conflicts with its `ingress` qdisc"):
         site.attach(site.gate.attach_tunnel, "cable")
 
 
@@ -341,7 +341,7 @@ if os.fork() == 0:
 def test_a_process_with_another_clock_is_refused(site: Site) -> None:
     """In a time namespace a deadline would be wrong by the offset."""
     message = refusal("unshare", "--time", "--boottime", "1000", "--fork", bpffs=site.bpffs)
-    assert "the clock of this process is not the kernel's" in message
+    assert "this process's clock differs from the kernel's" in message
 
 
 def test_a_process_that_may_not_use_bpf_is_refused(site: Site) -> None:

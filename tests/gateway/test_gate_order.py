@@ -77,7 +77,7 @@ def test_a_program_that_keeps_going_first_bypasses_the_gate(site, add_foreign):
         assert site.gate.why_bypassed is None
         add_foreign()
         assert is_attached(site)
-    assert "before the gate on cable (egress), and keeps taking the first place back" in site.gate.why_bypassed
+    assert "before the gate on cable (egress), and keeps moving back to the front" in site.gate.why_bypassed
 
 
 def test_only_frequent_displacements_of_one_hook_count_and_a_quiet_time_ends_that():

@@ -73,7 +73,7 @@ async def test_a_release_that_fails_during_a_stop_is_one_line_in_the_log(caplog)
         path.release = fail
         await path.stop()
     gc.collect()  # asyncio complains of a task's unread error when the task is freed.
-    assert "vpn-1 leaves alice in its data path, behind the shut gate: the device is gone" in caplog.text
+    assert "vpn-1 leaves alice in its data path, behind the closed gate: the device is gone" in caplog.text
     assert "never retrieved" not in caplog.text
 
 

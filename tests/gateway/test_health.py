@@ -43,7 +43,7 @@ async def test_a_gateway_whose_gate_is_shut_is_not_ready(monkeypatch: pytest.Mon
         await until(lambda: path.wall.opened)
         path.may_release.clear()
         path.kernel["peer x"] = None
-        await until(lambda: "gate is shut" in why_not_ready(path))
+        await until(lambda: "gate is closed" in why_not_ready(path))
         path.may_release.set()
         await until(lambda: path.node.status()["ready"])
 

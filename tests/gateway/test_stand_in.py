@@ -22,7 +22,7 @@ def node_with_peer(tmp_path, host):
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "gateway.example"])
 def test_a_cluster_beyond_loopback_gets_no_stand_in(tmp_path, host):
-    with pytest.raises(GateError, match=f"stops no packet.*vpn-3 is at {host}"):
+    with pytest.raises(GateError, match=f"blocks nothing.*vpn-3 is at {host}"):
         stand_in_gate(node_with_peer(tmp_path, host))
 
 
@@ -32,7 +32,7 @@ def test_the_deadline_outlives_the_gate_object_and_each_start_warns(tmp_path, ca
     open_gate("vpn-1").open_until(until_ns, 7)
     again = open_gate("vpn-1")
     assert (again.deadline_ns, again.version) == (until_ns, 7)
-    assert caplog.text.count("stops no packet") == 2
+    assert caplog.text.count("blocks nothing") == 2
 
 
 @pytest.mark.slow

@@ -53,7 +53,7 @@ async def test_a_program_that_always_fails_is_not_called_without_a_pause(
     async with gateways(tmp_path) as (first, _, _):
         await first.node.create("alice", binding=PHONE)
         monkeypatch.setattr(hook, "COMPARE_S", 3_600)
-        with first.when("release-fails"), pytest.raises(Unavailable, match="did not end within"):
+        with first.when("release-fails"), pytest.raises(Unavailable, match=r"did not (end|finish) within"):
             await first.node.migrate("alice", expected_version=1, to="vpn-2")
 
 
@@ -196,7 +196,7 @@ async def test_a_node_that_cannot_release_a_lost_session_votes_until_it_can(tmp_
         await first.node.create("alice", binding=PHONE)
         with first.when("release-fails"):
             await second.node.terminate("alice", expected_version=1, operator=True)
-            await until(lambda: "goes on voting" in (first.hook.why_not_serving() or ""))
+            await until(lambda: "keeps voting" in (first.hook.why_not_serving() or ""))
             await until(lambda: first.calls("begin").count("release alice") > hook.RELEASE_TRIES)
             assert first.wall.deadline_ns == 0 and not first.hook.has_given_up
         await until(lambda: now() < first.wall.deadline_ns and first.node.status()["ready"])

@@ -139,7 +139,7 @@ async def test_a_short_outage_disconnects_only_the_clients_that_others_have_take
         first.holds_releases = True
         cut_off(vpns)
         await until(lambda: all(map(first.node.owns, names)) and len(first.may_end) == 2)
-        await until(lambda: "gate is shut" in str(first.node.status()["not_ready"]))
+        await until(lambda: "gate is closed" in str(first.node.status()["not_ready"]))
         assert not first.is_open
         first.let_releases_end()
         await until(lambda: first.node.status()["ready"])

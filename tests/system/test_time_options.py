@@ -76,7 +76,7 @@ def test_the_bounds_themselves_are_allowed():
         (Duration("s", 0.1, 60), "nan", "'nan' is not a duration."),
         (Duration("s", 0, 60, whole=True), "1500ms", "must be a multiple of 1 s."),
         (Duration("ms", 0, 9_000, needs_unit=True), "3600", "'3600' has no unit."),
-        (PastTime(), "in 2 h", "'in 2 h' is still to come."),
+        (PastTime(), "in 2 h", "'in 2 h' is in the future."),
     ],
 )
 def test_a_refusal_speaks_in_units(kind, text, said):

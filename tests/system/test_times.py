@@ -47,16 +47,16 @@ REFUSED_IN_BERLIN = {
         *("", "noon", "nan", "inf", "-2h", "5", "ago", "in 2h ago", "2026-12-17+01:00", "2026-12-17 03:12.5"),
         "2026-12-17 03 pm",
     ],
-    "that the calendar has": ["2026-02-30", "999999d", "0000-01-01", "9999-12-31 24:00", "03:12 +25"],
-    "that a clock shows": ["25:00", "24:01", "03:60"],
+    "valid date or time": ["2026-02-30", "999999d", "0000-01-01", "9999-12-31 24:00", "03:12 +25"],
+    "valid time of day": ["25:00", "24:01", "03:60"],
     "only the hours 1 to 12": ["13:00 pm"],
     "several meanings": ["03:12 IST", "03:12 CST", "03:12 PST", "03:12 BST", "03:12 XYZ"],
     "does not know": ["03:12 Europe/Atlantis", "03:12 Europe/"],
     "the local zone is CEST then": ["2026-07-01 03:12 CET"],
     "happened twice, because the clocks were set back. Give it the offset +02:00 (CEST) for the first time, or "
     "+01:00 (CET) for the second": ["2026-10-25 02:30", "2026-10-25 02:00 Europe/Berlin"],
-    "never happened, because the clocks were set forward. Give it the offset +01:00 (CET) of before the change, or "
-    "+02:00 (CEST) of after it": ["2026-03-29 02:30", "2026-03-29 02:30 CET", "2026-03-29 02:00 Europe/Berlin"],
+    "never happened, because the clocks were set forward. Give it the offset +01:00 (CET) from before the change, or "
+    "+02:00 (CEST) from after it": ["2026-03-29 02:30", "2026-03-29 02:30 CET", "2026-03-29 02:00 Europe/Berlin"],
     "at most 100": ["1" * 5_000],
 }
 # Each zone has a moment at which its clocks changed, if they ever did.

@@ -50,7 +50,7 @@ async def test_a_client_goes_on_while_wg_fails_everywhere_and_the_standbys_resta
                 site.kill(standby)
                 site.start(standby)
                 await until_all_say(site, [standby], lambda status: status["quorum"] and status["role"] != "new")
-            await until_all_say(site, standbys, lambda status: "goes on voting" in (status["not_ready"] or ""))
+            await until_all_say(site, standbys, lambda status: "keeps voting" in (status["not_ready"] or ""))
             site.net.near.run("ip", "neighbour", "flush", "all")
             await asyncio.to_thread(user.talk)
 

@@ -162,7 +162,7 @@ async def test_an_announcement_that_hangs_is_cancelled_and_the_address_is_passed
         await move_address(first, second)
         await until(lambda: cloud.cancelled and cloud.asked[-1] not in cloud.hanging and holder(cloud, paths))
         assert second.calls == []
-        assert "cannot announce the virtual IP: it did not end within 0.2 s" in caplog.text
+        assert "cannot announce the virtual IP: it did not finish within 0.2 s" in caplog.text
 
 
 async def test_an_address_that_was_stolen_comes_back_and_a_failed_repetition_only_warns(monkeypatch):

@@ -361,13 +361,13 @@ def test_tcp_is_for_certificates_of_the_cluster(tmp_path: Path, loop: Any) -> No
             async with Client(url, client_context(pki.files("operator")), node_id="vpn-1") as client:
                 assert (await client.status())["node"] == "vpn-1"
             async with Client(url, client_context(pki.files("operator")), node_id="vpn-2") as client:
-                with pytest.raises(Unreachable, match="vpn-1 answers there, and not vpn-2"):
+                with pytest.raises(Unreachable, match="vpn-1 answers there instead of vpn-2"):
                     await client.drain()
             assert node.calls == []
             await refused(url, client_context(pki.files("stranger")))
             await refused(url, client_context(pki.files("operator", ca="foreign")))
             bare = ssl.create_default_context(cafile=str(tmp_path / "ca.pem"))
-            await refused(url, bare, "if the node refuses your certificate, its log says so")
+            await refused(url, bare, "if the node rejected your certificate, its log has the reason")
             async with aiohttp.ClientSession() as http:
                 with pytest.raises(aiohttp.ClientError):
                     await http.get(url.replace("https", "http"))

@@ -168,7 +168,7 @@ def test_a_disabled_peer_harms_no_other():
         ("\x1b[32m[Peer]\x1b[0m", "a terminal color code"),
         ("[Pear]", "Did you mean [Peer]?"),
         ("[Peer]", "has no PublicKey"),
-        ("\0", "no text"),
+        ("\0", "not text"),
     ],
 )
 def test_an_error_names_file_and_line(tmp_path, line, problem):
