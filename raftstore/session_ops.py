@@ -118,9 +118,7 @@ class SessionOps(ABC):
         about an `attach` that took a single operation. Choose a timeout longer than the owner's `on_release` takes.
         """
         _CREATE.validate(create)
-        may_create = (
-            None if create else False
-        )  # Nodes of earlier releases reject unknown arguments.
+        may_create = None if create else False  # Nodes of earlier releases reject unknown arguments.
         fields = (session_id, binding, nonce, may_create, expected_epoch, ttl_ms, policy, value)
         return await self._do(ops.attach, fields, timeout_ms)
 
