@@ -64,7 +64,7 @@ def _without_header(first_line: bytes, size: int) -> Rest:
 def _last_batch(file: BinaryIO, offset: int, layout: Layout) -> tuple[int, Position | None]:
     """Return the offset after the last complete batch, and the trail's position there (None without a batch).
 
-    `offset` is where the lines after the header begin. Blocks that never reached the disk read as zeros. No line holds
+    `offset` is where the lines after the header start. Blocks that never reached the disk read as zeros. No line holds
     a zero byte, so everything from the first one on is left out.
     """
     end = offset

@@ -40,7 +40,7 @@ SUMS_KEPT = 64  # The checksums of all nodes are kept for this many entries, so 
 class StateSum(NamedTuple):
     """What a node reports about its state after an entry."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     total: int
     origin: int
 

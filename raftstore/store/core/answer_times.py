@@ -30,8 +30,8 @@ def why_too_short(now: TimingTable, wanted: TimingTable, answer_ns: Mapping[str,
     lowest_ms = min(TIMEOUT_ANSWERS_MIN * answer_ms, now.election_timeout_min_ms)
     if wanted.election_timeout_min_ms < lowest_ms:
         return (
-            f"{measured}, so with timing.election_timeout_min_ms {wanted.election_timeout_min_ms} leaders might keep "
-            f"stepping down; use at least {lowest_ms}"
+            f"{measured}, so with timing.election_timeout_min_ms {wanted.election_timeout_min_ms}, leaders might "
+            f"keep stepping down; use at least {lowest_ms}"
         )
 
     spread_ms = min(SPREAD_ANSWERS_MIN * answer_ms, _spread_ms(now))

@@ -36,7 +36,7 @@ from raftstore.store.raft.seams import LEADER
 ENTRIES_IN_FLIGHT_MAX = 4  # With this many entries in flight, operations accumulate for the next one.
 FORWARDED_GROUPS_MAX = 64  # how many groups from other nodes may be queued here. Further ones must be resent later.
 RENEWALS_GATHER_MS = 10  # how long frequent renewals wait for those of the other nodes
-FORGET_AFTER_MS = 10_000  # A follower drops what was due longer ago than this. If it is elected, it knows the rest.
+FORGET_AFTER_MS = 10_000  # A follower prunes its due index this far behind. If it is elected, it still has the rest.
 GROUP_HEADER_BYTES = 128  # the maximum overhead of a group beyond its operations, or of a batch beyond its groups
 
 

@@ -1,6 +1,6 @@
 """Decides when a leader transfers leadership automatically, and to which node.
 
-A node renews its lease only over its direct connection to the leader. So if the link between two gateways fails, the
+A node renews its lease only over its direct connection to the leader. If the link between two gateways fails, the
 leader keeps its lease and the other gateway loses its own. In `floating` mode, these rules make sure that the survivor
 is the gateway that should serve. The *holder* is the owner of the virtual IP.
 

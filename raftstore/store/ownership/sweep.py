@@ -278,7 +278,7 @@ class DueIndex:
     """Finds overdue sessions without scanning all of them.
 
     Each session is filed in a slot of SLOT_MS, under the time at which it first becomes overdue. If a change makes the
-    session due later, it stays in its slot, and is filed again when the slot comes up. So most changes of a session
+    session due later, it stays in its slot, and is filed again when the slot comes up. Most changes to a session thus
     cost nothing here.
 
     Tombstones have a calendar of their own, under the times at which they may be forgotten. The oldest can thus be

@@ -125,7 +125,7 @@ def has_trailer(file: ReadOnlyFile) -> bool:
 
 
 def check_format(file: ReadOnlyFile, path: str) -> None:
-    """Raise FormatError if the frame or the content has another version, and CorruptionError if that is unreadable.
+    """Raise FormatError if the frame or the content has another version, and CorruptionError if it cannot be read.
 
     This reads only the header and the first chunk.
     """

@@ -211,7 +211,7 @@ def judge(
 def says_replaced(refusal: Refusal, local: LocalIdentity, certified: PeerName | None) -> bool:
     """Return whether a node with this cluster's name refuses `local` because its cluster has a successor.
 
-    `certified` is the name in the sender's certificate. Without one, anybody could stop the cluster.
+    `certified` is the name in the sender's certificate. Without one, anyone could stop the cluster.
     """
     cluster_id = local.known().cluster_id
     names_this_cluster = bool(cluster_id) and cluster_id in refusal.detail

@@ -73,7 +73,7 @@ class PeerName(NamedTuple):
 class ApiUser(NamedTuple):
     """Who uses the HTTP API, and what this user may do there. `certs.py` explains the roles."""
 
-    name: str  # A name from a certificate has no ":". So nobody can get one that looks like "node:vpn-1".
+    name: str  # A name from a certificate has no ":", so it can never look like "node:vpn-1".
     role: str
     node_id: str | None = None  # With the role GATEWAY, the node whose sessions the user may manage.
 
