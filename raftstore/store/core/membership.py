@@ -101,7 +101,7 @@ class Membership:
                 return (
                     f"{node_id} already belongs to a cluster; if that cluster is up, add {core.node_id} with "
                     "'raftstore member add'; if it is not, check that all data volumes are mounted, and see "
-                    "'raftstore recover'; to discard all its data instead, give every node an empty data directory"
+                    "'raftstore recover'; empty all data directories only if you mean to discard all its data"
                 )
         try:
             core.file_config.check_founding()
