@@ -1,4 +1,4 @@
-"""The command line. Begin at `main.py`, which lists the commands and their modules.
+"""The command line. Start with `main.py`, which lists the commands and their modules.
 
-Commands share their options (`target.py`, `paths.py`), their printing (`output.py`) and their endings (`exits.py`).
+Commands share their options (`target.py`, `paths.py`), output (`output.py`) and exit handling (`exits.py`).
 """

@@ -1,4 +1,4 @@
-"""`raftstore audit` shows the trail of ownership changes, and proves that it is complete and the same on all nodes."""
+"""`raftstore audit` shows the trail of ownership changes, and verifies that it is complete and consistent."""
 
 from __future__ import annotations
 
@@ -34,23 +34,23 @@ TIME_WIDTH = len("2026-12-17T03:12:00.000Z")  # for lines without a time
 
 @click.group(commands=[owner, head, verify])
 def audit() -> None:
-    """Read or verify the trail of every ownership change and every refusal."""
+    """Read or verify the audit trail, which records every ownership change and every refusal."""
 
 
 @audit.command()
-@click.option("--lines", type=click.IntRange(0), default=TAIL_DEFAULT, help="Show the last so many. -n 5 works too.")
+@click.option("--lines", type=click.IntRange(0), default=TAIL_DEFAULT, help="How many events to show. -n 5 also works.")
 @click.option("--after", type=click.IntRange(0), metavar="NUMBER", help="Show all events after this one instead.")
 @click.option("--session", "session_id", metavar="SESSION", help="Show all events of this session instead.")
 @click.option("--since", "since_ms", type=PastTime(), help='Show all events since then instead, such as "2h".')
-@click.option("--follow", "-f", is_flag=True, help="Go on with new events until you press Ctrl-C.")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new events until you press Ctrl-C.")
 @api_command
 def tail(
     target: Target, lines: int, after: int | None, session_id: str | None, since_ms: int | None, follow: bool
 ) -> None:
-    """Show the newest audit events of a node.
+    """Show a node's most recent audit events.
 
-    With `-o json` each line is one object, with the same fields as in the audit files. `--session` and `--since` are
-    fast where the audit files are. On other machines the node sends the whole trail for them.
+    With `-o json`, each line is one object with the same fields as in the audit files. `--session` and `--since` are
+    fast on the machine that has the audit files. Anywhere else, the node has to send the whole trail.
 
     \b
       raftstore audit tail --follow
@@ -59,7 +59,7 @@ def tail(
     """
 
     if target.node_id is not None and target.node_id not in target.config.node_ids and _COUNT.fullmatch(target.node_id):
-        lines = int(target.node_id)  # As with tail(1). Otherwise -n names the node, as it does in all commands.
+        lines = int(target.node_id)  # As with tail(1). Otherwise -n names the node, as in every other command.
         target = target.at(None)
 
     def is_new(event: dict[str, Any]) -> bool:
@@ -77,7 +77,7 @@ def tail(
                 start = max(0, status["event_seq"] - lines)
                 if session_id is not None or since_ms is not None:
                     paths: list[Path] = []
-                    with suppress(OSError):  # They may be on another machine. Then the node sends all events.
+                    with suppress(OSError):  # The files may be on another machine. The node then sends all events.
                         paths = files_of(target.config, status["node"])
                     for event in events_since(paths, session_id, since_ms):
                         if (
@@ -94,7 +94,7 @@ def tail(
                 if not follow:
                     raise
             if follow:
-                raise Failure(f"{status['node']} does not answer any more. Type this again with --after {start}.")
+                raise Failure(f"{status['node']} stopped answering. Resume with --after {start}.")
 
     try:
         asyncio.run(run())
@@ -104,7 +104,7 @@ def tail(
 
 
 def line_of(event: dict[str, Any]) -> str:
-    """One event as a line of text for people."""
+    """Format an event as one human-readable line."""
     number = event.get("number")
     name = event.get("event")
     if name == "AuditGap":
@@ -125,7 +125,7 @@ def line_of(event: dict[str, Any]) -> str:
     if event.get("reason"):
         parts.append(f"({event['reason']})")
     if event.get("detail") and not event.get("session_id"):
-        parts.append(str(event["detail"]))  # an event about a node has no other fields that say what happened
+        parts.append(str(event["detail"]))  # An event about a node has no other descriptive fields.
     if event.get("remote"):
         parts.append(f"from {quoted(event['remote'])}")
     return "  ".join(parts)
@@ -135,11 +135,11 @@ def line_of(event: dict[str, Any]) -> str:
 @click.argument("directory", required=False, type=TypedPath(path_type=Path, file_okay=False))
 @common_options()
 def archive(target: Target, directory: Path | None) -> None:
-    """Move the old audit files of the nodes on this machine into DIRECTORY, and compress them.
+    """Compress the old audit files of this machine's nodes, and move them into DIRECTORY.
 
-    A node deletes its oldest files when it has more than `audit.files_max`. So run this regularly to keep them all. If
-    the command is interrupted, run it again. The default directory is `audit.archive` in cluster.conf. That is also
-    where `audit owner` and `audit verify` look.
+    A node deletes its oldest files once it has more than `audit.files_max`, so run this regularly to keep them all. If
+    the command is interrupted, run it again. The default directory is `audit.archive` in cluster.conf, which is also
+    where `audit owner` and `audit verify` search.
     """
     place = directory.absolute() if directory else target.config.base_dir / target.config.audit.archive
     for node in target.nodes:
@@ -147,4 +147,4 @@ def archive(target: Target, directory: Path | None) -> None:
             moved = archive_files(node.audit_dir, place / node.id)
             click.echo(f"{counted(moved, 'file')} moved to {place / node.id}")
     if directory:
-        click.echo(f'Other commands find them if cluster.conf has the line archive = "{place}" below [audit].')
+        click.echo(f'To let other commands find them, set archive = "{place}" under [audit] in cluster.conf.')

@@ -1,4 +1,4 @@
-"""`raftstore audit owner` tells who owned a session at a moment."""
+"""`raftstore audit owner` reports who owned a session at a given time."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ _WHY = {
     "SessionCreated": "it was created there",
     "Revived": "it was created there again",
     "TRANSFER": "{detail} handed it over",
-    "SessionAdmitted": "{detail} handed it over",  # This and the next are of sticky nodes with data format 1.
+    "SessionAdmitted": "{detail} handed it over",  # This and the next come from sticky nodes in data format 1.
     "RECLAIMED": "{detail} never received it",
-    "FAILOVER": "its former owner had stopped",
-    "AUTOMATIC_FAILOVER": "its former owner had stopped",
+    "FAILOVER": "its previous owner had stopped",
+    "AUTOMATIC_FAILOVER": "its previous owner had stopped",
 }
 
 
@@ -35,13 +35,13 @@ _WHY = {
 @click.argument("session_id", metavar="SESSION")
 @click.argument("files", nargs=-1, type=TypedPath(path_type=Path))
 @click.option("--at", "at_ms", type=PastTime(), default="now", help='Such as "2026-12-17 03:12" or "2h ago".')
-@trail_options("Search only the files of this node. [default: of all]", output_option)
+@trail_options("Search only the files of this node. [default: all nodes]", output_option)
 def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int, through_api: bool | None) -> None:
-    """Tell which node owned a session at a moment, since when and why, and the address of its client.
+    """Show which node owned a session at a given time, since when and why, and the client's address.
 
-    The command finds the audit files as `audit verify` does: on this machine, or else at all nodes. The exit status is
-    1 if the files cannot tell, if their hash chain does not fit, or if nodes contradict each other. It is 6 if there is
-    an answer, but a node could not be asked or is damaged, or no second node confirms it.
+    Like `audit verify`, this reads the audit files on this machine if there are any, and otherwise asks all nodes. The
+    exit status is 1 if the files have no answer, their hash chain is broken, or nodes contradict each other. It is 6 if
+    there is an answer, but a node is unreachable or has damaged files, or no second node confirms it.
 
     \b
       raftstore audit owner alice --at "2026-12-17 03:12"
@@ -60,7 +60,7 @@ def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int, 
     lines = [answer]
     if result.through_api:
         names = ", ".join(result.agree)
-        lines.append(f"{names} tell the same." if len(result.agree) > 1 else f"Only {names} tells this.")
+        lines.append(f"{names} agree." if len(result.agree) > 1 else f"Only {names} confirms this.")
     if result.through_api or result.has_damage:
         lines += result.remarks
     show(target.output, body, *lines)
@@ -69,13 +69,13 @@ def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int, 
 
 
 def _answer(session_id: str, at_ms: int, found: OwnerFound, when: Callable[[int], str]) -> str:
-    """One sentence with the answer, and a further one for each thing that the reader must know beside it."""
+    """Return the answer as one sentence, followed by one for each caveat."""
     at = when(at_ms)
     last = found.last
     event = found.since or found.last
     later = found.later
     if last is None or event is None:
-        notes = [f"These files do not say who owned {session_id} at {at}, because they have no event of it by then"]
+        notes = [f"These files do not say who owned {session_id} at {at}, because they have no earlier event for it"]
     else:
         whom = last["owner"]
         why = _WHY.get(event["reason"] or event["event"], "of an event that is missing here")
@@ -91,14 +91,14 @@ def _answer(session_id: str, at_ms: int, found: OwnerFound, when: Callable[[int]
             notes.append("It was being moved at that moment, so no node could act for it")
         elif later and "FAILOVER" in str(later["reason"]):
             taken = f"{later['owner']} took it over at {when(later['wall_ms'])}"
-            notes.append(f"{taken}, because {whom} had stopped at some moment before")
+            notes.append(f"{taken}, because {whom} had stopped some time earlier")
     for gap in found.gaps:
-        missing = f"Events {gap['from']} to {gap['to']} are missing here, and may tell something else"
-        ends = f"The files end with event {gap['number']}, of {when(gap['wall_ms'])}"
+        missing = f"Events {gap['from']} to {gap['to']} are missing here, and could change the answer"
+        ends = f"The files end with event {gap['number']}, at {when(gap['wall_ms'])}"
         notes.append(missing if gap["to"] else ends)
     return " ".join(f"{note}." for note in notes)
 
 
 def who_asked(event: dict[str, Any]) -> str:
-    """Who has asked for an event, and through which node."""
+    """Return who requested an event, and through which node."""
     return " through ".join(str(event[key]) for key in ("asked_by", "node") if event.get(key))

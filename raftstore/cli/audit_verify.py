@@ -1,4 +1,4 @@
-"""`raftstore audit verify` and `head` prove that the trail is complete, unchanged and the same on all nodes."""
+"""`raftstore audit verify` and `head` prove that the trail is complete, unmodified and identical on all nodes."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from raftstore.manage.audit.verification import AuditCheck, collect_audit_heads,
 from raftstore.manage.cluster import TIMEOUT_DEFAULT_S
 from raftstore.store.audit.verify import VerifyReport
 
-_SHOWN = ("node", "cluster", "first", "last", "last_index", "gaps", "problems", "unfinished")  # of a report, as JSON
+_SHOWN = ("node", "cluster", "first", "last", "last_index", "gaps", "problems", "unfinished")  # JSON keys
 
 
 def trail_options(node_text: str, *more: Option) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """The options that say where the audit files come from. The command gets a Target and `through_api`."""
+    """The options that select the source of the audit files. The command receives a Target and `through_api`."""
     text = "Ask the nodes, or read the files on this machine. [default: the files, if there are any]"
     source = click.option("--api/--local", "through_api", default=None, show_default=False, help=text)
     return common_options(source, node_option(node_text), *more, timeout_option(TIMEOUT_DEFAULT_S))
@@ -27,19 +27,20 @@ def trail_options(node_text: str, *more: Option) -> Callable[[Callable[..., None
 
 @click.command()
 @click.argument("files", nargs=-1, type=TypedPath(path_type=Path))
-@click.option("--against", type=TypedPath(path_type=Path), help="Compare with heads that `audit head` has printed.")
-@click.option("--ca", type=TypedPath(path_type=Path), help="A former CA of those heads, beside the present one.")
-@trail_options("Verify only the files of this node. [default: of all]", output_option)
+@click.option("--against", type=TypedPath(path_type=Path), help="Compare with heads saved from `audit head`.")
+@click.option("--ca", type=TypedPath(path_type=Path), help="A previous CA to accept for those heads.")
+@trail_options("Verify only the files of this node. [default: all nodes]", output_option)
 def verify(
     target: Target, files: tuple[Path, ...], against: Path | None, ca: Path | None, through_api: bool | None
 ) -> None:
-    """Check that audit files are complete and unchanged, and equal on all nodes.
+    """Check that the audit files are complete, unmodified and identical on all nodes.
 
-    Without FILES the command reads the files of every node whose audit directory is on this machine. If there is none,
-    or with --api, it fetches the files of all nodes and checks them here. FILES are copies, one directory per node.
+    Without FILES, the command reads the files of every node whose audit directory is on this machine. If there are
+    none, or with --api, it fetches the files from all nodes and checks them locally. FILES are copies, with one
+    directory per node.
 
-    The exit status is 1 if anything is damaged, missing or different. It is 6 if nothing is, but a node could not be
-    asked or compared. Sticky nodes are not compared, because each has a trail of its own.
+    The exit status is 1 if anything is damaged, missing or different. It is 6 if no fault was found, but a node could
+    not be reached or compared. Sticky nodes are not compared, because each has its own trail.
 
     \b
       raftstore audit verify
@@ -50,16 +51,16 @@ def verify(
     headings = ("NODE", "FIRST", "LAST", "LOG INDEX", "CHAIN HEAD", "GAPS", "VERDICT")
     rows = [(r.node, r.first, r.last, r.last_index, r.head.hex()[:16], len(r.gaps), _verdict(r)) for r in check.trails]
     lines = [
-        f"{report.node}: the last write is not finished, or a crash has cut it: {report.unfinished}"
+        f"{report.node}: the last write is still in progress, or was cut short by a crash: {report.unfinished}"
         for report in check.trails
         if report.unfinished
     ]
     lines += _findings(check)
     if check.are_separate:
-        lines.append('With strategy "sticky" each node has a trail of its own, so they are not compared.')
-    lines += [f"{', '.join(group)} tell the same about all events that they share." for group in check.agree]
+        lines.append('With strategy "sticky" each node has its own trail, so they are not compared.')
+    lines += [f"{', '.join(group)} agree on all events that they share." for group in check.agree]
     if against and not check.has_failed:
-        lines.append(f"Nobody has rewritten the history since the heads in {against} were signed.")
+        lines.append(f"The history has not been rewritten since the heads in {against} were signed.")
     body = {
         "trails": [_as_dict(report) for report in check.trails],
         "agree": check.agree,
@@ -71,14 +72,15 @@ def verify(
 
 
 @click.command()
-@trail_options("Print only the head of this node. [default: of all]")
+@trail_options("Print only the head of this node. [default: all nodes]")
 def head(target: Target, through_api: bool | None) -> None:
-    """Print the newest chain head of each node, signed with the key of the node.
+    """Print each node's latest chain head, signed with the node's key.
 
-    Keep it where nobody who can change the audit files can change it. `audit verify --against` compares with it later.
+    Store the output out of reach of anyone who can modify the audit files, and check it later with `audit verify
+    --against`.
 
-    The command signs the heads of the nodes on this machine. If there is none, or with --api, it asks all nodes for
-    their heads, and says on stderr how they compare. The exit status is then that of `audit verify`.
+    The command signs the heads of the nodes on this machine. If there are none, or with --api, it asks all nodes for
+    their heads and reports on stderr how they compare. The exit status is then the same as for `audit verify`.
 
     \b
       raftstore audit head | ssh witness 'cat >> heads'
@@ -89,7 +91,7 @@ def head(target: Target, through_api: bool | None) -> None:
     for line in _findings(check):
         print_progress(line)
     for group in check.agree:
-        print_progress(f"{', '.join(group)} tell the same.")
+        print_progress(f"{', '.join(group)} agree.")
     _end(check)
 
 
@@ -105,7 +107,7 @@ def _findings(check: AuditCheck) -> list[str]:
 
 
 def _end(check: AuditCheck) -> None:
-    """End with the exit status that the check deserves."""
+    """Exit with the status that matches the result of the check."""
     if check.has_failed:
         damaged = sum(report.is_damaged for report in check.trails)
         if not damaged and not check.differences:
@@ -113,7 +115,7 @@ def _end(check: AuditCheck) -> None:
         found = f"Damaged or incomplete audit trails: {damaged} of {len(check.trails)}"
         raise Failure(f"{found}. Differences: {len(check.differences)}.")
     if check.is_partial:
-        raise Failure("Nothing false was found, but not all nodes could be asked and compared.", DEGRADED)
+        raise Failure("No fault was found, but not all nodes could be reached and compared.", DEGRADED)
 
 
 def _as_dict(report: VerifyReport) -> dict[str, object]:

@@ -1,4 +1,4 @@
-"""`raftstore cert` issues further certificates with the cluster's private CA, and revokes them."""
+"""`raftstore cert` issues and revokes certificates with the cluster's private CA."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from raftstore.system.shell import shell_command
 def cert() -> None:
     """Issue and revoke certificates of the cluster's private CA.
 
-    Run the commands that issue one on the machine that keeps the CA's key.
+    Run the commands that issue certificates on the machine that has the CA's key.
     """
 
 
@@ -45,10 +45,10 @@ def cert() -> None:
 @ca_key_option
 @common_options()
 def renew(target: Target, names: tuple[str, ...], ca_key: Path | None) -> None:
-    """Write new certificates and keys for these nodes over the old ones.
+    """Replace the certificates and keys of these nodes with new ones.
 
-    Install the new bundle of each node, or copy both files to it. The node uses them for its next connections, without
-    a restart. The name "operator" stands for the certificate with which you type commands.
+    Then install each node's new bundle, or copy both files to it. The node uses them for new connections, without a
+    restart. The name "operator" refers to the certificate that the command line uses.
 
     \b
       raftstore cert renew vpn-1 vpn-2 vpn-3 operator
@@ -58,9 +58,9 @@ def renew(target: Target, names: tuple[str, ...], ca_key: Path | None) -> None:
     ca = _issuer(target, names, ca_key)
     for name in names:
         cert_path, key_path = certify(ca, target.config, name)
-        whose = "everybody who uses them" if name == OPERATOR else f"node {name}"
+        whose = "everyone who uses them" if name == OPERATOR else f"node {name}"
         command = None if name == OPERATOR else offer_bundle(target.config_path, name)
-        also = f" Or install its new bundle, which has them: {command}" if command else ""
+        also = f" Or install its new bundle, which contains them: {command}" if command else ""
         click.echo(f"{cert_path} and {key_path} are new. Copy both to {whose}.{also}")
 
 
@@ -71,7 +71,7 @@ def _check_renewable(config: ClusterConfig, name: str) -> None:
         config.node(name)
     except ConfigError as problem:
         command = shell_command("raftstore cert client", name, "DIR", options="--role ROLE")
-        other = f"A person or a program gets a new certificate with: {command}"
+        other = f"To issue a certificate for a person or a program, run: {command}"
         raise Failure(f"{problem}, {OPERATOR}. {other}", USAGE) from None
 
 
@@ -85,24 +85,24 @@ def _refresh_bundles(target: Target) -> None:
 @click.argument("directory", metavar="[DIR]", type=TypedPath(path_type=Path, file_okay=False), default=Path())
 @click.option("--role", type=click.Choice(ROLES), default=READ, help="What its holder may do.")
 @ca_key_option
-@common_options(node_option("With --role gateway: the node whose sessions the holder steers."))
+@common_options(node_option("With --role gateway: the node whose sessions the holder controls."))
 def client(target: Target, name: str, directory: Path, role: str, ca_key: Path | None) -> None:
-    """Write a certificate for a person or a program that uses an API on a TCP port.
+    """Issue a certificate for a person or a program that uses the API over TCP.
 
-    NAME stands in the certificate, and in the audit trail beside everything that its holder changes. DIR gets the two
-    files. Without it they are written here. The command never overwrites a file.
+    NAME appears in the certificate, and in the audit trail next to every change that its holder makes. The two files
+    are written to DIR, or by default to the current directory. Existing files are never overwritten.
 
     \b
-      read      sees status, sessions, metrics and the audit trail
-      gateway   also steers the sessions of one node
-      operator  may do everything
+      read      can read status, sessions, metrics and the audit trail
+      gateway   can also control the sessions of one node
+      operator  can do everything
 
     \b
       raftstore cert client alice --role operator
       raftstore cert client prometheus
     """
     if (role == GATEWAY) != (target.node_id is not None):
-        raise click.UsageError("Use --role gateway and --node together, or none of them.")
+        raise click.UsageError("Use --role gateway and --node together, or neither.")
     if target.node_id is not None:
         target.config.node(target.node_id)  # This raises ConfigError if there is no such node.
     ca = _issuer(target, [name], ca_key)
@@ -112,7 +112,7 @@ def client(target: Target, name: str, directory: Path, role: str, ca_key: Path |
     key = directory / f"{name}.key"
     issued.write(pem, key)
     if click.get_current_context().get_parameter_source("role") is ParameterSource.DEFAULT:
-        click.echo(f"{name} has the role {role}, and can change nothing. Choose another one with --role.")
+        click.echo(f"{name} has the role {role}, which is read-only. Choose another role with --role.")
     click.echo(f"{pem} and {key} are new. To use them here: export RAFTSTORE_CERT={pem} RAFTSTORE_KEY={key}")
 
 
@@ -122,18 +122,17 @@ def client(target: Target, name: str, directory: Path, role: str, ca_key: Path |
 @click.option(
     "--from-file",
     is_flag=True,
-    help="Add no lines, but commit those that the file has, with their times. Without a NAME, commit all of them.",
+    help="Commit the file's existing lines with their times, and add none. Without NAME, commit all lines.",
 )
 @common_options(timeout_option(SLOW_TIMEOUT_S))
 def revoke(target: Target, names: tuple[str, ...], require_cluster: bool, from_file: bool) -> None:
-    """Refuse the certificates that these people, programs or nodes have now.
+    """Revoke the current certificates of these people, programs or nodes.
 
-    The command writes their names into the file `revoked`, beside the certificate of the CA, and commits them to the
-    cluster. Each node then ends their connections within a second. Certificates that you make for them afterwards
-    count.
+    The command adds the names to the file `revoked`, next to the CA certificate, and commits them to the cluster. Each
+    node then closes their connections within a second. Certificates that you issue for them later are valid.
 
-    If the cluster does not take it, for example without a majority, the command says so and still exits with 0. Then
-    copy the file to all nodes.
+    If the cluster cannot commit the revocation, for example without a majority, the command reports that but still
+    exits with status 0. In that case, copy the file to all nodes.
 
     \b
       raftstore cert revoke alice
@@ -145,7 +144,7 @@ def revoke(target: Target, names: tuple[str, ...], require_cluster: bool, from_f
         _warn_of_unknown(target.config, names)
         done = asyncio.run(revoke_certificates(target, names, progress=print_progress))
     else:
-        raise click.UsageError("Name whom you want to revoke, or use --from-file.")
+        raise click.UsageError("Give the names to revoke, or use --from-file.")
     for line in _report(target.config, done):
         click.echo(line)
     _refresh_bundles(target)
@@ -154,19 +153,19 @@ def revoke(target: Target, names: tuple[str, ...], require_cluster: bool, from_f
 
 
 def _warn_of_unknown(config: ClusterConfig, names: tuple[str, ...]) -> None:
-    """Point to a name that may be mistyped."""
+    """Warn about names that may be misspelled."""
     known = {*config.node_ids, *(file.stem for file in config.ca_path.parent.rglob("*.pem"))}
     for name in names:
-        client_uri(config.cluster, name, READ)  # This raises TransportError if nobody can have that name.
+        client_uri(config.cluster, name, READ)  # This raises TransportError if the name is invalid.
         if name not in known:
             near = " or ".join(get_close_matches(name, known))
             hint = f" Did you mean {near}?" if near else ""
-            why = "because there may be a certificate elsewhere"
-            click.echo(f"No node and no file here has the name {name}.{hint} It is revoked too, {why}.", err=True)
+            why = "in case a certificate exists elsewhere"
+            click.echo(f"No node and no file here has the name {name}.{hint} It is revoked anyway, {why}.", err=True)
 
 
 def _report(config: ClusterConfig, done: Revoked) -> Iterator[str]:
-    """Say which nodes have a revocation, and what is left to do."""
+    """Report which nodes have the revocation, and what remains to be done."""
     path = revoked_path(config.ca_path)
     names = ", ".join(done.before)
     if done.problem is None:
@@ -175,42 +174,42 @@ def _report(config: ClusterConfig, done: Revoked) -> Iterator[str]:
         yield f"The cluster has NOT confirmed the revocation: {done.problem}."
         yield f"{path} names {names}. Copy it to all nodes, into the directory of their ca.pem."
         revocation = shell_command("raftstore cert revoke --from-file", *done.before)
-        yield f"To commit it later, type: {revocation}"
+        yield f"To commit it later, run: {revocation}"
     if done.confirmed:
         yield f"Confirmed by {', '.join(done.confirmed)}."
     if done.unconfirmed and done.problem is None:
         yield (
             f"Not confirmed by {', '.join(done.unconfirmed)}. A node gets it as soon as it hears from the leader. If "
-            "one runs and is cut off, copy the file into the directory of its ca.pem."
+            "one is running but cut off, copy the file into the directory of its ca.pem."
         )
     if nodes := [name for name in done.before if name in config.node_ids]:
         yield (
-            f"Give the file also to everybody who types commands, so that they believe nobody with the old key of "
+            f"Also give the file to everyone who runs commands, so that they reject the old key of "
             f"{' or '.join(nodes)}."
         )
     if renewable := [name for name in done.before if name == OPERATOR or name in config.node_ids]:
         renewal = shell_command("raftstore cert renew", *renewable)
-        yield f"If there is no new certificate yet, type where ca.key is: {renewal}"
+        yield f"If there is no new certificate yet, run this on the machine with ca.key: {renewal}"
 
 
 @cert.command("forget")
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @common_options(timeout_option(SLOW_TIMEOUT_S))
 def forget(target: Target, names: tuple[str, ...]) -> None:
-    """Take names off the cluster's list of revoked certificates.
+    """Remove names from the cluster's list of revoked certificates.
 
-    Their old certificates count again, unless the file `revoked` of a node names them. So do this only if these
-    certificates have expired, if their CA is gone, or if nobody has stolen them. The command changes no file.
+    Their old certificates become valid again, unless a node's `revoked` file lists them. Do this only if the
+    certificates have expired, their CA has been retired, or they were never compromised. No file is changed.
 
     \b
       raftstore cert forget alice
     """
     asyncio.run(forget_revocations(target, names, progress=print_progress))
-    click.echo(f"The cluster map does not revoke {', '.join(names)}. A line in the file `revoked` still counts.")
+    click.echo(f"The cluster map does not revoke {', '.join(names)}. A line in the file `revoked` still applies.")
 
 
 def _issuer(target: Target, names: Sequence[str], ca_key: Path | None) -> Issued:
-    """Return the CA, such that no revocation of these names that the cluster knows hits their new certificates."""
+    """Return the CA, set up so that no known revocation of these names applies to their new certificates."""
     ca = read_ca(target.config, ca_key, progress=print_progress)
     return after_revocations(ca, asyncio.run(revoked_for_issuing(target, names)))
 
@@ -218,12 +217,12 @@ def _issuer(target: Target, names: Sequence[str], ca_key: Path | None) -> Issued
 @cert.command("rotate-ca")
 @common_options()
 def rotate_ca(target: Target) -> None:
-    """Replace the certificate authority (CA) that signs all certificates, while the cluster serves.
+    """Replace the certificate authority (CA) without downtime.
 
-    Type this where ca.key is, do what it says, and type it again, until it says that the old CA is gone. It goes
-    on only if all nodes answer and have what they need for the next step.
+    Run this on the machine with ca.key, follow its instructions, and repeat until it reports that the old CA is gone.
+    It moves to the next step only if all nodes answer and have the files that the step needs.
 
-    The command makes the new CA. To bring your own, first put it beside ca.pem as ca-new.pem and ca-new.key.
+    The command creates the new CA. To use your own, first put it next to ca.pem as ca-new.pem and ca-new.key.
 
     \b
       raftstore cert rotate-ca

@@ -1,4 +1,4 @@
-"""`raftstore config` checks cluster.conf and the certificates, and shows and changes the settings of all nodes."""
+"""`raftstore config` checks cluster.conf and the certificates, and shows and changes the shared settings."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ def config() -> None:
 
 @config.command()
 @click.argument("file", required=False, type=TypedPath(path_type=Path))
-@common_options(node_option("Insist that this node's certificate is here and good."), output_option)
+@common_options(node_option("Require a valid certificate for this node here."), output_option)
 def check(target: Target, file: Path | None) -> None:
     """Check cluster.conf and the certificates without starting anything.
 
-    If the file cannot be used, the command exits with 2 and one line that names the file and the key.
+    If the file is invalid, the command exits with status 2 and prints one line that names the file and the key.
 
-    The members and the shared settings in the file count only until the bootstrap. If a node answers, the command
-    says where the file differs from what is in force. Certificates that are not on this machine are not checked.
+    The members and shared settings in the file apply only until bootstrap. If a node answers, the command shows where
+    the file differs from the running cluster. Certificates that are not on this machine are not checked.
 
     \b
       raftstore config check
@@ -70,29 +70,29 @@ def check(target: Target, file: Path | None) -> None:
     for name, before in beyond(in_cluster, revocations.before).items():
         if name in found.node_ids:
             click.echo(
-                f"The cluster has revoked a certificate of {name}, but commands on this machine would believe its "
+                f"The cluster has revoked a certificate of {name}, but commands on this machine would trust its "
                 f"holder. Add this line to {revoked_path(found.ca_path)}: {name} {time_text(before)}",
                 err=True,
             )
     for difference in () if now is None else (*found.differences(now), *found.other_addresses(now)):
-        click.echo(f"{found.source}: {difference}. The cluster map counts.", err=True)
+        click.echo(f"{found.source}: {difference}. The cluster map takes precedence.", err=True)
     for node in found.nodes:
         if certificates[node.id] == "good" and (missing := missing_hosts(node)):
             renewal = shell_command("raftstore cert renew", node.id)
             click.echo(
                 f"{node.cert} does not name {' or '.join(missing)}, so curl and Prometheus would refuse the node "
-                f"there. Type: {renewal}",
+                f"there. Run: {renewal}",
                 err=True,
             )
     for node_id in stale_bundles(found):
         bundling = shell_command("raftstore bundle", node_id)
-        remedy = f"Type: {bundling}" if node_id in found.node_ids else "Delete it."
-        click.echo(f"{bundle_path(found, node_id)} does not hold the files as they are now. {remedy}", err=True)
+        remedy = f"Run: {bundling}" if node_id in found.node_ids else "Delete it."
+        click.echo(f"{bundle_path(found, node_id)} is out of date. {remedy}", err=True)
     bad = [problem for problem in certificates.values() if problem not in ("good", "not here")]
     for unclear in revocations.shown_problems():
         click.echo(unclear, err=True)
     if revocations.problems:
-        bad.append(f"{revoked_path(found.ca_path)} has lines that cannot be understood. Mend them.")
+        bad.append(f"{revoked_path(found.ca_path)} has lines that cannot be parsed. Fix them.")
     if bad:
         raise Failure(bad[0])
 
@@ -100,9 +100,9 @@ def check(target: Target, file: Path | None) -> None:
 @config.command("show")
 @api_command
 def show_settings(target: Target) -> None:
-    """Show the settings that all nodes share, as they are in force now.
+    """Show the current values of the settings that all nodes share.
 
-    All other keys are read by each node from its own cluster.conf.
+    Each node reads all other keys from its own cluster.conf.
     """
     now = asyncio.run(read_cluster_map(target, progress=print_progress))
     values = settings_of(now)
@@ -117,10 +117,10 @@ def show_settings(target: Target) -> None:
 @click.argument("pairs", metavar="KEY VALUE...", nargs=-1, required=True)
 @slow_command
 def set_settings(target: Target, pairs: tuple[str, ...]) -> None:
-    """Change settings that all nodes share, while the cluster serves.
+    """Change settings that all nodes share, without downtime.
 
-    Several keys change at the same moment, because some of them must fit together. The key `timing` sets the
-    leases and Raft's timeouts by name: dedicated, busy or distant, from the fastest takeover to the most tolerant.
+    Several keys change atomically, because some depend on each other. The key `timing` selects a preset for the leases
+    and Raft's timeouts: dedicated, busy or distant, from the fastest takeover to the most tolerant.
 
     \b
       raftstore config set timing busy
@@ -128,11 +128,11 @@ def set_settings(target: Target, pairs: tuple[str, ...]) -> None:
       raftstore config set sessions.ttl_max_ms 30d
       raftstore config set timing.election_timeout_min_ms 500 timing.election_timeout_max_ms 1000
 
-    After an upgrade of all nodes, `raftstore status` may ask you to set the protocol level, too. Then no node can go
-    back to the release before.
+    After all nodes are upgraded, `raftstore status` may ask you to raise the protocol level. Once you do, no node can
+    be rolled back to the previous release.
     """
     if len(pairs) % 2:
-        raise click.UsageError(f"{pairs[-1]} has no value. Write KEY VALUE, and more pairs if you like.")
+        raise click.UsageError(f"{pairs[-1]} has no value. Give one or more KEY VALUE pairs.")
     words = [with_plain_spaces(word).strip() for word in pairs]
     changed = {key: _typed_value(key, value) for key, value in zip(words[::2], words[1::2], strict=True)}
     now = asyncio.run(change_settings(target, changed, progress=print_progress))
@@ -153,7 +153,7 @@ def _warn_of_stall_limit(config: ClusterConfig) -> None:
 
 
 def _typed_value(key: str, text: str) -> int | str:
-    """Read a value, which may be pasted from cluster.conf with its quotes. No setting has 100 digits."""
+    """Parse a value, which may be pasted from cluster.conf with its quotes. No setting has 100 digits."""
     if key.endswith("_ms"):
         try:
             return int(MILLISECONDS(text.strip(QUOTES)))

@@ -1,7 +1,7 @@
-"""Refuses an empty value of any option or argument, because in a script that is usually an unset variable.
+"""Rejects an empty value for any option or argument, because in a script that is usually an unset variable.
 
-Otherwise `wireguard add guest --expires "$UNTIL"` could give access for ever. The check looks at the words of the
-command line before click converts them, so it covers every parameter of every type, unless that is a `MayBeEmpty`.
+Otherwise `wireguard add guest --expires "$UNTIL"` could grant access forever. The check inspects the command line
+before click converts it, so it covers parameters of every type, except a `MayBeEmpty`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raftstore.config.typed_values import IS_EMPTY, is_empty
 
 
 class MayBeEmpty(click.Option):
-    """An option for which "" has a meaning. Usually it takes a value away, and then a number becomes 0."""
+    """An option for which "" is meaningful. It usually clears a value, and a number then becomes 0."""
 
     def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
         """Convert the value, as click does."""
@@ -23,7 +23,7 @@ class MayBeEmpty(click.Option):
 
 
 def refuse_empty_values(command: click.Command, words: list[str], parent: click.Context) -> None:
-    """Raise Failure if the words give an empty value to this command, or to the subcommand that they name."""
+    """Raise Failure if the arguments give an empty value to this command or to the subcommand that they name."""
     context = click.Context(command, parent, resilient_parsing=True)  # Other mistakes are left to the real parse.
     given, rest, _ = command.make_parser(context).parse_args(list(words))
     for parameter in command.params:

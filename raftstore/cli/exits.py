@@ -1,10 +1,10 @@
-"""How a command ends: with an exit status and, if something went wrong, one line on stderr that says what to do.
+"""How a command exits: with a status and, on failure, one line on stderr that says what to do.
 
-The statuses are 0 for success, 1 for an error, 2 for wrong usage or configuration, 3 for a missing majority, 4 for a
-rejected operation and 5 for an unknown outcome. `raftstore status` uses 6 for a cluster that serves although something
-in it does not, `raftstore audit` if not all nodes could confirm its answer, `raftstore wireguard import` if it has left
-peers out, and `raftstore wireguard probe` if a ping fails after the handshake. With `-o json` the outcome is also
-printed as an object on stdout, so that a script does not have to read sentences.
+The statuses are 0 for success, 1 for an error, 2 for bad usage or configuration, 3 for a missing majority, 4 for a
+rejected operation and 5 for an unknown outcome. Status 6 means a partial success: `raftstore status` uses it for a
+degraded cluster, `raftstore audit` if not all nodes could confirm the answer, `raftstore wireguard import` if it
+skipped peers, and `raftstore wireguard probe` if a ping fails after the handshake. With `-o json`, the outcome is also
+printed as an object on stdout, so that scripts need not parse messages.
 """
 
 from __future__ import annotations
@@ -30,44 +30,44 @@ from raftstore.manage.errors import RENEW, DamagedBackupError, NoNodeAnswersErro
 from raftstore.system.shell import shell_command
 from raftstore.types import Reason
 
-OUTPUT = "raftstore.output"  # where click keeps what the option --output says, until the command has ended
+OUTPUT = "raftstore.output"  # the key under which click's context stores the value of --output
 OK, ERROR, USAGE, NO_QUORUM, REJECTED, UNKNOWN, DEGRADED = range(7)
 TRY_AGAIN = 75  # only from `raftstore run`, for a gateway that has given up. It is EX_TEMPFAIL of sysexits.h.
 
-_UNPROVEN = (Reason.NO_QUORUM, Reason.LEASE_LOST)  # the node cannot prove now that it may act
+_UNPROVEN = (Reason.NO_QUORUM, Reason.LEASE_LOST)  # the node cannot currently prove that it may act
 
-# What each reason means and what to do next. `docs/trouble.md` says more.
+# What each reason means and what to do next. See `docs/trouble.md` for details.
 _ADVICE = {
-    Reason.VERSION_MISMATCH: "The session has changed since you looked. Decide again and name its present version",
-    Reason.SESSION_NOT_FOUND: "No session has this id. `raftstore session list` shows all that exist",
-    Reason.SESSION_EXISTS: "A session has this id already. `raftstore session get` shows it",
-    Reason.SESSION_EXPIRED: "The session's time is over, and the cluster will end it soon. Create another session",
-    Reason.SESSION_TERMINATED: "The session has ended. To begin it again, name its version with `session create`",
+    Reason.VERSION_MISMATCH: "The session has changed since you read it. Check it again, and pass its current version",
+    Reason.SESSION_NOT_FOUND: "No session has this id. `raftstore session list` lists all sessions",
+    Reason.SESSION_EXISTS: "A session with this id already exists. `raftstore session get` shows it",
+    Reason.SESSION_EXPIRED: "The session has expired, and will be terminated soon. Create a new one",
+    Reason.SESSION_TERMINATED: "The session has ended. To revive it, pass its version to `session create`",
     Reason.SESSION_FROZEN: "The session is being moved. Wait until its new owner resumes it or the move is undone",
-    Reason.INVALID_TRANSITION: "The session does not allow this now. For example, it cannot move to its present owner",
-    Reason.OWNER_STILL_LIVE: "Its owner may still act for the session. Try again when timing.lease_ttl_ms have passed",
+    Reason.INVALID_TRANSITION: "The session's state does not allow this. For example, it cannot move to its owner",
+    Reason.OWNER_STILL_LIVE: "Its owner may still act for the session. Try again after timing.lease_ttl_ms",
     Reason.NODE_DRAINING: "A draining node takes no sessions. Use another one with --node, or `raftstore undrain`",
-    Reason.NODE_NOT_LIVE: "A node that this needs is down or has no lease. `raftstore status` shows which",
+    Reason.NODE_NOT_LIVE: "A required node is down or has no lease. `raftstore status` shows which",
     Reason.NODE_FENCED: "A newer process runs under this node's id. Find both and stop one of them",
-    Reason.REPLAY_DETECTED: "The nonce must be greater than every one before it",
-    Reason.TOKENS_EXHAUSTED: "The session remembers no more tokens. Its client must log in again",
-    Reason.EPOCH_MISMATCH: "The session has had another owner since, or has begun anew",
+    Reason.REPLAY_DETECTED: "The nonce must be greater than all previous ones",
+    Reason.TOKENS_EXHAUSTED: "The session cannot store any more tokens. Its client must log in again",
+    Reason.EPOCH_MISMATCH: "The session has changed owner or been revived since then",
     Reason.REQUEST_EXPIRED: "The operation reached the cluster too late. Try again",
     Reason.NO_QUORUM: "`raftstore status` shows which nodes are missing",
-    Reason.LEASE_LOST: "After a start this passes by itself. If it does not, look at `raftstore status`",
-    Reason.CHANGE_REFUSED: "`raftstore status` and `raftstore member list` show how things are now",
+    Reason.LEASE_LOST: "This is normal just after a node starts. If it persists, check `raftstore status`",
+    Reason.CHANGE_REFUSED: "`raftstore status` and `raftstore member list` show the current state",
     Reason.OVERLOADED: "Try again in a moment",
-    Reason.NOT_RELEASED: "Look at the log of the gateway, and try again",
+    Reason.NOT_RELEASED: "Check the gateway's log, and try again",
     Reason.NODE_STOPPING: "Use another node with --node",
 }
 
 
 class Failure(click.ClickException):
-    """Ends a command with one line on stderr and an exit status. `body` is printed on stdout, for `-o json`."""
+    """Exits with one line on stderr and an exit status. With `-o json`, `body` is printed on stdout."""
 
     def __init__(self, message: str, exit_code: int = ERROR, body: Mapping[str, object] | None = None) -> None:
         lines = filter(None, map(str.strip, message.splitlines()))
-        super().__init__(" ".join(lines))  # Other white space stays, because it may belong to a path or a label.
+        super().__init__(" ".join(lines))  # Keep other whitespace, because it may be part of a path or a label.
         self.exit_code = exit_code  # type: ignore[misc]  # click declares it for the class and reads it here
         self.body = body
 
@@ -78,7 +78,7 @@ class Failure(click.ClickException):
 
 
 class Commands(TaskGroup):
-    """The group of all commands. It turns the errors that raftstore raises on purpose into a Failure.
+    """The top-level command group. It converts raftstore's expected errors into a Failure.
 
     Any other error is a bug in raftstore and shows its traceback.
     """
@@ -88,7 +88,7 @@ class Commands(TaskGroup):
         try:
             return super().invoke(ctx)
         except BrokenPipeError:
-            raise  # The reader has seen enough, as `head` does. Then click ends without a word.
+            raise  # The reader closed the pipe, as `head` does. click then exits silently.
         except (Failure, RaftstoreError, OSError) as problem:
             failure = _failure_of(problem)
             if ctx.meta.get(OUTPUT) != "json":
@@ -97,7 +97,7 @@ class Commands(TaskGroup):
 
 
 def _failure_of(problem: Failure | RaftstoreError | OSError) -> Failure:
-    """What the command says and with which status it exits, for each outcome."""
+    """Map an error to the command's message and exit status."""
     match problem:
         case Failure():
             return problem
@@ -129,15 +129,15 @@ def _failure_of(problem: Failure | RaftstoreError | OSError) -> Failure:
             text = _sentences(f"outcome unknown: {problem.reason}", "The operation may have happened", ask)
             return Failure(text, UNKNOWN, problem.as_dict())
         case ChangeUnknown():
-            text = _sentences(f"outcome unknown: {problem}", "`raftstore member list` tells. You may run this again")
+            text = _sentences(f"outcome unknown: {problem}", "Check `raftstore member list`, or run this again")
             return Failure(text, UNKNOWN, {"outcome": "unknown", "op_id": None})
         case NoAnswer() if problem.may_have_happened:
-            look = "Look with `raftstore session get` or `raftstore status` before you try again"
+            look = "Check `raftstore session get` or `raftstore status` before you try again"
             text = _sentences(f"outcome unknown: {problem}", "The operation may have happened", look)
             return Failure(text, UNKNOWN, {"outcome": "unknown", "op_id": None})
         case Unreachable():
             body = {"outcome": "unreachable", "endpoint": problem.endpoint, "detail": problem.detail}
-            start = "If the node does not run, start it with `raftstore run --node ID`"
+            start = "If the node is not running, start it with `raftstore run --node ID`"
             advice = RENEW if isinstance(problem, CertificateEnded) else start
             return Failure(_sentences(str(problem), "Nothing was sent", advice), ERROR, body)
         case _:
@@ -146,12 +146,12 @@ def _failure_of(problem: Failure | RaftstoreError | OSError) -> Failure:
 
 
 def _how_to_find_out(problem: OutcomeUnknown) -> str:
-    ask = f"Ask a little later with `{shell_command('raftstore outcome', problem.op_id)}`"
+    ask = f"Check again shortly with `{shell_command('raftstore outcome', problem.op_id)}`"
     if problem.session_id is None:
         return ask
     look = shell_command("raftstore session get", problem.session_id)
     took_several_operations = not problem.op_id.seq
-    return f"Look with `{look}`, or run this again" if took_several_operations else f"{ask} or `{look}`"
+    return f"Check with `{look}`, or run this again" if took_several_operations else f"{ask} or `{look}`"
 
 
 def _rejected(problem: Rejected) -> Failure:

@@ -1,6 +1,6 @@
-"""The command `raftstore` with its first help page and its list of subcommands.
+"""The `raftstore` command, with its top-level help page and its subcommands.
 
-Each subcommand lives in a module of its own, which is imported only when somebody calls the subcommand.
+Each subcommand lives in a module that is imported only when the subcommand is invoked.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from raftstore.cli.exits import Commands
 
 
 class LazyCommand(click.Command):
-    """Stands for a command of another module, which is imported when somebody calls the command.
+    """A placeholder for a command whose module is imported on first use.
 
-    All modules together need half a second to import. `raftstore --help` needs only the summaries, and each command
-    needs only its own imports.
+    Importing all modules takes half a second. `raftstore --help` needs only the summaries, and each command needs only
+    its own imports.
     """
 
     def __init__(self, name: str, module: str, summary: str, *, hidden: bool = False) -> None:
@@ -35,11 +35,11 @@ class LazyCommand(click.Command):
     def make_context(
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
-        """Make the context of the real command. Click calls this first, and then runs the command of the context."""
-        from raftstore.cli.empty_values import refuse_empty_values  # `raftstore --help` does without its imports.
+        """Create the real command's context. click calls this first, and then runs the context's command."""
+        from raftstore.cli.empty_values import refuse_empty_values  # Deferred to keep `raftstore --help` fast.
 
         command = self.load()
-        if parent is not None and not parent.resilient_parsing:  # The shell's completion must not fail.
+        if parent is not None and not parent.resilient_parsing:  # Shell completion must not fail.
             refuse_empty_values(command, args, parent)
         return command.make_context(info_name, args, parent, **extra)
 

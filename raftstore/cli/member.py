@@ -1,4 +1,4 @@
-"""`raftstore bootstrap` makes a cluster, and `raftstore member` adds, removes and replaces its nodes."""
+"""`raftstore bootstrap` forms a cluster, and `raftstore member` adds, removes and replaces its nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftstore.system.wording import sessions_wait, stop_vpn_first
 
 
 def _address(text: str, read: Callable[[str], Address] = read_address) -> str:
-    """Read an address that somebody has typed. Click calls this."""
+    """Parse an address from the command line. click calls this."""
     try:
         return str(read(text))
     except ValueError as problem:
@@ -34,20 +34,20 @@ def _public_address(text: str) -> str:
 member_id = click.argument("member_id", metavar="ID")
 address_of_member = click.argument("address", metavar="ADDRESS", type=_address)
 public_address_option = click.option(
-    "--public-address", type=_public_address, metavar="HOST:PORT", help="Where the clients of the VPN reach it."
+    "--public-address", type=_public_address, metavar="HOST:PORT", help="The address at which VPN clients reach it."
 )
 
 
 @click.command()
 @slow_command
 def bootstrap(target: Target) -> None:
-    """Bootstrap a new cluster, once in its life.
+    """Form a new cluster from its running nodes. This is needed only once.
 
-    Start all nodes of cluster.conf first. Their data directories must be empty. The nodes then agree on who belongs to
-    the cluster. Later changes need `raftstore member` and `raftstore config set`.
+    First start all nodes in cluster.conf with empty data directories. They then agree on the cluster's membership. Make
+    later changes with `raftstore member` and `raftstore config set`.
 
-    If the cluster is bootstrapped already, this says so and changes nothing. Sticky nodes bootstrap themselves, and so
-    does a cluster that `raftstore init` has made for one machine.
+    If the cluster is already bootstrapped, the command reports that and changes nothing. Sticky nodes bootstrap
+    themselves, and so does a single-machine cluster created by `raftstore init`.
     """
     now, is_new = asyncio.run(membership.bootstrap(target, progress=print_progress))
     done = f"Cluster {target.config.cluster} is bootstrapped"
@@ -57,13 +57,13 @@ def bootstrap(target: Target) -> None:
 
 @click.group()
 def member() -> None:
-    """Add, remove and replace nodes while the cluster serves."""
+    """Add, remove and replace nodes without downtime."""
 
 
 @member.command("list")
 @api_command
 def list_members(target: Target) -> None:
-    """Show who belongs to the cluster, who has a vote, and how far behind each node is."""
+    """Show the cluster's members, which of them vote, and how far behind each one is."""
     found, lags = asyncio.run(membership.list_members(target, progress=print_progress))
     rows = [(m.node_id, m.address, m.role, _vote_of(m), m.weight, lags.get(m.node_id)) for m in found.members]
     headings = ("NODE", "ADDRESS", "ROLE", "VOTE", "WEIGHT", "BEHIND")
@@ -84,15 +84,15 @@ def _vote_of(member: Member) -> str:
 @member.command()
 @member_id
 @address_of_member
-@click.option("--role", type=click.Choice(ROLES), default=VOTER, help="What the node is for.")
+@click.option("--role", type=click.Choice(ROLES), default=VOTER, help="The node's role.")
 @click.option("--weight", type=click.IntRange(0, 1000), default=1, help="Its share of new sessions.")
 @public_address_option
 @slow_command
 def add(target: Target, member_id: str, address: str, role: str, weight: int, public_address: str | None) -> None:
-    """Add the node ID, which the others reach at ADDRESS, such as 10.0.0.4:7400.
+    """Add the node ID, which the other nodes reach at ADDRESS, such as 10.0.0.4:7400.
 
-    A voter votes and owns sessions. A learner owns sessions and has no vote, which suits the sixth gateway and any
-    further one. A witness only votes. A new node gets its vote when it has caught up.
+    A voter votes and owns sessions. A learner owns sessions but does not vote, which suits gateways beyond the fifth. A
+    witness only votes. A new node starts voting once it has caught up.
 
     \b
       raftstore member add vpn-4 10.0.0.4:7400
@@ -106,20 +106,20 @@ def add(target: Target, member_id: str, address: str, role: str, weight: int, pu
 
 @member.command()
 @member_id
-@click.option("--lost", is_flag=True, help="The node is gone for good, so its sessions cannot be moved away first.")
+@click.option("--lost", is_flag=True, help="The node is permanently lost, so it cannot be drained first.")
 @force_drain
 @slow_command
 def remove(target: Target, member_id: str, lost: bool, force: bool) -> None:
-    """Remove the node ID. Its sessions move to the others first, and so does the leadership if it leads.
+    """Remove the node ID, after moving its sessions and any leadership to the other nodes.
 
-    The sessions of a lost node wait until somebody takes them over with `raftstore failover`. After the removal of a
-    gateway without a gate, new clients wait for that command too. Stop its VPN first.
+    The sessions of a lost node wait until you take them over with `raftstore failover`. After you remove a gateway that
+    has no gate, new clients also wait for that command. Stop that gateway's VPN first.
     """
     removed = asyncio.run(membership.remove_member(target, member_id, lost=lost, progress=print_progress, force=force))
     news = _joined(
-        f"{member_id} does not belong to the cluster any more.",
+        f"{member_id} no longer belongs to the cluster.",
         removed.file_note,
-        "Stop its service, if it still runs. `raftstore uninstall` on its machine does that.",
+        "If its service is still running, stop it with `raftstore uninstall` on its machine.",
         _failover_hint(member_id, removed.sessions_left),
     )
     _show(target, removed.cluster_map, news)
@@ -129,14 +129,14 @@ def remove(target: Target, member_id: str, lost: bool, force: bool) -> None:
 @click.argument("old", metavar="OLD")
 @member_id
 @address_of_member
-@click.option("--lost", is_flag=True, help="OLD is gone for good, so its sessions cannot be moved away first.")
+@click.option("--lost", is_flag=True, help="OLD is permanently lost, so it cannot be drained first.")
 @force_drain
 @slow_command
 def replace(target: Target, old: str, member_id: str, address: str, lost: bool, force: bool) -> None:
-    """Put the node ID in the place of OLD. Start the new node while this command waits.
+    """Replace the node OLD with the node ID. Start the new node while this command waits.
 
-    If OLD still runs, it leaves when the new node has its vote. If it is lost, it leaves at once, because its vote is
-    missing in any case. To replace only a disk, no command is needed: start the node with an empty data directory.
+    If OLD is still running, it leaves once the new node votes. If it is lost, it is removed immediately, because its
+    vote is missing anyway. Replacing only a disk needs no command: start the node with an empty data directory.
 
     \b
       raftstore member replace vpn-3 vpn-4 10.0.0.4:7400
@@ -154,7 +154,7 @@ def replace(target: Target, old: str, member_id: str, address: str, lost: bool, 
 @member_id
 @slow_command
 def promote(target: Target, member_id: str) -> None:
-    """Give a vote to the learner ID, as soon as it has caught up."""
+    """Make the learner ID a voter, as soon as it has caught up."""
     now = asyncio.run(membership.promote_member(target, member_id, progress=print_progress))
     has_vote = member_in(now, member_id).store_id
     _show(target, now, f"{member_id} {'has a vote' if has_vote else 'gets its vote when it has caught up'}.")
@@ -162,7 +162,7 @@ def promote(target: Target, member_id: str) -> None:
 
 @member.command()
 @member_id
-@click.option("--address", type=_address, metavar="HOST:PORT", help="Where the other nodes reach it from now on.")
+@click.option("--address", type=_address, metavar="HOST:PORT", help="Its new address for the other nodes.")
 @click.option("--weight", type=click.IntRange(0, 1000), help="Its share of new sessions.")
 @public_address_option
 @click.option("--no-public-address", is_flag=True, help="Remove its public address.")
@@ -177,8 +177,8 @@ def update(
 ) -> None:
     """Change the addresses or the weight of the node ID, in the cluster and in cluster.conf.
 
-    After a change of --address, the node needs a new certificate and a restart. The command lists the steps. A public
-    address counts at once.
+    After you change --address, the node needs a new certificate and a restart, and the command lists the steps. A new
+    public address takes effect immediately.
 
     \b
       raftstore member update vpn-2 --public-address vpn-2.example.com:443
@@ -191,7 +191,7 @@ def update(
         changed.append("no public address")
         public_address = ""
     if not changed:
-        raise click.UsageError("Say what to change with --public-address, --address or --weight.")
+        raise click.UsageError("Specify what to change with --public-address, --address or --weight.")
     updating = membership.update_member(
         target, member_id, address=address, weight=weight, public_address=public_address, progress=print_progress
     )
@@ -201,19 +201,19 @@ def update(
 
 
 def _show(target: Target, now: ClusterMap, *parts: str | Table, **more: object) -> None:
-    """Print the cluster map for a program, or the parts for people.
+    """Print the cluster map as JSON, or the parts as text.
 
-    Also say if the cluster would survive as many failures with one vote less. That is usual between two changes.
+    Also warn if the cluster would survive as many failures with one voter fewer, which is common between two changes.
     """
     show(target.output, map_as_dict(now) | more, *parts)
     votes = sum(member.votes for member in now.members)
     if votes % 2 == 0:
-        survive = f"{votes} nodes with a vote survive no more failures than {votes - 1} would"
+        survive = f"{votes} voters survive no more failures than {votes - 1} would"
         click.echo(f"{survive}. Add another one, or remove one.", err=True)
 
 
 def _failover_hint(node_id: str, sessions: int) -> str:
-    """Return what to do about the sessions that a lost node still owns after its removal, or an empty text."""
+    """Return advice for the sessions that a lost node still owns after its removal, or an empty string."""
     if not sessions:
         return ""
     return f"{stop_vpn_first(node_id)} {sessions_wait(sessions)} for a new owner: raftstore failover --from {node_id}"

@@ -1,4 +1,4 @@
-"""Commands about a node as a whole: `raftstore drain`, `undrain`, `failover`, `leader` and `outcome`."""
+"""Commands that act on a whole node: `raftstore drain`, `undrain`, `failover`, `leader` and `outcome`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftstore.system.wording import counted
 from raftstore.types import OpId
 
 force_drain = click.option(
-    "--force", is_flag=True, help="Empty a working gateway even if no other one can serve its clients."
+    "--force", is_flag=True, help="Drain a working gateway even if no other gateway can serve its clients."
 )
 
 
@@ -33,21 +33,22 @@ def drain(target: Target, end_in: int | None, force: bool) -> None:
     """Move all sessions off a node before you stop it.
 
     Name the node with --node. It takes no new sessions until `raftstore undrain` or a restart. If some sessions could
-    not be moved, the exit status is 1. To move very many sessions, allow more time with --timeout.
+    not be moved, the exit status is 1. To move a large number of sessions, allow more time with --timeout. A witness
+    has nothing to drain, so the command just succeeds.
 
-    A working gateway refuses if no other one can serve its clients. If that comes about during the drain, the remaining
-    clients stay, and the drain takes itself back.
+    A working gateway refuses to drain if no other gateway can serve its clients. If that happens during the drain, the
+    remaining clients stay and the drain is cancelled.
 
-    With strategy "sticky" sessions cannot move. The node renews none of them, so it is empty when the last time to live
-    has expired, or after --end-in. The command says when that will be and returns at once. `raftstore status` shows how
-    many are left.
+    With strategy "sticky", sessions cannot move. The node stops renewing them, so it is empty once the last TTL has
+    expired, or after --end-in. The command reports when that will be and returns immediately. `raftstore status` shows
+    how many sessions remain.
 
     \b
       raftstore drain --node vpn-1
       raftstore drain --node vpn-1 --end-in 30m
     """
     if target.node_id is None:
-        raise click.UsageError("Say which node to drain with --node ID.")
+        raise click.UsageError("Specify the node to drain with --node ID.")
 
     done = asyncio.run(drain_node(target, target.node_id, end_in_ms=end_in, progress=print_progress, force=force))
     pairs: list[tuple[str, object]]
@@ -67,30 +68,30 @@ def drain(target: Target, end_in: int | None, force: bool) -> None:
 def undrain(target: Target) -> None:
     """Let a drained node take sessions again.
 
-    Name the node with --node. A drain that is under way ends. Sessions that have moved stay where they are. This needs
-    protocol level 3. Below that, restart the node.
+    Name the node with --node. A drain in progress is cancelled, and sessions that have already moved stay where they
+    are. This needs protocol level 3. At a lower level, restart the node instead.
 
     \b
       raftstore undrain --node vpn-1
     """
     if target.node_id is None:
-        raise click.UsageError("Say with --node ID which node shall take sessions again.")
+        raise click.UsageError("Specify the node to undrain with --node ID.")
     done = asyncio.run(undrain_node(target, target.node_id, progress=print_progress))
     show(target.output, done, f"{target.node_id} is not draining")
 
 
 @click.command()
-@click.option("--from", "owner", required=True, metavar="NODE", help="The node that is gone.")
+@click.option("--from", "owner", required=True, metavar="NODE", help="The failed node.")
 @slow_command
 def failover(target: Target, owner: str) -> None:
-    """Take over all sessions of a node that is gone.
+    """Take over all sessions of a failed node.
 
-    The living nodes share them by their weights. The command waits until the lease of the lost node has expired,
-    because that node may act for its sessions until then. If some sessions were refused, the exit status is 1. With
-    takeover = "auto" the nodes do all this by themselves.
+    The surviving nodes share them according to their weights. The command waits until the failed node's lease has
+    expired, because that node may act for its sessions until then. If some sessions were refused, the exit status is 1.
+    With takeover = "auto", the nodes do this automatically.
 
-    If the lost node is a gateway without a gate, stop its VPN first. Nothing checks that, and otherwise two gateways
-    serve its clients.
+    If the failed node is a gateway without a gate, stop its VPN first, or two gateways will serve its clients. The
+    command cannot check this.
 
     \b
       raftstore failover --from vpn-3
@@ -105,17 +106,17 @@ def failover(target: Target, owner: str) -> None:
 
 @click.group()
 def leader() -> None:
-    """Hand the cluster's leadership to another node."""
+    """Transfer leadership to another node."""
 
 
 @leader.command()
 @click.option("--to", metavar="NODE", help="The new leader. [default: the node whose log is most up to date]")
 @api_command
 def transfer(target: Target, to: str | None) -> None:
-    """Let another node lead the cluster, for example before you stop the leader.
+    """Make another node the leader, for example before you stop the current one.
 
-    Without this command the others would first have to notice that the leader is gone. In the mode floating, the
-    leadership returns to the gateway with the virtual IP after 30 seconds.
+    This saves the time that the other nodes would need to notice that the leader is gone. In floating mode, leadership
+    returns to the gateway with the virtual IP after 30 seconds.
 
     \b
       raftstore leader transfer --to vpn-2
@@ -128,21 +129,21 @@ def transfer(target: Target, to: str | None) -> None:
 @click.argument("op_id", metavar="OP_ID")
 @api_command
 def outcome(target: Target, op_id: str) -> None:
-    """Show what became of an operation whose outcome was unknown.
+    """Look up an operation whose outcome was unknown.
 
-    OP_ID is the id that the answer "outcome unknown" named. It begins with the node that was asked, and this command
-    asks the same node again.
+    OP_ID is the id from the "outcome unknown" message. It starts with the name of the node that handled the operation,
+    and this command asks the same node.
     """
     try:
         op = OpId.parse(op_id)
     except ValueError as problem:
         raise click.BadParameter(f"It {problem}.", param_hint="OP_ID") from None
     if target.node_id not in (None, op.node_id):
-        raise click.UsageError(f"Only {op.node_id} knows this operation. Leave out --node.")
+        raise click.UsageError(f"Only {op.node_id} knows this operation. Omit --node.")
     found = target.at(op.node_id).ask(lambda client: client.outcome(op))
     if found is None:
-        why = "It was restarted since, or too many operations came after this one"
-        raise Failure(f"{op.node_id} does not know {op_id}. {why}. Look at the session with `raftstore session get`.")
+        why = "It has restarted since then, or too many operations have followed"
+        raise Failure(f"{op.node_id} does not know {op_id}. {why}. Check the session with `raftstore session get`.")
     session = found.get("session")
     state = session and f"{session['state']} at {session['owner']}, version {session['state_version']}"
     pairs = [("op", op_id), ("outcome", found.get("outcome")), ("reason", found.get("reason")), ("session", state)]

@@ -1,4 +1,4 @@
-"""`raftstore openapi` prints the description of the HTTP API, for those who have no running node."""
+"""`raftstore openapi` prints the description of the HTTP API, without needing a running node."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from raftstore.store.admin.openapi import document
 
 @click.command()
 def openapi() -> None:
-    """Print the description of the HTTP API as an OpenAPI document, from which generators make clients.
+    """Print the OpenAPI description of the HTTP API, for example to generate a client.
 
-    It needs neither a node nor cluster.conf. A node of this release answers GET /v1/openapi.json with the same.
+    This needs neither a node nor cluster.conf. Nodes of this release serve the same document at GET /v1/openapi.json.
 
     \b
       raftstore openapi > openapi.json

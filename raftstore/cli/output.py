@@ -1,4 +1,4 @@
-"""How results are printed: as a table that fits the terminal, as the same table in full for a pipe, or as JSON."""
+"""Prints results: as a table that fits the terminal, as a full-width table for a pipe, or as JSON."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from rich.text import Text
 from raftstore.system.durations import format_duration
 from raftstore.types import Session, SessionState
 
-PIPED_WIDTH = 10_000  # so wide that nothing is cut or folded, because another program may read the pipe
+PIPED_WIDTH = 10_000  # wide enough that nothing wraps, because another program may read the pipe
 
 GAP = 2  # between two columns
 
-Cells = dict[str, list[str]]  # of each column, by its heading
-Widths = dict[str, int]  # of each column, by its heading
+Cells = dict[str, list[str]]  # the cells of each column, by heading
+Widths = dict[str, int]  # the width of each column, by heading
 
 
 def console() -> Console:
-    """A console on the present stdout. It uses colours and a width only if stdout is a terminal."""
+    """A console on the current stdout. It uses color and limits the width only if stdout is a terminal."""
     if sys.stdout.isatty():
         return Console(highlight=False)
     return Console(highlight=False, width=PIPED_WIDTH, color_system=None)
 
 
 def show(output: str, data: object, *parts: str | Table | Group) -> None:
-    """Print the data for programs, or all the other parts for people."""
+    """Print `data` as JSON, or else the human-readable `parts`."""
     if output == "json":
         click.echo(json.dumps(data, indent=2))
         return
@@ -44,22 +44,22 @@ def show(output: str, data: object, *parts: str | Table | Group) -> None:
 
 
 def print_progress(message: str) -> None:
-    """Print what a procedure reports. It goes to stderr, because programs read stdout."""
+    """Print a progress message. It goes to stderr, because programs read stdout."""
     click.echo(message, err=True)
 
 
 def table_of(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
-    """A plain table. Text is shown as it is and never read as markup, because users choose session ids."""
+    """A plain table. Text is never interpreted as markup, because users choose session ids."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     for heading in headings:
-        table.add_column(heading, overflow="fold")  # a narrow terminal folds long text and hides none of it
+        table.add_column(heading, overflow="fold")  # On a narrow terminal, long text wraps and none is hidden.
     for row in rows:
         table.add_row(*(cell if isinstance(cell, Text) else Text(shown(cell)) for cell in row))
     return table
 
 
 def table_of_one(pairs: Iterable[tuple[str, object]]) -> Table:
-    """A table about one thing, with a line for each of its properties."""
+    """A table with one row for each property of a single object."""
     table = Table(box=None, pad_edge=False, show_header=False)
     table.add_column(style="bold", no_wrap=True)
     table.add_column(overflow="fold")
@@ -69,7 +69,7 @@ def table_of_one(pairs: Iterable[tuple[str, object]]) -> Table:
 
 
 def shown(value: object) -> str:
-    """A value as text for a cell: "-" stands for nothing, and "yes" and "no" for true and false."""
+    """Format a value for a cell: "-" for an empty value, and "yes" or "no" for a boolean."""
     if value is None or value == "":
         return "-"
     if isinstance(value, bool):
@@ -115,9 +115,9 @@ def session_pairs(session: Session, now_ms: int) -> list[tuple[str, object]]:
 
 
 def long_table(cells: Cells, widths: Widths) -> list[Table | str]:
-    """Return a table with thousands of rows as parts for `show`. A cell that is wider than its column is folded.
+    """Return a table with thousands of rows as parts for `show`. Cells that are wider than their column wrap.
 
-    It looks like one of `table_of`, for which rich takes a millisecond for each row.
+    It looks like the result of `table_of`, but avoids the millisecond per row that rich needs.
     """
     headings = table_of(list(cells), ())
     for column, heading in zip(headings.columns, cells, strict=True):
@@ -126,19 +126,19 @@ def long_table(cells: Cells, widths: Widths) -> list[Table | str]:
     columns = [_fitted(texts, widths[heading], screen) for heading, texts in cells.items()]
     blanks = [" " * widths[heading] for heading in cells]
     lines = [line for row in zip(*columns, strict=True) for line in _side_by_side(row, blanks)]
-    # Letters that the locale lacks are escaped, as in other tables. click would write UTF-8 to an ASCII terminal.
+    # Escape characters that the locale lacks, as other tables do. click would write UTF-8 to an ASCII terminal.
     body = "\n".join(lines).encode(screen.encoding, "backslashreplace").decode(screen.encoding)
     return [headings, body] if lines else [headings]
 
 
 def fitted_table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> list[Table | str]:
-    """Return a `long_table` with all of these columns, folded to the width of the terminal."""
+    """Return a `long_table` with all these columns, wrapped to the width of the terminal."""
     cells = {heading: [shown(row[place]) for row in rows] for place, heading in enumerate(headings)}
     return long_table(cells, narrowed(full_widths(cells), console().width))
 
 
 def full_widths(cells: Cells) -> Widths:
-    """Return the widths with which no cell is folded."""
+    """Return the widths at which no cell wraps."""
     return {
         heading: max(cell_len(line) for text in {heading, *texts} for line in text.split("\n"))
         for heading, texts in cells.items()
@@ -146,7 +146,7 @@ def full_widths(cells: Cells) -> Widths:
 
 
 def narrowed(widths: Widths, width: int) -> Widths:
-    """Return widths that fit into a line of so many characters. The widest columns give way first."""
+    """Return widths that fit a line of `width` characters. The widest columns shrink first."""
     found = dict(widths)
     for _ in range(sum(widths.values()) + GAP * (len(widths) - 1) - width):
         widest = max(found, key=found.__getitem__)
@@ -161,7 +161,7 @@ def _fitted(texts: Sequence[str], width: int, screen: Console) -> list[list[str]
 
 
 def _lines(text: str, width: int, screen: Console) -> Iterator[str]:
-    """Yield the text in lines of exactly this width. Folding and control characters are left to rich."""
+    """Yield the text in lines of exactly this width. rich handles wrapping and control characters."""
     for line in text.split("\n"):
         room = width - cell_len(line)
         if room >= 0 and line.isprintable():

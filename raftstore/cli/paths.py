@@ -1,4 +1,4 @@
-"""The paths that people give to commands, and where commands look for cluster.conf if they are given none."""
+"""Path arguments, and where commands look for cluster.conf by default."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SYSTEM_CONFIG = Path("/etc/raftstore/cluster.conf")
 
 
 class TypedPath(click.Path):
-    """The type of every option and argument that is a path. It expands the `~` that a shell leaves in `--ca=~/x`."""
+    """The type of every path option and argument. It expands the `~` that a shell leaves in `--ca=~/x`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the path, checked as `click.Path` does."""
@@ -24,21 +24,21 @@ class TypedPath(click.Path):
 
 
 def default_config() -> Path:
-    """Return the cluster.conf of the working directory, unless only the machine has one."""
+    """Return ./cluster.conf, unless only the system-wide file exists."""
     return SYSTEM_CONFIG if _is_missing(LOCAL_CONFIG) and not _is_missing(SYSTEM_CONFIG) else LOCAL_CONFIG
 
 
 def check_was_found(config_path: Path) -> None:
-    """Raise ConfigError, which says how to name the file, if `default_config` had none to choose."""
+    """Raise ConfigError, which explains how to name the file, if `default_config` found none."""
     if config_path == LOCAL_CONFIG and _is_missing(LOCAL_CONFIG) and _is_missing(SYSTEM_CONFIG):
         raise ConfigError(
             f"{LOCAL_CONFIG}: there is no such file here or in {SYSTEM_CONFIG.parent}. Name it with --config FILE or "
-            "RAFTSTORE_CONFIG. To make one, use: raftstore init DIR"
+            "RAFTSTORE_CONFIG. To create one, run: raftstore init DIR"
         )
 
 
 def _is_missing(path: Path) -> bool:
-    """A broken link, or a file that this user may not look at, is not missing. Reading it tells what is wrong."""
+    """A broken link or an inaccessible file does not count as missing. Reading it gives a better error."""
     try:
         os.lstat(path)
     except OSError as problem:

@@ -1,4 +1,4 @@
-"""`raftstore run` reads which node and gateway to run, and lets `raftstore.service` run them."""
+"""`raftstore run` works out which node and gateway to run, and hands them to `raftstore.service`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from raftstore.system.platform import require_node_platform
 
 
 def gate_option(text: str) -> Option:
-    """The option `--gate`. The text says what the command does with the devices."""
+    """The `--gate` option. `text` describes what the command does with the devices."""
     return click.option(
         "--gate",
         "gates",
@@ -44,20 +44,22 @@ _GATEWAY_OPTIONS: tuple[Option, ...] = (
         "--drain", is_flag=True, help="Before stopping, move all sessions to other nodes. Not for sticky nodes."
     ),
     click.option(
-        "--no-gate", is_flag=True, help="Be a gateway without eBPF. If it is lost, its clients wait for an operator."
+        "--no-gate",
+        is_flag=True,
+        help="Run without the eBPF gate. If the node fails, its clients wait for an operator.",
     ),
     click.option(
         "--hook",
         type=TypedPath(exists=True, dir_okay=False, executable=True, resolve_path=True),
         metavar="PROGRAM",
-        help="Be a gateway for any VPN. The program lets clients pass, or stops them.",
+        help="Act as a gateway for any VPN. The program admits and blocks clients.",
     ),
     gate_option("With --hook: let packets pass here only while this node holds its lease. Repeat it for each device."),
     click.option(
         "--announce",
         type=TypedPath(exists=True, dir_okay=False, executable=True, resolve_path=True),
         metavar="PROGRAM",
-        help='With the mode "floating": the program that moves the virtual IP here. It gets address, node and epoch.',
+        help="In floating mode: the program that moves the virtual IP here. It gets the address, node and epoch.",
     ),
 )
 
@@ -78,13 +80,13 @@ def gateway_options(command: Callable[..., None]) -> Callable[..., None]:
     envvar="RAFTSTORE_HEALTH_PORT",
     show_default=False,
     metavar="PORT",
-    help="Answer /livez and /readyz by plain HTTP on this port of all addresses. [default: RAFTSTORE_HEALTH_PORT]",
+    help="Serve /livez and /readyz over plain HTTP on this port, on all addresses. [default: RAFTSTORE_HEALTH_PORT]",
 )
 @click.option("--debug-faults", is_flag=True, help="Let the API cut connections to nodes. For demonstrations only.")
 @click.option("--log-level", type=click.Choice(LOG_LEVELS), default="info", help="How much to log.")
 @click.option("--log-format", type=click.Choice(LOG_FORMATS), default="text", help="Log text or JSON objects.")
 @insecure_option
-@common_options(node_option("Run the node that has this id.", required=True))
+@common_options(node_option("The node to run.", required=True))
 def run(
     target: Target,
     drain: bool,
@@ -100,23 +102,24 @@ def run(
 ) -> None:
     """Run one node in the foreground.
 
-    SIGTERM or SIGINT (Ctrl-C) starts a graceful shutdown: the node gives up its sessions, hands over the leadership and
-    closes its files. A second one, more than a second later, ends it at once. If the node fails for good, the exit
-    status is 1 and the last line says why. If its gateway gives up for a reason that may pass, the exit status is 75,
-    and a restart may help. The node waits for an address, a network device, a DNS server or a clock that is late, and
-    for the renewal of an expired certificate. SIGHUP reloads the certificates. SIGUSR1 and SIGUSR2 are ignored.
+    SIGTERM or SIGINT (Ctrl-C) starts a graceful shutdown: the node gives up its sessions, transfers leadership and
+    closes its files. A second signal, more than a second later, stops it immediately. After a fatal error, the exit
+    status is 1 and the last line gives the cause. If the gateway gives up for a reason that may be temporary, the exit
+    status is 75, and a restart may help. At startup, the node waits for an address, a network device, a DNS server or a
+    clock that is not ready yet, and for an expired certificate to be renewed. SIGHUP reloads the certificates. SIGUSR1
+    and SIGUSR2 are ignored.
 
-    With a table [wireguard] in cluster.conf the node is a gateway, unless it is a witness. That needs root rights. In
-    the modes "floating" and "balanced" it always drains before it stops.
+    If cluster.conf has a [wireguard] table, every node except a witness is a gateway, which needs root. In the floating
+    and balanced modes, a gateway always drains before it stops.
 
-    With --hook the node is a gateway for OpenVPN, strongSwan or any other VPN. Name the device of the VPN and the port
-    at which its clients arrive:
+    With --hook, the node is a gateway for OpenVPN, strongSwan or any other VPN. Specify the VPN's device and the port
+    that its clients connect to:
 
     \b
       raftstore run --node vpn-1 --hook ./openvpn-hook --gate tun0 --gate eth0:1194/udp
 
-    If systemd has set NOTIFY_SOCKET, the node tells it with sd_notify when it is ready and when it stops. If
-    WATCHDOG_USEC is set too, the node feeds the watchdog.
+    If systemd has set NOTIFY_SOCKET, the node uses sd_notify to report when it is ready and when it stops. If
+    WATCHDOG_USEC is also set, the node feeds the watchdog.
 
     \b
       raftstore run --config cluster.conf --node vpn-1
@@ -129,7 +132,7 @@ def run(
     devices = [place.device for place in gates]
     if config.wireguard is not None:
         devices = [config.wireguard.outer, config.wireguard.inner]
-        # A stop without a drain would cost the clients all the time that a cloud or a balancer needs.
+        # Stopping without a drain would cut clients off for as long as a cloud or a load balancer needs to react.
         drain = drain or (gateway is not None and config.wireguard.mode != SHARED)
     work = serve(
         config,
@@ -151,7 +154,7 @@ def run(
 
 
 def _gated_place(text: str) -> GatedPlace:
-    """Read a value of --gate."""
+    """Parse a value of --gate."""
     match = re.fullmatch(r"([^\s/:]{1,15})(?::(\d{1,5})/(udp|tcp))?", text)
     if match is None or not 0 < int(match[2] or 1) < 1 << 16:
         raise click.BadParameter(f"{text!r} is neither a device, such as tun0, nor one with a port: eth0:1194/udp")
@@ -161,9 +164,9 @@ def _gated_place(text: str) -> GatedPlace:
 def _gateway_maker(
     config: ClusterConfig, node: NodeConfig, options: RunOptions
 ) -> Callable[[Node], Gateway | Hook] | None:
-    """Return what makes the gateway of --hook or of cluster.conf, or None if the node is none.
+    """Return a factory for the gateway that --hook or cluster.conf asks for, or None if the node is not a gateway.
 
-    If the options do not fit together, say what is wrong.
+    Raises UsageError if the options conflict.
     """
     if mistake := options.mistake(config, node):
         raise click.UsageError(mistake)

@@ -1,4 +1,4 @@
-"""`raftstore session`: one command for each operation on a session, and commands to look at sessions."""
+"""`raftstore session`: one command for each session operation, and commands that inspect sessions."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ T = TypeVar("T")
 
 @click.group()
 def session() -> None:
-    """Look at sessions, and create, move or end them.
+    """Inspect, create, move and terminate sessions.
 
-    Every change names the version that it expects. If somebody else has changed the session in the meantime, the
-    cluster rejects the change, so nobody overwrites what they have not seen.
+    Every change names the version that it expects. If the session has changed in the meantime, the cluster rejects the
+    request, so you never overwrite a change that you have not seen.
 
-    What only the owner can do is sent to the owner, unless you name a node with --node.
+    Operations that only the owner can perform are sent to the owner, unless you name a node with --node.
 
     \b
       raftstore session create alice --binding t1 udp 198.51.100.7:51820
@@ -64,9 +64,9 @@ def _version_option(required: bool, text: str) -> Option:
     return click.option("--expected-version", "-e", required=required, type=click.IntRange(1, 2**53 - 1), help=text)
 
 
-_version = _version_option(True, "The version that the session must have now. `session get` shows it.")
+_version = _version_option(True, "The session's expected current version. `session get` shows it.")
 _nonce = click.option(
-    "--nonce", type=click.IntRange(0), help="A number greater than every nonce before it, and below 2**53."
+    "--nonce", type=click.IntRange(0), help="A number greater than all previous nonces, and below 2**53."
 )
 _ttl = click.option(
     "--ttl",
@@ -82,13 +82,13 @@ _policy = click.option(
 
 
 def _read_value(ctx: click.Context, param: click.Parameter, name: str | None) -> bytes | None:
-    """A value comes from a file, because everybody on the machine can read the arguments of a command."""
+    """The value comes from a file, because any user on the machine can read a command's arguments."""
     if name is None:
         return None
     with click.open_file(name if name == STDIN else str(expanded(name)), "rb") as file:
         value: bytes = file.read(SESSION_VALUE_BYTES_MAX + 1)
     if len(value) > SESSION_VALUE_BYTES_MAX:
-        raise click.BadParameter(f"a value has at most {SESSION_VALUE_BYTES_MAX} bytes, and this file has more")
+        raise click.BadParameter(f"a value can be at most {SESSION_VALUE_BYTES_MAX} bytes, and this file is larger")
     return value
 
 
@@ -104,16 +104,16 @@ def _value_option(required: bool = False) -> Option:
 
 
 def _reason_option(default: str) -> Option:
-    help_text = "Why, for the audit trail: up to 64 ASCII characters. Spaces become underscores."
+    help_text = "The reason, for the audit trail: up to 64 ASCII characters. Spaces become underscores."
     return click.option("--reason", default=default, callback=_join_words, help=help_text)
 
 
 def _join_words(ctx: click.Context, param: click.Parameter, reason: str) -> str:
-    """Join the words of a reason, because the cluster takes only one. Other faults are left to the node's message."""
+    """Join the words of a reason, because the cluster accepts only one. The node reports any other problem."""
     joined = "_".join(reason.split())
     if joined == reason or not is_id(joined):
         return reason
-    print_progress(f"A reason has no spaces, so it is written as {joined}.")
+    print_progress(f"A reason cannot contain spaces, so it is recorded as {joined}.")
     return joined
 
 
@@ -130,17 +130,17 @@ def _binding_option(required: bool = False) -> Option:
 
 
 def _operation(*options: Option, at_owner: bool = False) -> Callable[[Callable[[], None]], click.Command]:
-    """Make a command for an operation on sessions, from a function with the name of the operation and the help text.
+    """Build the command for a session operation from a function that supplies its name and help text.
 
-    The options are the arguments of the operation. The command sends them to the node, and shows the session as the
-    operation left it. `at_owner` says that only the session's owner can do it.
+    The options are the operation's arguments. The command sends them to the node and shows the resulting session.
+    `at_owner` means that only the session's owner can perform the operation.
     """
 
     def command(described: Callable[[], None]) -> click.Command:
         @functools.wraps(described)
         def run(target: Target, **arguments: Any) -> None:
             async def change(client: Client) -> tuple[Placed, int]:
-                now_ms = (await client.status())["cluster_time_ms"]  # Later it could fail and hide the outcome.
+                now_ms = (await client.status())["cluster_time_ms"]  # A later failure could hide the outcome.
                 found = await client.op(described.__name__, timeout_ms=target.timeout_ms, **arguments)
                 return found, max(now_ms, found.session.created_at_ms)
 
@@ -160,7 +160,7 @@ def _operation(*options: Option, at_owner: bool = False) -> Callable[[Callable[[
 
 @contextmanager
 def _ttl_bounds_in_units(ttl_ms: int | None) -> Iterator[None]:
-    """Reword a node's refusal of `--ttl`, because the node names its bounds in milliseconds."""
+    """Reword a node's refusal of `--ttl`, because the node gives its limits in milliseconds."""
     try:
         yield
     except InvalidArgument as refusal:
@@ -186,13 +186,13 @@ def _show(target: Target, found: Placed, now_ms: int) -> None:
 @click.option(
     "--state", type=click.Choice(SessionState, case_sensitive=False), help="List only the sessions in this state."
 )
-@click.option("--limit", type=click.IntRange(1, 1000), default=100, help="List at most so many.")
-@click.option("--after", metavar="ID", help="Begin after this id, to see the next page.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=100, help="List at most this many.")
+@click.option("--after", metavar="ID", help="Start after this id, to get the next page.")
 @api_command
 def list_(target: Target, owner: str | None, state: SessionState | None, limit: int, after: str | None) -> None:
-    """List sessions in the order of their ids.
+    """List sessions, sorted by id.
 
-    The list shows what the asked node knows, which can be a moment old. Sessions that have ended are listed too.
+    The list comes from one node's replica, which may be slightly stale. It includes terminated sessions.
     """
     found = target.ask(lambda client: client.list_placed(owner=owner, state=state, limit=limit, after=after))
     more = found[-1].session.session_id if len(found) == limit else None
@@ -204,10 +204,10 @@ def list_(target: Target, owner: str | None, state: SessionState | None, limit: 
 
 @session.command()
 @_id
-@click.option("--local", is_flag=True, help="Show what the asked node knows. It may be old, but needs no majority.")
+@click.option("--local", is_flag=True, help="Read the node's replica, which may be stale but needs no majority.")
 @api_command
 def get(target: Target, session_id: str, local: bool) -> None:
-    """Show one session as it is now."""
+    """Show the current state of a session."""
 
     async def look(client: Client) -> tuple[Placed, int]:
         consistency = "local" if local else "linearizable"
@@ -224,12 +224,12 @@ def get(target: Target, session_id: str, local: bool) -> None:
     _ttl,
     _policy,
     _value_option(),
-    _version_option(False, "Begin a session again that has ended at this version. `session get` shows it."),
+    _version_option(False, "Revive a session that ended at this version. `session get` shows it."),
 )
 def create() -> None:
-    """Create a session. The node that is asked becomes its owner.
+    """Create a session. The node that handles the request becomes its owner.
 
-    Leave out ID, and the node makes one, which the answer shows. With strategy "sticky" you have to leave it out.
+    If you omit ID, the node generates one, and the output shows it. With strategy "sticky", you must omit it.
     """
 
 
@@ -241,41 +241,41 @@ def create() -> None:
         "--create/--no-create",
         default=True,
         callback=lambda ctx, param, value: None if value else False,  # Nodes of earlier releases know only the default.
-        help="Whether to create a session that does not exist, or to begin one again that has ended.",
+        help="Whether to create a session that does not exist, or revive one that has ended.",
     ),
     click.option(
         "--expected-epoch",
         type=click.IntRange(1, NUMBER_MAX),
-        help="The epoch that the session must have now. Then nothing is created.",
+        help="The session's expected current epoch. With this option, nothing is created.",
     ),
     _ttl,
     _policy,
     _value_option(),
 )
 def attach() -> None:
-    """Bring the session to the asked node, because its client is there.
+    """Bring the session to the node that its client has connected to.
 
-    The node creates the session, or gets it from its owner, and binds the transport. --ttl, --policy and --value-file
-    are for a session that it creates. For a client that only continues its session, add --no-create.
+    The node creates the session or obtains it from its owner, and binds the transport. --ttl, --policy and --value-file
+    apply only to a new session. For a client that is only resuming its session, add --no-create.
     """
 
 
 @_operation(_id, _version, _binding_option(required=True), _nonce, at_owner=True)
 def reattach() -> None:
-    """Bind another transport in place of the old one. Only the owner can do this."""
+    """Replace the session's transport. Only the owner can do this."""
 
 
 @_operation(_id, _version, _reason_option("DETACHED"), at_owner=True)
 def detach() -> None:
-    """Release the transport. The client can reattach for a while.
+    """Release the transport. The client can reattach for a limited time.
 
-    How long is set by sessions.reattach_window_ms in cluster.conf. After that the session ends.
+    That time is the setting sessions.reattach_window_ms. After it, the session is terminated.
     """
 
 
 @_operation(_id, _version, _ttl, at_owner=True)
 def renew() -> None:
-    """Give the session a new time to live, which begins now."""
+    """Give the session a new TTL, starting now."""
 
 
 @_operation(_id, _version, _value_option(required=True), at_owner=True)
@@ -295,22 +295,22 @@ def set_value() -> None:
 def migrate() -> None:
     """Move the session to another node. Only the owner can do this.
 
-    The session loses its transport. A node that was started with `raftstore run` resumes the session by itself, and
-    then the client can reattach there.
+    The session loses its transport. A node started with `raftstore run` resumes the session automatically, and the
+    client can then reattach there.
     """
 
 
 @_operation(_id, _version, _binding_option(), at_owner=True)
 def resume() -> None:
-    """Take up a session that was handed over, at its new owner.
+    """Resume a migrated session on its new owner.
 
-    Nodes that were started with `raftstore run` do this by themselves.
+    Nodes started with `raftstore run` do this automatically.
     """
 
 
 @_operation(_id, _version, _binding_option())
 def failover() -> None:
-    """Take over a session whose owner is lost. The node that is asked becomes the owner.
+    """Take over a session whose owner has failed. The node that handles the request becomes the owner.
 
     The cluster rejects this with OWNER_STILL_LIVE until the lease of the old owner has expired, because that node may
     act for the session until then.
@@ -321,28 +321,28 @@ def failover() -> None:
     _id,
     _version,
     _reason_option("POLICY"),
-    click.option("--operator", is_flag=True, help="Allow this at any node, and not only at the owner."),
+    click.option("--operator", is_flag=True, help="Allow this on any node, not just the owner."),
     at_owner=True,
 )
 def terminate() -> None:
-    """End the session. `session create ID` can begin it again if it names the version."""
+    """Terminate the session. `session create ID` can revive it, given its version."""
 
 
 @session.command()
 @_id
 @api_command
 def explain(target: Target, session_id: str) -> None:
-    """Show who owns the session, whether that node acts for it, and why the asked node would refuse a reattach."""
+    """Show who owns the session, whether the owner acts for it, and why a reattach would be refused."""
 
     async def look(client: Client) -> Explanation:
         found = await client.explain(session_id)
         if found["session"] is None:
-            await client.get(session_id)  # This says why there is none, unless the node had not heard of it before.
+            await client.get(session_id)  # This raises the reason, unless the node was merely lagging.
             found = await client.explain(session_id)
         return found
 
     found = _ask_owner(target, session_id, look) if target.config.is_sticky else target.ask(look)
-    if found["session"] is None:  # The cluster has forgotten it between the two questions.
+    if found["session"] is None:  # The cluster forgot it between the two requests.
         raise Rejected(Reason.SESSION_NOT_FOUND, session_id=session_id)
     owner = found["session"]["owner"]
     if found["session"]["state"] == "ATTACHED" and owner != found.get("node") and not found.get("unserved"):
@@ -351,7 +351,7 @@ def explain(target: Target, session_id: str) -> None:
 
 
 def _ask_why_unserved(target: Target, session_id: str, owner: str) -> str | None:
-    """Ask the owner, because no other node knows whether it acts for a session while it has its lease."""
+    """Ask the owner, because while it holds its lease, no other node knows whether it acts for a session."""
     try:
         return replace(target, node_id=owner).ask(lambda client: client.explain(session_id)).get("unserved")
     except RaftstoreError as problem:
@@ -385,13 +385,13 @@ def _explanation(found: Explanation, state: SessionJson) -> Table:
 def _ask_owner(
     target: Target, session_id: str, work: Callable[[Client], Awaitable[T]], *, avoid: str | None = None
 ) -> T:
-    """Return what `work` does with a client of the session's owner, or of the node that --node names.
+    """Run `work` with a client for the session's owner, or for the node that --node names, and return the result.
 
-    The owner is looked up first, because a refusal by another node would stay in the audit trail. The answer may be
-    old, which does no harm: the cluster checks owner and version when it applies an operation.
+    The owner is looked up first, because a refusal by another node would be recorded in the audit trail. A stale answer
+    is harmless: the cluster checks the owner and version when it applies an operation.
 
-    If the owner cannot be asked, any other node gets the request, so that the command ends with the cluster's refusal.
-    The same holds if the owner is the node `avoid`, to which a session should move.
+    If the owner is unreachable, another node gets the request, so that the command fails with the cluster's refusal.
+    The same applies if the owner is `avoid`, the node that the session is meant to move to.
     """
     if target.node_id is not None:
         return target.ask(work)
@@ -401,7 +401,7 @@ def _ask_owner(
             found = await client.explain(session_id)
             owner = found.get("owner")
             if owner not in (None, found.get("node"), avoid):
-                with suppress(Forbidden):  # A gateway's certificate is good at one node only. Nothing has happened.
+                with suppress(Forbidden):  # A gateway's certificate is valid for one node only. Nothing has happened.
                     if node := await _if_it_answers(target, client, str(owner)):
                         async with target.client(node) as at_owner:
                             return await work(at_owner)
@@ -411,7 +411,7 @@ def _ask_owner(
 
 
 async def _if_it_answers(target: Target, client: Client, owner: str) -> NodeConfig | None:
-    """Return the owner's table in cluster.conf. If it cannot be asked from here, say why and return None."""
+    """Return the owner's table in cluster.conf. If the owner is unreachable from here, report why and return None."""
     node = target.config.node(owner) if owner in target.config.node_ids else None
     status: View
     if node is None:

@@ -1,4 +1,4 @@
-"""`raftstore snapshot` saves the state of a cluster and restores it. `raftstore recover` goes on from one survivor."""
+"""`raftstore snapshot` backs up and restores a cluster's state. `raftstore recover` rebuilds it from one survivor."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _STDOUT = ("-", "/dev/stdout")
 
 @click.group()
 def snapshot() -> None:
-    """Save the state of a cluster to a file, look at the file, and restore a cluster from it."""
+    """Back up the cluster's state to a file, inspect the file, or restore a cluster from it."""
 
 
 # FILE stays a string, because `Path` would turn "./-" into "-".
@@ -43,16 +43,16 @@ _file = click.argument("file", type=TypedPath(dir_okay=False, allow_dash=True))
 
 @snapshot.command()
 @_file
-@click.option("--local", is_flag=True, help="Save what one node knows, by default the newest. It may be old.")
+@click.option("--local", is_flag=True, help="Save one node's copy, by default the newest. It may be stale.")
 @api_command
 def save(target: Target, file: str, local: bool) -> None:
     """Save all sessions, nodes and settings of the cluster to FILE, which must not exist.
 
-    The file holds the addresses of clients, so only you can read it. If FILE is -, the backup goes to standard
-    output once it is verified, and the report goes to standard error.
+    The file contains client addresses, so only you can read it. If FILE is -, the backup goes to standard output once
+    it is verified, and the report goes to standard error.
 
-    This also works if the cluster runs a later release. Then the command verifies the checksums, and warns of what it
-    cannot check and of unknown keys in cluster.conf.
+    This also works if the cluster runs a later release. The command then verifies the checksums, and warns about what
+    it cannot check and about unknown keys in cluster.conf.
 
     \b
       raftstore snapshot save monday.snap
@@ -77,9 +77,9 @@ def save(target: Target, file: str, local: bool) -> None:
 @_file
 @common_options(output_option)
 def inspect(target: Target, file: str) -> None:
-    """Show what is in FILE, which may be compressed with gzip. Use - for standard input.
+    """Show the contents of FILE, which may be compressed with gzip. Use - for standard input.
 
-    The exit status is 1 if the file is not whole, is no backup, or has the format of another release.
+    The exit status is 1 if the file is damaged, is not a backup, or has another release's format.
     """
     try:
         saved = load_backup(_backup_in(file))
@@ -94,9 +94,9 @@ _above = click.option(
     type=click.IntRange(0, NUMBER_MAX // 2),
     default=0,
     metavar="N",
-    help="Let all epochs and versions begin above N. You need this only if the clock was set back.",
+    help="Start all epochs and versions above N. You need this only if the clock was set back.",
 )
-_confirm = click.option("--confirm", metavar="WORDS", help=f'For scripts: "{CONFIRMATION}", so that nobody is asked.')
+_confirm = click.option("--confirm", metavar="WORDS", help=f'For scripts: "{CONFIRMATION}" skips the prompt.')
 _end_sessions = click.option("--end-sessions", is_flag=True, help="End all sessions. Otherwise clients can reattach.")
 
 
@@ -107,10 +107,10 @@ _end_sessions = click.option("--end-sessions", is_flag=True, help="End all sessi
 @_end_sessions
 @_restoring
 def restore_file(target: Target, file: str, above: int, end_sessions: bool, confirm: str | None) -> None:
-    """Bootstrap a new cluster with the state in FILE, after the former cluster has stopped for good.
+    """Bootstrap a new cluster from the state in FILE, after the old cluster has been shut down permanently.
 
-    Run this for one node only. The new cluster serves when all other nodes of cluster.conf have started with empty
-    data directories. If a proxy still accepts connections for a former node, you have to confirm that the node is down.
+    Run this for one node only. The new cluster serves once all other nodes in cluster.conf have started with empty data
+    directories. If a proxy still accepts connections for an old node, you must confirm that the node is down.
 
     FILE may be compressed with gzip. Use - for standard input.
 
@@ -132,8 +132,8 @@ def restore_file(target: Target, file: str, above: int, end_sessions: bool, conf
     click.echo(f"{node.id} is restored. Start it: {_start_command(target)}")
     if restored.waits_for:
         click.echo(
-            f"It serves when {', '.join(restored.waits_for)} run too, with empty data directories. If one of them is "
-            f"gone for good, delete its [[node]] table and {node.data_dir}, and restore again."
+            f"It serves once {', '.join(restored.waits_for)} start with empty data directories. If one of them is "
+            f"permanently lost, delete its [[node]] table and {node.data_dir}, and restore again."
         )
 
 
@@ -143,13 +143,13 @@ def restore_file(target: Target, file: str, above: int, end_sessions: bool, conf
 @_end_sessions
 @_restoring
 def recover(target: Target, above: int, end_sessions: bool, confirm: str | None) -> None:
-    """Go on from the data of one node, after a majority has lost its disks.
+    """Rebuild the cluster from one node's data, after a majority of the nodes have lost their disks.
 
-    Stop the node first. What it has never heard of is lost. Its old data directory gets another name and stays. The
+    Stop the node first. Any changes that it never received are lost. Its old data directory is renamed and kept. The
     node serves as soon as you start it. Then start the others with empty data directories.
 
-    Make sure that the other nodes are stopped. If they come back with their old data, they stop when they meet the new
-    cluster, but until then they may serve beside it. On a machine that `raftstore install` has set up, the command
+    Make sure that the other nodes are stopped. If they come back with their old data, they stop when they contact the
+    new cluster, but until then they may serve alongside it. On a machine set up by `raftstore install`, the command
     finds the installed node's data.
 
     \b
@@ -158,20 +158,20 @@ def recover(target: Target, above: int, end_sessions: bool, confirm: str | None)
     target = with_own_data(target)
     [node] = target.nodes
     if service := service_of(target):
-        with locked(node.data_dir / "lock", f"{node.id} still runs. Stop it first: systemctl stop {service}"):
+        with locked(node.data_dir / "lock", f"{node.id} is still running. Stop it first: systemctl stop {service}"):
             pass
     recovered = recover_cluster(
         target.config, node.id, confirm=confirm or _ask, above=above, end_sessions=end_sessions, progress=print_progress
     )
     _show_changed_settings(target, recovered.changed_settings)
     click.echo(
-        f"{node.id} can go on. Its old data is in {recovered.old_data_dir}. Start it: {_start_command(target)}\n"
+        f"{node.id} is recovered. Its old data is in {recovered.old_data_dir}. Start it: {_start_command(target)}\n"
         "Then start the other nodes with empty data directories. Keep their old ones elsewhere."
     )
 
 
 def _ask() -> str:
-    return str(click.prompt(f'Type "{CONFIRMATION}" to go on', err=True))
+    return str(click.prompt(f'Type "{CONFIRMATION}" to continue', err=True))
 
 
 def _cannot_ask() -> NoReturn:
@@ -183,10 +183,10 @@ def _backup_in(file: str) -> BackupFile:
 
 
 def _redirected(stream: TextIO | None, name: str) -> IO[bytes]:
-    """Return the binary side of a standard stream, which must lead to a pipe or a file."""
+    """Return the binary buffer of a standard stream, which must be a pipe or a file."""
     if stream is None or stream.isatty():
         problem = "is closed" if stream is None else "is a terminal, and a backup is binary"
-        raise Failure(f"{name} {problem}. Name a file, or use a pipe. With ssh, leave out -t.", USAGE)
+        raise Failure(f"{name} {problem}. Name a file, or use a pipe. With ssh, omit -t.", USAGE)
     return stream.buffer
 
 
@@ -199,7 +199,7 @@ def _start_command(target: Target) -> str:
 
 def _show_changed_settings(target: Target, differences: list[str]) -> None:
     for difference in differences:
-        click.echo(f"{target.config.source} counts from now on. In the former cluster {difference}.", err=True)
+        click.echo(f"{target.config.source} applies from now on. In the old cluster, {difference}.", err=True)
 
 
 def _show_saved(target: Target, saved: SavedState | UnreadBackup) -> None:
@@ -235,8 +235,8 @@ def _show_unread(target: Target, saved: UnreadBackup) -> None:
 
 
 def _facts_of_frame(target: Target, saved: SavedState | UnreadBackup) -> dict[str, object]:
-    """Return all keys of the output. Those that only the content can fill are None."""
-    # The file has only a digest of the cluster's name. So the name is known if cluster.conf is here and has the same.
+    """Return all output keys. Those that depend on the backup's content are None."""
+    # The file has only a digest of the cluster's name, so the name is known only if the local cluster.conf matches it.
     try:
         cluster = target.config.cluster
     except ConfigError:

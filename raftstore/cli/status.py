@@ -1,4 +1,4 @@
-"""`raftstore status` asks all nodes at once and shows a row for each, also for those that do not answer."""
+"""`raftstore status` queries all nodes concurrently and shows a row for each, even if it does not answer."""
 
 from __future__ import annotations
 
@@ -25,28 +25,29 @@ from raftstore.system.durations import format_duration
 WATCH_EVERY_S = 1.0
 HEADINGS = ("NODE", "ROLE", "STATE", "SESSIONS", "LEASE", "LAG")
 WIDE_HEADINGS = ("BOUND", "TERM", "COMMIT", "APPLIED", "LAST CONTACT", "QUORUM", "CHAIN HEAD")
-HEAD_SHOWN = 12  # digits of the chain head, which are enough to compare nodes by eye
+HEAD_SHOWN = 12  # digits of the chain head, enough to compare nodes by eye
 
 
 @click.command()
-@click.option("--watch", "-w", is_flag=True, help="Show the table again and again until you press Ctrl-C.")
+@click.option("--watch", "-w", is_flag=True, help="Refresh the table until you press Ctrl-C.")
 @click.option("--wide", is_flag=True, help="Add columns about the log, the connections and the audit chain.")
 @interval_option
 @rounds_option
 @api_command
 def status(target: Target, watch: bool, wide: bool, interval_s: float | None, rounds: int | None) -> None:
-    """Show one row for each node, and at the end what is wrong and what to type.
+    """Show one row for each node, followed by any problems and how to fix them.
 
-    SESSIONS counts the sessions that a node owns, even if the node is gone. LAG says how many entries of the log it
-    does not have yet. With --wide, BOUND counts the sessions for which the node may act right now. Equal CHAIN HEADs at
-    one index, which stands behind the @, prove equal histories.
+    SESSIONS counts the sessions that a node owns, even if the node is gone. LAG is the number of log entries that it is
+    missing. With --wide, BOUND counts the sessions that the node may act for right now. Equal CHAIN HEADs at the same
+    index (after the @) prove equal histories.
 
-    COULD TAKE OVER says whether a gateway is fit for clients now, and else which step of the probe or which check
-    fails. "unknown" is no alarm.
+    COULD TAKE OVER shows whether a gateway is fit to serve clients now, and if not, which probe step or check fails.
+    "unknown" is no cause for alarm.
 
-    WORKERS counts the connected worker processes, and how often one has lost its sessions since the node's start.
+    WORKERS counts the connected worker processes, and how often one has lost its sessions since the node started.
 
-    The command needs no leader. Nodes that cannot be reached from here are shown as the others see them.
+    The command needs no leader. Nodes that cannot be reached from here are shown as the others see them. It waits 2
+    seconds for a node, and less if the majority has lost it. Pass --timeout to wait longer.
 
     \b
     Exit status:
@@ -101,7 +102,7 @@ def _render(health: Health, wide: bool) -> Group:
 
 
 def _further_columns(health: Health) -> dict[str, Mapping[str, object]]:
-    """The cells by heading and node. A column of which no node tells anything is left out."""
+    """The cells by heading and node. Columns that no node reports are omitted."""
     gateways = {name: Text(str(it), "red" if it.is_unfit else "") for name, it in takeovers(health.views).items()}
     columns: dict[str, Mapping[str, object]] = {
         "WORKERS": _workers(health),
@@ -112,7 +113,7 @@ def _further_columns(health: Health) -> dict[str, Mapping[str, object]]:
 
 
 def _workers(health: Health) -> dict[str, str]:
-    """The cells by node, or none if no node has a worker or has lost one."""
+    """The cells by node. Empty if no node has, or has lost, a worker."""
     cells = {}
     for name, status in answers(health.views).items():
         if "workers_connected" in status:

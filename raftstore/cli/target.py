@@ -1,4 +1,4 @@
-"""The options that several commands have, and the cluster that they name."""
+"""Options that several commands share, and the cluster that they select."""
 
 from __future__ import annotations
 
@@ -29,31 +29,31 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Option = Callable[[Callable[..., None]], Callable[..., None]]  # adds an option to a command
 
-STDIN = "-"  # in place of the name of a file
-SLOW_TIMEOUT_S = 65.0  # for commands whose answer comes when many sessions have moved, or all nodes agree
+STDIN = "-"  # in place of a file name
+SLOW_TIMEOUT_S = 65.0  # for commands that wait until many sessions have moved, or until all nodes agree
 
 
 @dataclass(frozen=True)
 class Target(Cluster):
-    """What the common options of a command say: which cluster and node to ask, how long to wait, and how to print."""
+    """The values of the common options: which cluster and node to ask, how long to wait, and how to print."""
 
     output: str = "table"
     on_unknown_key: Callable[[str], None] | None = None  # as for `ClusterConfig.load`
 
     @functools.cached_property
     def config(self) -> ClusterConfig:
-        """What cluster.conf says. Raises ConfigError if there is none, or if it cannot be used."""
+        """The parsed cluster.conf. Raises ConfigError if it is missing or invalid."""
         check_was_found(self.config_path)
         return ClusterConfig.load(self.config_path, on_unknown_key=self.on_unknown_key)
 
     def client(self, node: NodeConfig, timeout_s: float | None = None) -> Client:
-        """A client of that node. If its API is of a deprecated kind, the user is told so."""
+        """A client for that node. Warns if its API is of a deprecated kind."""
         if node.api.kind == PLAIN_TCP:
             print_once(*PLAIN_API)
         return super().client(node, timeout_s)
 
     def ask(self, work: Callable[[Client], Awaitable[T]]) -> T:
-        """Connect as `connect` does, and return what `work` does with the client."""
+        """Connect as `connect` does, run `work` with the client, and return the result."""
 
         async def run() -> T:
             async with self.connect() as client:
@@ -75,7 +75,7 @@ config_option = click.option(
     default=LOCAL_CONFIG,
     show_default=False,
     callback=_named_or_found,
-    help=f"The configuration file of the cluster. [default: RAFTSTORE_CONFIG, ./{LOCAL_CONFIG}, {SYSTEM_CONFIG}]",
+    help=f"The cluster's configuration file. [default: RAFTSTORE_CONFIG, ./{LOCAL_CONFIG}, {SYSTEM_CONFIG}]",
 )
 output_option = click.option(
     "--output",
@@ -83,7 +83,7 @@ output_option = click.option(
     type=click.Choice(["table", "json"]),
     default="table",
     callback=lambda ctx, param, value: ctx.meta.setdefault(OUTPUT, value),
-    help="Print a table for people, or JSON for programs.",
+    help="Print a table or JSON.",
 )
 strategy_option = click.option(
     "--strategy",
@@ -94,24 +94,24 @@ strategy_option = click.option(
 
 
 def file_or_stdin(name: str) -> Path | IO[bytes]:
-    """What an argument means that names a file to read."""
+    """Resolve an argument that names an input file."""
     return sys.stdin.buffer if name == STDIN else expanded(name)
 
 
 def node_option(text: str, *, required: bool = False) -> Option:
-    """The option `--node`. The text says what the command does with the node."""
+    """The `--node` option. `text` describes what the command does with the node."""
     return click.option("--node", "-n", "node_id", metavar="ID", required=required, help=text)
 
 
 def timeout_option(default_s: float) -> Option:
-    """The option `--timeout`."""
-    text = "Give up when there is no answer after this time, such as 5, 500ms or 2m."
+    """The `--timeout` option."""
+    text = "How long to wait for an answer, such as 5, 500ms or 2m."
     kind = Duration("s", 0.001, 600)
     return click.option("--timeout", "timeout_s", type=kind, default=default_s, metavar="SECONDS", help=text)
 
 
 def common_options(*options: Option) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Add `--config` and these options to a command. It gets their values as one Target, before its other arguments."""
+    """Add `--config` and these options to a command, which receives their values as a Target in its first argument."""
 
     def decorate(function: Callable[..., None]) -> Callable[..., None]:
         def run(**arguments: Any) -> None:

@@ -1,4 +1,4 @@
-"""`raftstore upgrade` converts the data directories of data format 1."""
+"""`raftstore upgrade` converts data directories from data format 1."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from raftstore.manage.upgrade.exchange import KEPT
     "log_ends",
     multiple=True,
     metavar="NODE:TERM:INDEX",
-    help="Where the log of a node ends, as this command has printed it on its machine. NODE:none if its data is lost.",
+    help="Where the log of a node ends, as printed by this command on its machine. NODE:none if its data is lost.",
 )
-@common_options(node_option("Convert only this node. [default: all that have their data here]"), output_option)
+@common_options(node_option("Convert only this node. [default: all nodes with data here]"), output_option)
 def upgrade(target: Target, log_ends: tuple[str, ...]) -> None:
-    """Convert data of format 1, which the first release wrote. Stop all nodes first.
+    """Convert data in format 1, which the first release wrote. Stop all nodes first.
 
-    Sessions keep their ids, versions and epochs, and the audit chain goes on. The former files stay in the data
-    directory, below format-1. If the command is interrupted, type it again.
+    Sessions keep their ids, versions and epochs, and the audit chain continues. The old files are kept in the data
+    directory, under format-1. If the command is interrupted, run it again.
 
-    With strategy "shared" the newest log of all nodes counts. If the nodes have machines of their own, type the command
-    twice on each. The first time it changes nothing, and prints where the log ends. The second time, give it all that
-    was printed.
+    With strategy "shared", the newest log of any node is used. If the nodes are on separate machines, run the command
+    twice on each. The first run changes nothing and prints where the log ends. Pass the values from all machines to the
+    second run.
 
     \b
       raftstore upgrade
@@ -65,19 +65,19 @@ def _about(config: ClusterConfig, outcome: UpgradeOutcome) -> Iterator[str]:
     node = config.node(outcome.node_id)
     conversion = outcome.conversion
     if conversion is None:
-        yield f"{node.id} has the present data format, and needs no conversion."
+        yield f"{node.id} has the current data format, and needs no conversion."
     elif outcome.has_changed:
         source = "" if conversion.founder == node.id else f" It gets the sessions from {conversion.founder}."
-        yield f"{node.id} is converted.{source} Its former files are in {node.data_dir / KEPT}."
+        yield f"{node.id} is converted.{source} Its old files are in {node.data_dir / KEPT}."
     else:
         log_end = "" if config.is_sticky else f" For the other machines: --log-end {conversion.log_end}"
-        yield f"{node.id} was converted before.{log_end}"
+        yield f"{node.id} is already converted.{log_end}"
     if conversion is not None and conversion.weights and conversion.weights != config.weights:
         weights = ", ".join(f"{node_id} with weight {weight}" for node_id, weight in conversion.weights.items())
-        yield f"Ids that callers choose go by the last mapping of {node.id}. Let {config.source} name {weights}."
+        yield f"Caller-chosen ids follow the last mapping of {node.id}. In {config.source}, list {weights}."
 
 
 def _what_next(config: ClusterConfig) -> str:
     if config.is_sticky:
         return "Start each converted node."
-    return f"Start the nodes. The cluster serves when all of them run: {', '.join(config.node_ids)}."
+    return f"Start the nodes. The cluster serves once all of them are running: {', '.join(config.node_ids)}."

@@ -1,4 +1,4 @@
-"""`raftstore wal` shows and checks what is in a node's data directory. It neither changes nor locks anything."""
+"""`raftstore wal` shows and checks the contents of a node's data directory, without changing or locking it."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from raftstore.store.storage import inspect
 from raftstore.store.storage.inspect import BAD, RecordView
 from raftstore.system.disk import OsDisk
 
-OPS_SHOWN = 4  # of a log entry with many operations
-BYTES_SHOWN = 24  # of an entry that holds no operations
+OPS_SHOWN = 4  # for a log entry with many operations
+BYTES_SHOWN = 24  # for an entry that holds no operations
 
 _directory = click.argument("directory", metavar="DIR", type=TypedPath(path_type=Path))
 
 
 @click.group()
 def wal() -> None:
-    """Look into the data directory of a node, even while the node runs."""
+    """Inspect a node's data directory, even while the node is running."""
 
 
 @wal.command()
@@ -40,8 +40,8 @@ def wal() -> None:
 def verify(directory: Path, output: str) -> None:
     """Check the log, the votes, the snapshots and the identity in a node's data directory.
 
-    Lines that begin with BAD name damage, or a format of another release. The node may refuse to start, and the exit
-    status is 1 then. The next start repairs what begins with NOTE.
+    Lines that start with BAD report damage, or another release's format. The node may then refuse to start, and the
+    exit status is 1. Lines that start with NOTE report what the next start will repair.
 
     \b
       raftstore wal verify data/vpn-1
@@ -56,15 +56,15 @@ def verify(directory: Path, output: str) -> None:
 
 @wal.command()
 @_directory
-@click.option("--first", type=click.IntRange(0), default=0, metavar="INDEX", help="Begin with this log index.")
-@click.option("--last", type=click.IntRange(0), metavar="INDEX", help="End with this log index.")
-@click.option("--values", is_flag=True, help="With -o json, show the values of sessions too. They may be keys.")
+@click.option("--first", type=click.IntRange(0), default=0, metavar="INDEX", help="Start at this log index.")
+@click.option("--last", type=click.IntRange(0), metavar="INDEX", help="Stop at this log index.")
+@click.option("--values", is_flag=True, help="With -o json, also show session values, which may be keys.")
 @output_option
 def dump(directory: Path, first: int, last: int | None, values: bool, output: str) -> None:
-    """Show the records of a node's log in the order in which the node wrote them.
+    """Show the records in a node's log, in the order in which they were written.
 
-    With `-o json` each line is one object, with the content in hexadecimal digits. Without --values, zeros stand in
-    place of the values and token digests of sessions, and `redacted` is true in such a line.
+    With `-o json`, each line is one object, with the content in hexadecimal. Without --values, session values and token
+    digests are replaced with zeros, and `redacted` is true for that line.
 
     \b
       raftstore wal dump data/vpn-1 --first 100 --last 120
@@ -79,9 +79,9 @@ def _as_dict(record: RecordView, with_values: bool) -> dict[str, Any]:
 
 
 def redacted(payload: bytes) -> bytes:
-    """Return a log entry with zeros in place of each field of an operation that consists of bytes.
+    """Return a log entry in which every bytes field of every operation is zeroed.
 
-    That covers the operations of later releases too. Of an entry that cannot be decoded, only the beginning stays.
+    This also covers the operations of later releases. If an entry cannot be decoded, only its first bytes are kept.
     """
     if payload.startswith(NEW_MAP):
         return payload
@@ -91,7 +91,7 @@ def redacted(payload: bytes) -> bytes:
             for _, op in map(who_asked, group[-1]):
                 if type(op) is list:
                     op[:] = [bytes(len(field)) if type(field) is bytes else field for field in op]
-        with suppress(TypeError, ValueError):  # A malformed operation may hold what cannot be packed again.
+        with suppress(TypeError, ValueError):  # A malformed operation may contain values that cannot be repacked.
             return REGULAR + bytes(msgpack.packb([BATCH_FORMAT, *batch]))
     return payload[:BYTES_SHOWN].ljust(len(payload), b"\0")
 
@@ -103,12 +103,12 @@ def _line(record: RecordView) -> str:
 
 
 def describe(payload: bytes) -> str:
-    """What a log entry holds: the names of its operations, or the first bytes if it holds none."""
+    """Describe a log entry by the names of its operations, or by its first bytes if it has none."""
     if payload == NO_OP:
         return "a new leader's first entry"
     if (unknown := unknown_entry_format(payload)) is not None:
         name, number = unknown
-        return f"{len(payload)} bytes of {name} {number}, which another release has written"
+        return f"{len(payload)} bytes of {name} {number}, written by another release"
     entry = read_map_entry(payload[1:]) if payload.startswith(NEW_MAP) else None
     if entry is not None:
         now = entry.cluster_map

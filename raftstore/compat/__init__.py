@@ -1,14 +1,14 @@
-"""What programs of release 07bbe2d use and later releases have replaced: names, flags, routes, keys and metrics.
+"""Names, flags, routes, keys and metrics from release 07bbe2d that later releases have replaced.
 
-Each is built on its successor, and says once what that is (`notices.py`). The rest of raftstore has one small hook for
-each. The old names appear in no help page. `docs/upgrading.md` lists them with the advice of their
-warnings, so give both to `notices.py` as literal texts.
+Each is built on its successor, and warns once about what replaces it (`notices.py`). The rest of raftstore has one
+small hook for each. The old names do not appear in any help page. `docs/upgrading.md` lists them with the advice from
+their warnings, so pass both to `notices.py` as string literals.
 
-This file imports nothing, because each module stands on the floor that it serves. No module here imports at run time
-the one that has its hook.
+This file imports nothing, because each module belongs to the layer that it serves. No module here imports, at run time,
+the module that contains its hook.
 
     shared values
-        notices.py      how users are told
+        notices.py      deprecation warnings
         routing.py      names of `raftstore.routing`
         config.py       keys of cluster.conf, and methods and arguments of `ClusterConfig`
     store

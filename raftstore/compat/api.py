@@ -1,9 +1,8 @@
-"""Former routes and metrics of the HTTP API, and the API over plain TCP.
+"""Deprecated routes and metrics of the HTTP API, and the API over plain TCP.
 
-Plain TCP ("tcp-insecure") is for loopback addresses only, but there it cannot tell one user of the machine from
-another. Such a caller has the role of an operator, because the programs that use it steer sessions and drain nodes. It
-does not get the powers that operators have gained since: it cannot change the members, the settings or the table, and
-it cannot read a backup.
+Plain TCP ("tcp-insecure") is restricted to loopback addresses, but cannot distinguish between the machine's users. Such
+a caller has the operator role, because the programs that use it control sessions and drain nodes. It does not get the
+privileges that operators have gained since: it cannot change the members, the settings or the table, or read a backup.
 """
 
 from __future__ import annotations
@@ -73,7 +72,7 @@ class MappingHandlers(Handlers):
         OPERATOR,
         BAD_REQUEST,
         description="Steer new sessions with the weights of the nodes, and empty a node with `POST /v1/node/drain`.",
-        # Any values are taken, so that each caller gets the sentence that says what to do instead.
+        # Accept any values, so that every caller gets the message that says what to do instead.
         takes={name: values.Argument(values.ANYTHING, "Not read.") for name in ("nodes", "draining", "lost", "epoch")},
     )
     async def change_mapping(self, request: web.Request, **_change: object) -> web.Response:
@@ -98,7 +97,7 @@ def old_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
 
 # -- plain TCP ---------------------------------------------------------------------------------------------------------
 
-# The operators' routes that plain TCP serves. No cluster could start or lose a node without the last two.
+# The operator routes that plain TCP serves. Without the last two, no cluster could bootstrap or survive losing a node.
 _PLAIN_OPERATOR_PATHS = (
     "/v1/node/drain",
     "/v1/node/undrain",
@@ -111,7 +110,7 @@ _PLAIN_OPERATOR_PATHS = (
 
 
 def plain_user(_info: object) -> ApiUser:
-    """Return who has opened a connection over plain TCP, which nobody can know."""
+    """Return the user for a plain TCP connection, whose real identity is unknown."""
     return PLAIN_USER
 
 
@@ -119,7 +118,9 @@ def plain_routes(routes: list[ApiRoute]) -> list[ApiRoute]:
     """Return these routes for an API over plain TCP. Those that it does not serve answer 403."""
 
     async def forbidden(request: web.Request, **_arguments: object) -> web.Response:
-        raise NotPermitted('this needs an API that knows its callers, so use api = "unix:PATH" or "tcp:host:port"')
+        raise NotPermitted(
+            'this needs an API that authenticates its callers, so use api = "unix:PATH" or "tcp:host:port"'
+        )
 
     return [
         one if one.role != OPERATOR or one.path in _PLAIN_OPERATOR_PATHS else one._replace(handler=forbidden)
@@ -129,7 +130,7 @@ def plain_routes(routes: list[ApiRoute]) -> list[ApiRoute]:
 
 @web.middleware
 async def loopback_hosts_only(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Refuse a request for another host, because a web page can let its own name point to 127.0.0.1 (DNS rebinding)."""
+    """Refuse requests for other hosts, because a web page can point its own name at 127.0.0.1 (DNS rebinding)."""
     if not is_loopback_host(request.host):
         return invalid("Host", "must name a loopback address", 403)
     return await handler(request)

@@ -1,4 +1,4 @@
-"""`raftstore bench` starts the benchmark of jepsen_like as a program, because raftstore never imports that package."""
+"""`raftstore bench` runs jepsen_like's benchmark as a subprocess, because raftstore never imports that package."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 @click.option("--seconds", type=Duration("s", 0.05, 600), default=5.0, help="How long each measurement lasts.")
 @click.option("--kills", type=click.IntRange(0), default=3, help="How many outages of each kind to cause.")
 @click.option("--same-loop", is_flag=True, help="Run the callers on the node's own event loop.")
-@click.option("--output", "-o", type=click.Choice(["table", "json"]), default="table", help="For people or programs.")
+@click.option("--output", "-o", type=click.Choice(["table", "json"]), default="table", help="The output format.")
 def bench(callers: int, seconds: float, kills: int, same_loop: bool, output: str) -> None:
     """Deprecated. Measure three nodes on this machine with `jepsen_like bench`, and leave no files."""
     print_once("raftstore bench", "Use `jepsen_like bench --peers raftstore`.")
@@ -35,7 +35,7 @@ def bench(callers: int, seconds: float, kills: int, same_loop: bool, output: str
     with tempfile.TemporaryDirectory(prefix="raftstore-bench-") as store:
         exit_code = _run([*arguments, "--store", store])
         if exit_code != 0:
-            raise Failure(f"`jepsen_like bench` has ended with the status {exit_code}. The lines above say why.")
+            raise Failure(f"`jepsen_like bench` exited with status {exit_code}. The lines above say why.")
         found = min(Path(store).glob("bench/*/bench.json"))
         if output == "json":
             click.echo(json.dumps(old_figures(json.loads(found.read_text()), callers), indent=2))
@@ -44,7 +44,7 @@ def bench(callers: int, seconds: float, kills: int, same_loop: bool, output: str
 
 
 def _run(arguments: list[str]) -> int:
-    """Run the benchmark to its end. It gets the signals of this process, so that it stops its nodes."""
+    """Run the benchmark to completion. Signals are forwarded to it, so that it stops its nodes."""
     command = [sys.executable, "-P", "-m", "jepsen_like", "bench", *arguments]  # -P: not from the working directory
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as child:
         before = {number: signal.signal(number, lambda *_: child.terminate()) for number in STOP_SIGNALS}
@@ -58,8 +58,8 @@ def _run(arguments: list[str]) -> int:
 def old_figures(result: dict[str, Any], callers: int) -> dict[str, Any]:
     """Return the figures of a bench.json under the keys that this command has always printed.
 
-    `owns()` asks no other node, so the benchmark measures it at the leader only. It measures a single caller at one
-    node only, so with `--callers 1` the load is that of the leader.
+    `owns()` involves no other node, so the benchmark measures it on the leader only. A single caller is measured on one
+    node only, so with `--callers 1` the load figures are the leader's.
     """
     cases = {entry["case"]: entry for entry in result["summary"]}
     load = cases["transition/1/leader" if callers == 1 else f"transition/{callers}/all"]
@@ -89,6 +89,6 @@ def old_figures(result: dict[str, Any], callers: int) -> dict[str, Any]:
 
 
 def _latency(entry: dict[str, Any]) -> dict[str, float | None]:
-    """Return the quantiles of one case in milliseconds. They are None if no operation ended in time."""
+    """Return the quantiles of one case in milliseconds. They are None if no operation finished in time."""
     in_us = {name: entry[f"{name}_us"] for name in ("p50", "p90", "p99", "max")}
     return {f"{name}_ms": None if value is None else value / 1_000 for name, value in in_us.items()}

@@ -28,14 +28,14 @@ wait_option = click.option("--wait/--no-wait", default=True, hidden=True)
 
 @click.group()
 def mapping() -> None:
-    """Deprecated. Sticky sessions do not move any more, so the weights in cluster.conf are all that is left."""
+    """Deprecated. Sticky sessions no longer move, so only the weights in cluster.conf remain."""
 
 
 @mapping.command("show")
-@click.option("--all", "everyone", is_flag=True, help="Show what each node says, and not only the first.")
+@click.option("--all", "everyone", is_flag=True, help="Show every node's answer, not just the first.")
 @api_command
 def show_mapping(target: Target, everyone: bool) -> None:
-    """Show the weights by which a node goes.
+    """Show the weights that a node uses.
 
     The exit status is 3 if the nodes that are shown have different weights, and 1 if no node answers.
     """
@@ -49,7 +49,7 @@ def show_mapping(target: Target, everyone: bool) -> None:
 @mapping.command("wait")
 @api_command
 def wait_for_mapping(target: Target) -> None:
-    """Do what `show --all` does. No session is ever on its way, so there is nothing to wait for."""
+    """The same as `show --all`. Sessions never move, so there is nothing to wait for."""
     _report(target, _ask(target, WAIT))
 
 
@@ -63,7 +63,7 @@ def wait_for_mapping(target: Target) -> None:
 @wait_option
 @api_command
 def set_mapping(target: Target, **_change: Any) -> None:
-    """Refuse, and say what to do instead."""
+    """Always fails, and explains what to do instead."""
     raise refusal()
 
 
@@ -72,7 +72,7 @@ def set_mapping(target: Target, **_change: Any) -> None:
 @wait_option
 @api_command
 def rollback(target: Target, **_change: Any) -> None:
-    """Refuse, and say what to do instead."""
+    """Always fails, and explains what to do instead."""
     raise refusal()
 
 
@@ -95,7 +95,7 @@ def _view(status: Status | Unanswered) -> View:
         return {"unanswered": f"it has stopped serving: {status['stopped']}"}
     mapping = status.get("mapping")
     if mapping is None:
-        return {"unanswered": "it tells no mapping, because it runs another strategy or release"}
+        return {"unanswered": "it reports no mapping, because it runs another strategy or release"}
     return {**mapping, "reports": []}
 
 

@@ -1,4 +1,4 @@
-"""Former forms of `raftstore route`: `--map json`, `--from-node`, and the keys of its JSON."""
+"""Deprecated forms of `raftstore route`: `--map json`, `--from-node`, and its old JSON keys."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ def json_map(placement: Placement) -> str:
 
 
 def weights_at_node(target: Target) -> dict[str, int]:
-    """Return the weights by which the node of `--from-node` goes. If it does not answer, the command fails."""
+    """Return the weights that the `--from-node` node uses. If it does not answer, the command fails."""
     if target.config.is_sticky:
         mapping = target.ask(lambda client: client.status()).get("mapping")
         if mapping is not None:
             return {node["node_id"]: node["weight"] for node in cast("list[dict[str, Any]]", mapping["nodes"])}
     elif (now := target.ask(lambda client: client.cluster_map())) is not None:
         return now.weights
-    return target.config.weights  # The cluster has not begun, or the node's release does not tell its weights.
+    return target.config.weights  # Not bootstrapped yet, or the node's release does not report its weights.
 
 
 def with_old_keys(body: dict[str, Any], placement: Placement) -> dict[str, Any]:
-    """Return the JSON of the command with `epoch`, `digest`, and `session_id` beside each `key`."""
+    """Return the command's JSON with `epoch` and `digest` added, and `session_id` next to each `key`."""
     routes = [route | {"session_id": route["key"]} for route in body["routes"]]
     return body | {"routes": routes, "epoch": EPOCH, "digest": Mapping.of(EPOCH, placement.weights).digest()}

@@ -1,4 +1,4 @@
-"""Former methods of `Client`."""
+"""Deprecated methods of `Client`."""
 
 from __future__ import annotations
 

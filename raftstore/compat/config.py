@@ -1,4 +1,4 @@
-"""Former keys and values of cluster.conf, and former methods and arguments of `ClusterConfig`."""
+"""Deprecated keys and values of cluster.conf, and deprecated methods and arguments of `ClusterConfig`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ C = TypeVar("C", bound=type)
 PLAIN_TCP = "tcp-insecure"  # the kind of an API without TLS, on a loopback address
 FRAME_BYTES_DEFAULT = 4_194_304
 FRAME_BYTES_ALLOWED = range(65_536, 67_108_864 + 1)
-SHORT_STALLS_MS = range(50, 200)  # A healthy event loop can stand still for so long.
+SHORT_STALLS_MS = range(50, 200)  # A healthy event loop can stall for this long.
 
 _OLD_ORDER = (
     *("cluster", "strategy", "partition_policy"),
@@ -47,17 +47,17 @@ class Deprecated(NamedTuple):
 
 
 FRAME_BYTES = Deprecated("limits.frame_bytes_max", "It has no effect. Remove it, and see limits.entry_bytes_max.")
-SHORT_STALL = Deprecated("timing.loop_stall_max_ms below 200", "Nodes use 200. Write that.")
+SHORT_STALL = Deprecated("timing.loop_stall_max_ms below 200", "Nodes use 200, so set it to that.")
 PLAIN_API = Deprecated(
     "An API without TLS (tcp-insecure, http://)",
-    'Every user of the machine can steer sessions there. Use "unix:PATH", or "tcp:host:port" with certificates.',
+    'Any user on the machine can control sessions there. Use "unix:PATH", or "tcp:host:port" with certificates.',
 )
 
 
 def modernize(data: Mapping[str, Any]) -> tuple[Mapping[str, Any], tuple[Deprecated, ...]]:
-    """Return the content of a cluster.conf as it is written today, and what was deprecated in it.
+    """Return the content of a cluster.conf in its current form, and the deprecations found in it.
 
-    Values that were never allowed stay as they are, so that the reader refuses them.
+    Values that were never allowed are left unchanged, so that the parser rejects them.
     """
     modern, found = dict(data), []
     if _is_in(data.get("limits"), "frame_bytes_max", FRAME_BYTES_ALLOWED):
@@ -73,9 +73,9 @@ def modernize(data: Mapping[str, Any]) -> tuple[Mapping[str, Any], tuple[Depreca
 
 
 def literal_tilde(key: str, path: Path) -> Deprecated | None:
-    """Return a notice if the path exists with `~` as the name of a directory, which is how earlier releases read it.
+    """Return a notice if the path exists with `~` as a literal directory name, as earlier releases read it.
 
-    Then it keeps that meaning, or the node would start without its data.
+    In that case it keeps that meaning, or the node would start without its data.
     """
     if not os.path.exists(path):
         return None
@@ -91,7 +91,7 @@ def _has_plain_api(node: object) -> bool:
 
 
 def frame_bytes_max(_limits: object) -> int:
-    """Return the former default of this key. The value in the file is not kept, because it has no effect."""
+    """Return this key's old default. The value in the file is discarded, because it has no effect."""
     warn(*FRAME_BYTES)
     return FRAME_BYTES_DEFAULT
 
@@ -100,7 +100,7 @@ def frame_bytes_max(_limits: object) -> int:
 
 
 def accepts_old_order(config_class: C) -> C:
-    """Let `ClusterConfig` take positional arguments in their former order too, which began with the cluster's name."""
+    """Let `ClusterConfig` also accept positional arguments in their old order, with the cluster's name first."""
     init: Callable[..., None] = config_class.__init__  # type: ignore[misc]  # of exactly this class
 
     @functools.wraps(init)
@@ -122,7 +122,7 @@ def digest(self: ClusterConfig) -> str:
 
 
 def digest_of(config: ClusterConfig) -> str:
-    """Return the SHA-256 of the shared settings and the nodes. Sticky nodes need not know of the same nodes."""
+    """Return the SHA-256 of the shared settings and the nodes. Sticky nodes need not list the same nodes."""
     shared: dict[str, object] = {"cluster": config.cluster, "strategy": config.strategy, **config.settings()}
     if not config.is_sticky:
         shared["nodes"] = sorted((node.id, str(node.peer), node.weight) for node in config.nodes)
@@ -130,7 +130,7 @@ def digest_of(config: ClusterConfig) -> str:
 
 
 def machine_params(self: ClusterConfig) -> dict[str, int | str]:
-    """Return the settings by which the ownership machine goes, without the names of their tables."""
+    """Return the settings that the ownership machine uses, without their table names."""
     warn("ClusterConfig.machine_params()", "Use settings().")
     settings = self.settings()
     return {name.rpartition(".")[2]: settings[name] for name in _MACHINE_PARAMS}

@@ -1,4 +1,4 @@
-"""Keeps HTTP without TLS on this machine, for the client and for the API."""
+"""Restricts HTTP without TLS to this machine, for both the client and the API."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftstore.config import Address
 
 
 def is_loopback_host(host: str) -> bool:
-    """Return whether "HOST" or "HOST:PORT", as in a URL or the header Host, names a loopback address."""
+    """Return whether "HOST" or "HOST:PORT", as in a URL or a Host header, names a loopback address."""
     has_port = ":" in host and not host.endswith("]")
     try:
         return Address.parse(host if has_port else f"{host}:80").is_loopback()

@@ -1,7 +1,7 @@
 """What is left of the protocol that moved sticky sessions between nodes: its answers, and its refusal.
 
-No session moves because of a weight any more. So there is one mapping, which has the epoch 1 and the present weights,
-and it is always settled.
+Sessions no longer move because of a weight. So there is only one mapping, with epoch 1 and the current weights, and it
+is always settled.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ def refusal() -> InvalidArgument:
     """Return the error for each attempt to change the mapping."""
     return InvalidArgument(
         "mapping",
-        "cannot be changed any more, so steer new sessions with the weights of the nodes, and empty a node with "
+        "can no longer be changed, so steer new sessions with the weights of the nodes, and empty a node with "
         "`raftstore drain` (a sticky one with --end-in)",
     )
 
 
 def answer_of(config: ClusterConfig, node_id: str, cluster_map: ClusterMap | None) -> dict[str, object]:
-    """Return what a node says when it is asked for its mapping."""
+    """Return a node's answer to a request for its mapping."""
     about = {"node": node_id, "strategy": config.strategy}
     if sticky := sticky_mapping(config):
         return about | sticky

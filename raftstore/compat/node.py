@@ -1,4 +1,4 @@
-"""Former methods and arguments of `Node`. `:meta private:` keeps a method out of the documents."""
+"""Deprecated methods and arguments of `Node`. `:meta private:` keeps a method out of the documentation."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ if TYPE_CHECKING:
 
 
 def log_deprecated_keys(config: ClusterConfig) -> None:
-    """Say in the log what is deprecated in the node's cluster.conf."""
+    """Log the deprecated keys in the node's cluster.conf."""
     for deprecated in config.deprecated:
         log_once(*deprecated)
 
 
 def environment_of(environment: Environment, surroundings: Environment | None) -> Environment:
-    """Return the environment of a node, under whichever name the caller has given it."""
+    """Return the node's environment, whichever argument name the caller used."""
     if surroundings is None:
         return environment
     warn("The argument surroundings of Node", "Use environment.")

@@ -1,4 +1,4 @@
-"""Tells users that a name is deprecated and what replaces it, once in the life of a process.
+"""Warns, once per process, that a name is deprecated and what replaces it.
 
 A Python program gets a DeprecationWarning, a command prints a line on stderr, and a node logs a line.
 """
@@ -12,25 +12,25 @@ from types import FrameType
 
 log = logging.getLogger("raftstore.compat")
 
-_reported: set[str] = set()  # Names come from the code and never from callers, so there are few.
+_reported: set[str] = set()  # Names come from the code, never from callers, so the set stays small.
 
 
 def warn(name: str, advice: str) -> None:
-    """Warn the Python program that has used this name. `advice` is a sentence that names the successor."""
+    """Warn the Python program that used this name. `advice` is a sentence that names the successor."""
     if name not in _reported:
         warnings.warn(_notice(name, advice), DeprecationWarning, stacklevel=_level_of_caller())
-        _reported.add(name)  # Not before, because a program that turns warnings into errors must get one each time.
+        _reported.add(name)  # Only now, so that a program that treats warnings as errors gets one each time.
 
 
 def print_once(name: str, advice: str) -> None:
-    """Tell whoever has typed a command. The line goes to stderr, because programs read stdout."""
+    """Warn the user of a command. The line goes to stderr, because programs read stdout."""
     if name not in _reported:
         _reported.add(name)
         sys.stderr.write(f"raftstore: {_notice(name, advice)}\n")
 
 
 def log_once(name: str, advice: str) -> None:
-    """Tell the operator of a node."""
+    """Warn a node's operator in the log."""
     if name not in _reported:
         _reported.add(name)
         log.warning("%s", _notice(name, advice))
@@ -41,7 +41,7 @@ def _notice(name: str, advice: str) -> str:
 
 
 def _level_of_caller() -> int:
-    """Return the `stacklevel` of the first frame outside of raftstore, so that the warning names the user's line."""
+    """Return the `stacklevel` of the first frame outside raftstore, so that the warning points to the user's line."""
     level = 1
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "raftstore":

@@ -1,4 +1,4 @@
-"""Former flags of commands that still exist. `--help` does not show them, and each says what replaces it."""
+"""Deprecated flags of commands that still exist. `--help` hides them, and each warns about what replaces it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftstore.system.time_options import Duration
 
 Option = Callable[[Callable[..., None]], Callable[..., None]]
 
-_FILE = TypedPath(path_type=Path, readable=False)  # A file is checked when it is needed, and not before.
+_FILE = TypedPath(path_type=Path, readable=False)  # A file is checked only when it is needed.
 
 
 def _old_option(flag: str, name: str, advice: str, **settings: Any) -> Option:
@@ -31,9 +31,9 @@ certificate_options = (
     _old_option("--cert", "cert_path", "Set RAFTSTORE_CERT.", type=_FILE, envvar="RAFTSTORE_CERT"),
     _old_option("--key", "key_path", "Set RAFTSTORE_KEY.", type=_FILE, envvar="RAFTSTORE_KEY"),
 )
-ca_key_option = _old_option("--ca-key", "ca_key", "Keep ca.key, or a link to it, beside ca.pem.", type=_FILE)
+ca_key_option = _old_option("--ca-key", "ca_key", "Keep ca.key, or a link to it, next to ca.pem.", type=_FILE)
 insecure_option = _old_option(
-    "--insecure", "insecure", "Leave it out, and use the certificates of `raftstore init`.", is_flag=True
+    "--insecure", "insecure", "Omit it, and use the certificates of `raftstore init`.", is_flag=True
 )
 interval_option = _old_option(
     "--interval",
@@ -43,5 +43,5 @@ interval_option = _old_option(
 )
 rounds_option = _old_option("--rounds", "rounds", "Call `raftstore status` in a loop.", type=click.IntRange(1))
 from_node_option = _old_option(
-    "--from-node", "node_id", "Leave it out, because the command asks the running cluster by itself."
+    "--from-node", "node_id", "Omit it, because the command always asks the running cluster."
 )

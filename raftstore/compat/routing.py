@@ -1,7 +1,7 @@
-"""The former names of `raftstore.routing`, built on `Placement`, and session ids with a check.
+"""The deprecated names of `raftstore.routing`, built on `Placement`, and session ids with check digits.
 
-Such an id is a minted id of today with 16 further hexadecimal digits. They are the first 64 bits of HMAC-SHA256 over
-the 34 characters before them, or of SHA-256 if there is no key.
+Such an id is a current minted id followed by 16 more hexadecimal digits. They are the first 64 bits of the HMAC-SHA256
+of the preceding 34 characters, or of their SHA-256 if there is no key.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ def old_name(name: str) -> object:
 
 
 def with_check(session_id: str, key: bytes) -> str:
-    """Return what `mint` makes of this new id if it is given a key."""
-    warn("The argument key of raftstore.routing.mint", "Leave it out, and ask a node whether a session exists.")
+    """Return what `mint` turns this new id into when it is given a key."""
+    warn("The argument key of raftstore.routing.mint", "Omit it, and ask a node whether a session exists.")
     return session_id + _check(session_id, key)
 
 
 def is_genuine(session_id: str, key: bytes | None = None) -> bool:
-    """Return whether the id was minted with this key. Without a key, return whether no typing error can be found.
+    """Return whether the id was minted with this key. Without a key, return whether it is free of detectable typos.
 
-    An id of today has no check. So it passes without a key, and never with one.
+    A current id has no check digits, so it always passes without a key, and never with one.
     """
     if not is_minted(session_id):
         return False
@@ -66,7 +66,7 @@ def is_genuine(session_id: str, key: bytes | None = None) -> bool:
 
 
 def minted_node(session_id: str, node_ids: Iterable[str]) -> str | None:
-    """Return the one of these nodes that the id names, or None."""
+    """Return whichever of these nodes the id names, or None."""
     return Placement(dict.fromkeys(node_ids, 0)).named_node(session_id)
 
 
@@ -96,9 +96,9 @@ class MappingNode(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Mapping:
-    """Nodes and their weights under a number. Raises InvalidArgument if these values make no mapping.
+    """A numbered set of nodes and their weights. Raises InvalidArgument if the values are not a valid mapping.
 
-    It differs from `Placement` in one point: a node that takes no sessions does not even get the ids that name it.
+    It differs from `Placement` in one respect: a node that takes no sessions does not even get the ids that name it.
     """
 
     epoch: int
@@ -149,7 +149,7 @@ def _check_nodes(nodes: list[MappingNode]) -> None:
 
 
 def digest_of(epoch: int, nodes: Iterable[MappingNode]) -> str:
-    """Return the SHA-256 of the formula's name, the epoch and the nodes, in hexadecimal digits."""
+    """Return the hexadecimal SHA-256 of the formula's name, the epoch and the nodes."""
     lines = [FORMULA, f"epoch {epoch}", *(f"{n.node_id} {n.weight} {int(n.draining)}" for n in sorted(nodes))]
     return hashlib.sha256("".join(f"{line}\n" for line in lines).encode("ascii")).hexdigest()
 

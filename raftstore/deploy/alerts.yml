@@ -1,23 +1,23 @@
-# Alert rules for Prometheus. Limits that depend on cluster.conf are those of its defaults.
+# Prometheus alert rules. Thresholds that depend on cluster.conf assume its defaults.
 #
-# `page` should wake somebody up: clients are cut off, or soon will be, or a promise was broken. `ticket` can wait until
-# the morning: the cluster serves, but may not survive the next failure. Routine work raises no `page`.
-# `cause` is the name that `raftstore status -o json` has for the same trouble.
+# `page` should wake someone up: clients are cut off or soon will be, or a guarantee was violated. `ticket` can wait
+# until the morning: the cluster serves, but may not survive the next failure. Routine maintenance never pages. `cause`
+# is the name that `raftstore status -o json` uses for the same problem.
 #
 # A cluster is the nodes of one job that have the same `cluster` in their cluster.conf.
 groups:
   - name: raftstore
     rules:
       - record: raftstore:node
-        # `raftstore:node and on (job, instance) ...` gives the nodes for which something holds, with their clusters.
+        # `raftstore:node and on (job, instance) ...` selects the nodes that meet a condition, with their clusters.
         expr: 'group by (job, instance, cluster) (raftstore_node_info)'
       - record: raftstore:earlier_release
-        # Such a node tells nothing of its gateway, which may well serve.
+        # Such a node reports nothing about its gateway, which may well be serving.
         expr: >-
           raftstore:node and on (job, instance) raftstore_lease_remaining_seconds > 0
           unless on (job, instance) raftstore_ready
       - record: raftstore:unscraped
-        # Prometheus cannot reach this node, but a node with a majority can. So it may well serve.
+        # Prometheus cannot reach this node, but a node with a majority can, so it may well be serving.
         expr: >-
           group by (job, instance, cluster) (
             last_over_time(raftstore_node_info[1d]) and on (job, instance) up == 0
@@ -32,13 +32,13 @@ groups:
       - record: raftstore:counting_node
         expr: 'raftstore:node unless on (job, instance) raftstore_clock_timestamp_seconds'
       - record: raftstore:event_count
-        # With the incarnation, a restart begins new series.
+        # The incarnation label makes a restart begin a new series.
         expr: >-
           (raftstore_event_total or label_replace(raftstore_fenced_sessions_total, "kind", "fenced_sessions", "", ""))
           * on (job, instance) group_left (incarnation) raftstore_node_info
           and on (job, instance) raftstore:counting_node
       - record: raftstore:counted_event_time
-        # The comparison is with the last known count, however long the gap. Counts of a node that is new here are old.
+        # Compare with the last known count, however long the gap. A newly scraped node's counts are treated as old.
         expr: >-
           label_replace(label_replace(label_replace(
             time() * group without (incarnation) (
@@ -51,7 +51,7 @@ groups:
             "AUDIT_BACKLOG_RECOVERED|AUDIT_DISK_RECOVERED|AUDIT_GAP|AUDIT_TORN_LINE|DISK_SHORT_OVER|DISK_STALLED_OVER|NODE_REMOVED|SNAPSHOT_INSTALLED")
 
       - record: raftstore:event_time
-        # The time of the last event of each kind by the clock of Prometheus, because that of the node may be wrong.
+        # The time of the last event of each kind, on Prometheus's clock, because the node's clock may be wrong.
         expr: >-
           (
             raftstore_last_event_timestamp_seconds
@@ -63,8 +63,8 @@ groups:
         # An event is new for 15 minutes, even if its node has stopped or restarted since. The value is its age.
         expr: 'time() - max_over_time(raftstore:event_time[15m]) < 15 * 60'
       - record: raftstore:clients_unanswered
-        # One client may talk to a dead host, so it counts only at a gateway that does not pass a step of the probe.
-        # A node that owns sessions and does not measure its traffic may well be answering.
+        # A single client may be talking to a dead host, so it counts only on a gateway that does not pass a probe step.
+        # A node that owns sessions but does not measure its traffic may well be answering.
         expr: >-
           (
             sum by (job, cluster) (raftstore_gateway_unanswered_clients * on (job, instance) group_left (cluster) raftstore:node) >= 2
@@ -88,7 +88,7 @@ groups:
         labels: { severity: page, cause: no_node_answers }
         annotations:
           summary: 'No node of {{ $labels.cluster }} answers'
-          description: 'If `raftstore status` gets no answer either, start the nodes. Otherwise check the route and the certificate of Prometheus.'
+          description: 'If `raftstore status` gets no answer either, start the nodes. Otherwise check the network path and certificate that Prometheus uses.'
       - alert: RaftstoreNoMajority
         expr: >-
           group by (job, cluster) (raftstore:node and on (job, instance) raftstore_role{role="new"} == 0)
@@ -96,8 +96,8 @@ groups:
         for: 10s
         labels: { severity: page, cause: no_majority }
         annotations:
-          summary: '{{ $labels.cluster }} refuses everything, and its gateways serve nobody'
-          description: 'No node knows a leader with a majority. Start the nodes that `raftstore status` names. Do not restart those that run.'
+          summary: '{{ $labels.cluster }} refuses all changes, and its gateways serve no clients'
+          description: 'No node has a leader with a majority. Start the nodes that `raftstore status` names. Do not restart nodes that are running.'
       - alert: RaftstoreNoGatewayFit
         expr: >-
           group by (job, cluster) (
@@ -146,8 +146,8 @@ groups:
           summary: 'The VPN of {{ $labels.cluster }} may be down, because {{ $labels.instance }} holds the virtual IP and fails a probe'
           description: '`raftstore status` shows the step and its remedy. `raftstore wireguard move --address --to NODE` tries another gateway.'
       - alert: RaftstoreClientsUnanswered
-        # The 15 s bridge a move, after which the next gateway begins to count anew. Clients that have simply left count
-        # for up to a minute, so `for` must be longer than both together.
+        # The 15 s bridge a move, after which the next gateway starts counting from zero. Clients that have simply left
+        # are counted for up to a minute, so `for` must be longer than both together.
         expr: >-
           max_over_time(raftstore:clients_unanswered[15s])
           unless on (job, cluster) (raftstore:node and on (job, instance) raftstore_gateway_answering == 1)
@@ -164,16 +164,16 @@ groups:
         labels: { severity: page, cause: clients_refused }
         annotations:
           summary: '{{ $labels.cluster }} refuses all its clients'
-          description: '`raftstore status` says why. If server.key is not the key that they expect, restore that key and restart the gateways.'
+          description: '`raftstore status` says why. If server.key is not the key that they expect, restore that key and restart the gateways. To change the key, use `raftstore wireguard rotate-key`.'
       - alert: RaftstoreSessionsWait
         expr: 'max by (job, cluster, owner) (raftstore_sessions_waiting * on (job, instance) group_left (cluster) raftstore:node) > 0'
         for: 30s
         labels: { severity: page, cause: sessions_wait }
         annotations:
           summary: '{{ $value }} sessions wait for {{ $labels.owner }}, which has no lease'
-          description: 'Start it, or type `raftstore failover --from {{ $labels.owner }}`. If it has no gate, stop its VPN first.'
+          description: 'Start it, or run `raftstore failover --from {{ $labels.owner }}`. If it has no gate, stop its VPN first.'
       - alert: RaftstoreStickyNodeLost
-        # A sticky node has no peers. One that was drained had no sessions at the end.
+        # A sticky node has no peers. A drained one had no sessions when it stopped.
         expr: >-
           up == 0 and on (job, instance) last_over_time(raftstore_sessions_owned[1d]) > 0
           unless on (job, instance) last_over_time(raftstore_peer_connected[1d])
@@ -181,15 +181,15 @@ groups:
         labels: { severity: page }
         annotations:
           summary: '{{ $labels.instance }} does not answer, and no other node can take its sessions'
-          description: 'Start it again with `raftstore run` or its service. Until then its clients wait, or log in again elsewhere.'
+          description: 'Restart it with `raftstore run` or its service. Until then its clients wait, or log in again elsewhere.'
       - alert: RaftstoreSessionsFenced
         expr: 'max without (kind) (raftstore:new_events{kind="fenced_sessions"})'
         labels: { severity: page }
         annotations:
           summary: '{{ $labels.instance }} had to stop acting for sessions'
-          description: 'It was cut off or too slow, so its clients were interrupted. Check its load and its network. If this repeats, choose a slower timing with `raftstore config set timing`.'
+          description: 'It was cut off or too slow, so its clients were interrupted. Check its load and its network. If this recurs, choose a slower timing with `raftstore config set timing`.'
       - alert: RaftstoreCertificateExpired
-        # Prometheus cannot ask such a node any more.
+        # Prometheus can no longer scrape such a node.
         expr: 'last_over_time(raftstore_certificate_end_timestamp_seconds[1d]) < time() and on (job, instance) up'
         labels: { severity: page, cause: certificate_expired }
         annotations:
@@ -200,7 +200,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: 'The disk of {{ $labels.instance }} is nearly full'
-          description: 'Free some space, because below disk_free_min_bytes, half this limit, the node refuses operations. See "The disk is full or failing" on the page "Troubleshooting" of the manual.'
+          description: 'Free some space. The node refuses operations below disk_free_min_bytes, which is half this threshold. See "The disk is full or failing" under "Troubleshooting" in the manual.'
       - alert: RaftstoreDiskTooSlow
         expr: 'raftstore_storage_backlog_bytes > 16 * 1024 * 1024'
         for: 10s
@@ -219,9 +219,9 @@ groups:
         labels: { severity: page, cause: two_clusters }
         annotations:
           summary: '{{ $value }} clusters have the name {{ $labels.cluster }}'
-          description: 'Former nodes may have come back after a recovery. `raftstore status` says which nodes to stop.'
+          description: 'Old nodes may have come back after a recovery. `raftstore status` says which nodes to stop.'
       - alert: RaftstoreTwoHolders
-        # The nodes are asked at different moments, so an ordinary move can show two holders once.
+        # The nodes are scraped at different times, so an ordinary move can briefly show two holders.
         expr: 'count by (job, cluster) (raftstore:node and on (job, instance) raftstore_virtual_ip == 1) > 1'
         for: 15s
         labels: { severity: page, cause: two_holders }
@@ -229,7 +229,7 @@ groups:
           summary: '{{ $value }} gateways of {{ $labels.cluster }} hold the virtual IP'
           description: '`raftstore status` says which one to stop. Keep the logs.'
       - alert: RaftstoreNotOneLeader
-        # RaftstoreNoMajority tells of no leader. Sticky nodes, each of which leads alone, have no peers.
+        # RaftstoreNoMajority covers the case of no leader. Sticky nodes each lead alone, and have no peers.
         expr: >-
           sum by (job, cluster) (raftstore_role{role="leader"} * on (job, instance) group_left (cluster) raftstore:node) > 1
           and on (job, cluster) (raftstore:node and on (job, instance) raftstore_peer_connected)
@@ -243,13 +243,13 @@ groups:
         labels: { severity: page, cause: histories_differ }
         annotations:
           summary: 'The state of {{ $labels.instance }} differs from that of another node'
-          description: 'See STATE_DIVERGENCE on the page "Troubleshooting" of the manual.'
+          description: 'See STATE_DIVERGENCE under "Troubleshooting" in the manual.'
       - alert: RaftstoreSecurityEvent
         expr: 'raftstore:new_events{severity="page",kind!~"STATES_DIFFER|STATE_DIVERGENCE"}'
         labels: { severity: page }
         annotations:
           summary: '{{ $labels.instance }} reports {{ $labels.kind }}'
-          description: 'Keep its log and its data directory. Then follow the row {{ $labels.kind }} on the page "Troubleshooting" of the manual.'
+          description: 'Keep its log and its data directory. Then see {{ $labels.kind }} under "Troubleshooting" in the manual.'
 
       # --- The next failover may fail ---------------------------------------------------------------------------------
       - alert: RaftstoreProbeFails
@@ -258,7 +258,7 @@ groups:
         labels: { severity: ticket, cause: gateway_unfit }
         annotations:
           summary: 'Probes of {{ $labels.instance }} fail at the step {{ $labels.step }}'
-          description: 'Clients may not get through it. `raftstore status` says more.'
+          description: 'Client traffic may not pass through it. See `raftstore status` for details.'
       - alert: RaftstoreGatewayUnfit
         expr: >-
           raftstore_gateway_fitness{fitness!="healthy"} == 1
@@ -268,7 +268,7 @@ groups:
         labels: { severity: ticket, cause: gateway_unfit }
         annotations:
           summary: '{{ $labels.instance }} is {{ $labels.fitness }}'
-          description: '`raftstore status` says why. The page "Health of gateways" of the manual explains the ranks.'
+          description: '`raftstore status` says why. "Health of gateways" in the manual explains the ranks.'
       - alert: RaftstoreGatewayWarns
         expr: 'raftstore_gateway_warnings > 0 unless on (job, instance) raftstore_gateway_fitness{fitness="healthy"} == 0'
         for: 1m
@@ -303,7 +303,7 @@ groups:
           summary: '{{ $labels.instance }} cannot serve {{ $value }} clients'
           description: '`raftstore status` says which ones, and why.'
       - alert: RaftstoreLinkMissing
-        # Both ends have a majority, by way of other nodes.
+        # Both ends have a majority through other nodes.
         expr: >-
           (raftstore_peer_connected == 0 and on (job, instance) raftstore_quorum == 1)
           * on (job, instance) group_left (cluster) raftstore:node
@@ -313,7 +313,7 @@ groups:
         for: 30s
         labels: { severity: ticket, cause: link_missing }
         annotations:
-          summary: '{{ $labels.instance }} cannot reach {{ $labels.peer }}, although both run'
+          summary: '{{ $labels.instance }} cannot reach {{ $labels.peer }}, although both are running'
           description: 'The next failure may cost the majority. Check the network and the firewalls between their peer addresses.'
       - alert: RaftstorePeerLost
         expr: 'raftstore_peer_connected == 0 unless on (job, instance, peer) ALERTS{alertname="RaftstoreLinkMissing"}'
@@ -321,15 +321,15 @@ groups:
         labels: { severity: ticket, cause: node_away }
         annotations:
           summary: '{{ $labels.instance }} has lost {{ $labels.peer }}'
-          description: 'The cluster survives one failure less. If sessions wait, `raftstore status` says what to type.'
+          description: 'The cluster can tolerate one failure fewer. If sessions are waiting, `raftstore status` says what to run.'
       - alert: RaftstoreSilent
-        # The other series of a node end with it. Its job knows that the target was a node.
+        # A node's other series disappear with it. Its job shows that the target was a node.
         expr: 'up == 0 and on (job) last_over_time(raftstore_node_info[1d])'
         for: 30s
         labels: { severity: ticket, cause: node_away }
         annotations:
           summary: '{{ $labels.instance }} does not answer'
-          description: 'Its process or its machine has stopped, or its API cannot be reached. `raftstore status` says what to type.'
+          description: 'Its process or its machine has stopped, or its API cannot be reached. `raftstore status` says what to run.'
       - alert: RaftstoreNotReady
         expr: >-
           raftstore_ready == 0 and on (job, instance) raftstore_witness == 0 and on (job, instance) raftstore_draining == 0
@@ -338,29 +338,29 @@ groups:
         for: 1m
         labels: { severity: ticket, cause: node_not_ready }
         annotations:
-          summary: '{{ $labels.instance }} runs, and does not serve'
+          summary: '{{ $labels.instance }} is running but not serving'
           description: '`raftstore status` says why.'
       - alert: RaftstoreNoLease
         expr: 'raftstore_lease_remaining_seconds == 0 unless on (job, instance) raftstore_witness == 1'
         for: 30s
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $labels.instance }} may act for no session'
+          summary: '{{ $labels.instance }} cannot act for any session'
           description: 'Its log says why it has no lease.'
       - alert: RaftstoreRestartsOrTwoProcesses
         expr: 'count by (job, cluster, node) (count_over_time(raftstore_node_info[4m])) > 1'
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $labels.node }} restarts again and again, or runs twice'
-          description: 'Two processes may run under one id. Find both and stop one of them.'
+          summary: '{{ $labels.node }} keeps restarting, or is running twice'
+          description: 'Two processes may be running with the same id. Find both and stop one of them.'
       - alert: RaftstoreStaysLearner
         expr: 'raftstore_role{role="learner"} == 1'
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $labels.instance }} does not catch up'
-          description: 'It has no vote. This is as it should be if somebody added it as a learner.'
+          summary: '{{ $labels.instance }} is not catching up'
+          description: 'It has no vote. That is expected if it was added as a learner.'
       - alert: RaftstoreNotBootstrapped
         expr: >-
           group by (job, cluster) (raftstore:node)
@@ -368,18 +368,18 @@ groups:
         for: 5m
         labels: { severity: ticket, cause: not_bootstrapped }
         annotations:
-          summary: 'The nodes of {{ $labels.cluster }} belong to no cluster yet'
-          description: 'If they had one, check their data volumes. Only for a new cluster, type `raftstore bootstrap`.'
+          summary: 'The nodes of {{ $labels.cluster }} are not bootstrapped'
+          description: 'If they used to be in a cluster, check their data volumes. Only if the cluster is new, run `raftstore bootstrap`.'
 
-      # --- Other trouble ----------------------------------------------------------------------------------------------
+      # --- Other problems---------------------------------------------------------------------------------------------
       - alert: RaftstoreEvent
         expr: 'raftstore:new_events{severity="ticket"}'
         labels: { severity: ticket }
         annotations:
           summary: '{{ $labels.instance }} reports {{ $labels.kind }}'
-          description: 'Follow the row {{ $labels.kind }} on the page "Troubleshooting" of the manual.'
+          description: 'See {{ $labels.kind }} under "Troubleshooting" in the manual.'
       - alert: RaftstoreSessionsUnserved
-        # A gateway binds its clients again by itself.
+        # A gateway rebinds its clients automatically.
         expr: 'raftstore_sessions_unserved > 0 unless on (job, instance) (raftstore_gateway_fitness or raftstore_clients)'
         for: 5m
         labels: { severity: ticket, cause: sessions_unserved }
@@ -391,78 +391,78 @@ groups:
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $labels.peer }} cannot follow the leader'
-          description: 'Look at its disk, CPU and network.'
+          summary: '{{ $labels.peer }} cannot keep up with the leader'
+          description: 'Check its disk, CPU and network.'
       - alert: RaftstoreManyElections
         expr: 'increase(raftstore_term[10m]) > 3'
         labels: { severity: ticket }
         annotations:
-          summary: 'The leader changes again and again'
-          description: 'Look at the network and the CPUs.'
+          summary: 'The leader keeps changing'
+          description: 'Check the network and the CPUs.'
       - alert: RaftstoreCallersRefused
         expr: 'rate(raftstore_refused_total[5m]) > 1'
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: '{{ $labels.instance }} refuses callers: {{ $labels.reason }}'
-          description: 'The page "Troubleshooting" of the manual says what each reason means.'
+          description: '"Troubleshooting" in the manual explains each reason.'
       - alert: RaftstoreOperationsTooLate
         expr: 'sum by (job, instance) (rate(raftstore_ops_total{outcome=~"DEADLINE_PASSED|REQUEST_EXPIRED"}[5m])) > 0.1'
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: 'Operations of {{ $labels.instance }} come too late'
+          summary: 'Operations on {{ $labels.instance }} miss their deadlines'
           description: 'The cluster is slow, or this node is cut off.'
       - alert: RaftstoreReplay
         expr: 'rate(raftstore_ops_total{outcome="REPLAY_DETECTED"}[5m]) > 0.1'
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: 'Somebody repeats old reattaches at {{ $labels.instance }}'
+          summary: 'Old reattach requests are being replayed at {{ $labels.instance }}'
           description: 'The cluster refuses them. The audit trail names the sessions.'
       - alert: RaftstoreStrangers
         expr: 'rate(raftstore_link_total{event=~"UNAUTHENTICATED_PEER|HELLO_REFUSED.*"}[5m]) > 0.01'
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $labels.instance }} refuses connections of other nodes'
-          description: 'Strangers connect, or a certificate is wrong. The log says more.'
+          summary: '{{ $labels.instance }} is refusing peer connections'
+          description: 'Unauthenticated hosts are connecting, or a certificate is wrong. See the log for details.'
       - alert: RaftstoreCertificateEnds
         expr: 'raftstore_certificate_end_timestamp_seconds - time() < 30 * 86400 unless raftstore_certificate_renew_timestamp_seconds > time()'
         labels: { severity: ticket }
         annotations:
-          summary: 'The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}'
+          summary: 'The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'
           description: 'Renew it with `raftstore cert renew`. `raftstore status` says if its CA is due instead.'
       - alert: RaftstoreAuditTooSlow
         expr: 'raftstore_audit_backlog_events > 100000'
         labels: { severity: ticket }
         annotations:
-          summary: 'The disk of the audit files of {{ $labels.instance }} is too slow'
-          description: 'This limit is a tenth of backlog_events_max.'
+          summary: 'The audit disk of {{ $labels.instance }} is too slow'
+          description: 'This threshold is a tenth of backlog_events_max.'
       - alert: RaftstoreManySessions
         expr: 'raftstore_sessions - raftstore_tombstones > 0.7 * raftstore_sessions_max'
         labels: { severity: ticket }
         annotations:
-          summary: 'There is little room for new sessions'
-          description: 'Raise it in time with `raftstore config set sessions.sessions_max NUMBER`.'
+          summary: 'The cluster is approaching its session limit'
+          description: 'Raise the limit with `raftstore config set sessions.sessions_max NUMBER`.'
       - alert: RaftstoreSlowOperations
         expr: 'histogram_quantile(0.99, rate(raftstore_op_latency_seconds_bucket[5m])) > 0.2'
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: 'Operations of {{ $labels.instance }} are slow'
-          description: 'This limit is a tenth of op_timeout_ms. Compare with the time of the disk.'
+          summary: 'Operations on {{ $labels.instance }} are slow'
+          description: 'This threshold is a tenth of op_timeout_ms. Compare it with the disk sync latency.'
       - alert: RaftstoreSlowSyncs
         expr: 'histogram_quantile(0.99, rate(raftstore_log_sync_seconds_bucket[5m])) > 0.1'
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: 'The disk of the log of {{ $labels.instance }} is slow'
+          summary: 'The log disk of {{ $labels.instance }} is slow'
           description: 'Every change waits for it.'
       - alert: RaftstoreTooMuchLoad
         expr: 'raftstore_pending_ops > 4096'
         for: 10s
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $labels.instance }} has too much to do'
-          description: 'This limit is half of pending_ops_max. Beyond that the node refuses operations.'
+          summary: '{{ $labels.instance }} is overloaded'
+          description: 'This threshold is half of pending_ops_max, above which the node refuses operations.'

@@ -1,7 +1,7 @@
-"""The operator's procedures as functions. The command line calls them, and so can your program.
+"""Operator procedures as functions. The command line calls them, and so can your program.
 
 They return values, raise subclasses of `RaftstoreError`, and print nothing. A file that cannot be read or written
-raises OSError. Those that may wait take `progress`, a function such as `print` that gets messages for people.
+raises OSError. Those that may wait accept `progress`, a function such as `print` that receives human-readable messages.
 """
 
 import ast
@@ -9,10 +9,10 @@ from pathlib import Path
 
 from raftstore.system.lazy_imports import import_name
 
-# Begin at `cluster.py`, through which the procedures reach the nodes.
+# Start with `cluster.py`, through which the procedures reach the nodes.
 #
-# `__init__.pyi` lists the public names, and where each one is defined. Each command imports this package, and needs
-# only a few of its modules. So a name is imported at its first use.
+# `__init__.pyi` lists the public names and where each is defined. Every command imports this package but needs only a
+# few of its modules, so each name is imported on first use.
 _HOMES = {
     imported.name: statement.module
     for statement in ast.parse(Path(__file__).with_suffix(".pyi").read_bytes()).body

@@ -1,6 +1,6 @@
-"""Names each reason for which `raftstore status` does not end with 0.
+"""Names each reason why `raftstore status` exits with a nonzero status.
 
-Each cause has an alert in `deploy/alerts.yml`, whose label `cause` names it.
+Each cause has an alert in `deploy/alerts.yml` with a matching `cause` label.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from enum import IntEnum, StrEnum, auto
 
 
 class Condition(IntEnum):
-    """How a cluster is. The values are the exit statuses of `raftstore status`, and do not rank the conditions."""
+    """The state of a cluster. The values are the exit statuses of `raftstore status`, and are not a ranking."""
 
     OK = 0
     """All nodes serve."""
@@ -19,14 +19,14 @@ class Condition(IntEnum):
     NO_QUORUM = 3
     """No node has a majority, so the cluster refuses all changes."""
     DEGRADED = 6
-    """There is a majority, but a node, gateway or link is in trouble, clients get no answers, or sessions wait."""
+    """There is a majority, but a node, gateway or link has a problem, clients get no answers, or sessions wait."""
 
 
 class Cause(StrEnum):
     """Why the condition of a cluster is not `OK`. The values are the names in lower case."""
 
     TWO_CLUSTERS = auto()
-    """The nodes belong to different clusters of one name."""
+    """The nodes belong to different clusters with the same name."""
     TWO_HOLDERS = auto()
     """Two gateways hold the virtual IP."""
     NO_NODE_ANSWERS = auto()
@@ -42,21 +42,21 @@ class Cause(StrEnum):
     VIRTUAL_IP_UNANNOUNCED = auto()
     """The holder of the virtual IP cannot announce it."""
     NO_GATEWAY_FIT = auto()
-    """Each gateway fails a check or a probe, or does not serve. So the VPN may be down."""
+    """Every gateway fails a check or a probe, or does not serve, so the VPN may be down."""
     HOLDER_FAILS_PROBE = auto()
     """The holder of the virtual IP fails the probe at forwarding or the return path, and another gateway may be fit."""
     CLIENTS_UNANSWERED = auto()
-    """Clients send requests, and no gateway sends any client anything."""
+    """Clients send requests, but no gateway sends anything to any client."""
     SESSIONS_WAIT = auto()
     """A node that is gone or was removed still owns sessions."""
     GATEWAYS_DIFFER = auto()
-    """The gateways differ in a setting in which they must agree."""
+    """The gateways differ in a setting on which they must agree."""
     NODE_AWAY = auto()
-    """A member does not answer, and the others do not hear it either."""
+    """A member does not answer, and the other nodes cannot reach it either."""
     GATEWAY_UNFIT = auto()
     """A gateway is not healthy, and leaves the clients to fitter ones."""
     NODE_NOT_READY = auto()
-    """A member answers and does not serve for another reason, although nobody has drained it."""
+    """A member answers and is not drained, but does not serve for some other reason."""
     LINK_MISSING = auto()
     """Running nodes cannot reach each other, so the loss of one more node would cost the majority."""
     CLIENTS_REFUSED = auto()
@@ -74,7 +74,7 @@ _WITHOUT_QUORUM = {Cause.NOT_BOOTSTRAPPED, Cause.NO_MAJORITY}
 
 
 def condition_of(causes: Iterable[Cause]) -> Condition:
-    """Return the worst condition to which these causes lead. Only a cluster without any is `OK`."""
+    """Return the worst condition that these causes imply. A cluster is `OK` only if there are none."""
     found = set(causes)
     if found & _ERRORS:
         return Condition.ERROR

@@ -64,7 +64,7 @@ T = TypeVar("T")
 
 
 class _Flaws(NamedTuple):
-    """What speaks against asking a node that answers. The worst stands first, so that the smaller value is better."""
+    """The drawbacks of asking a node that answers. The worst comes first, so that a smaller tuple is better."""
 
     has_no_majority: bool
     is_avoided: bool
@@ -115,23 +115,23 @@ def _finished(tasks: Iterable[asyncio.Task[View]]) -> list[Status]:
 
 @dataclass(frozen=True)
 class Cluster:
-    """A running cluster, as one machine reaches it. The procedures take it as their first argument.
+    """A running cluster, as seen from this machine. The procedures take it as their first argument.
 
-    It holds no connection, so there is nothing to close. It reads cluster.conf once, at its first use. So make a new
-    one after a change of the members.
+    It holds no connection, so there is nothing to close. It reads cluster.conf once, on first use, so create a new one
+    after a membership change.
     """
 
     config_path: Path
-    """The file cluster.conf."""
+    """The path of cluster.conf."""
     node_id: str | None = None
-    """The node to ask. Without it, any node that is ready is asked."""
+    """The node to ask. By default, any ready node is asked."""
     _: KW_ONLY
     timeout_s: float = TIMEOUT_DEFAULT_S
-    """How long to wait for each answer. Allow a minute or more for a drain, a failover or a change of the members."""
+    """How long to wait for each answer. Allow a minute or more for a drain, a failover or a membership change."""
     cert_path: Path | None = None
     """The client certificate for an API on a TCP port. The default is RAFTSTORE_CERT, or else the operator's.
 
-    On a machine without that, the certificate of its node is used, which may read but not change the cluster.
+    On a machine that has neither, the local node's certificate is used, which can read but not change the cluster.
     """
     key_path: Path | None = None
     """Its key. The default is RAFTSTORE_KEY, or else the operator's."""
@@ -146,12 +146,12 @@ class Cluster:
 
     @functools.cached_property
     def config(self) -> ClusterConfig:
-        """What cluster.conf says. Raises ConfigError if the file cannot be used."""
+        """The parsed cluster.conf. Raises ConfigError if the file is missing or invalid."""
         return ClusterConfig.load(self.config_path)
 
     @property
     def timeout_ms(self) -> int:
-        """The deadline that an operation gets. The node answers by then, even if it can only say "unknown"."""
+        """The deadline for an operation. The node answers by then, even if it can only say "unknown"."""
         return max(1, min(round(self.timeout_s * 1000), self.config.timing.op_timeout_max_ms))
 
     @property
@@ -167,12 +167,12 @@ class Cluster:
         return (self.config.node(self.node_id),) if self.node_id is not None else self.config.nodes
 
     def at(self, node_id: str | None) -> Self:
-        """The same cluster, asked at this node. With None, any node that is ready is asked."""
+        """The same cluster, reached through this node. With None, any ready node is asked."""
         return replace(self, node_id=node_id)
 
     def client(self, node: NodeConfig, timeout_s: float | None = None) -> Client:
-        """A client of that node. Raises TransportError if its API needs certificates that are missing or bad."""
-        from raftstore.client import Client  # this import takes most of a command's time, and --help does not need it
+        """A client for that node. Raises TransportError if its API needs certificates that are missing or invalid."""
+        from raftstore.client import Client  # This import dominates a command's run time, and --help does not need it.
 
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         api = node.api
@@ -187,12 +187,12 @@ class Cluster:
 
     async def status_of(self, node: NodeConfig) -> Status | Unanswered:
         """Return what that node says about itself, or why it did not answer within `probe_timeout_s`."""
-        asking = self.client(node, self.probe_timeout_s)  # This fails if our own files are bad.
+        asking = self.client(node, self.probe_timeout_s)  # Fails if our own files are invalid.
         try:
             async with asking as client:
                 return await client.status()
         except Forbidden:
-            raise  # The node runs, and our own certificate is revoked.
+            raise  # The node is running, but our certificate is revoked.
         except RaftstoreError as problem:
             reason = getattr(problem, "detail", "") or str(problem)
             if isinstance(problem.__cause__ or problem.__context__, TimeoutError):
@@ -224,7 +224,7 @@ class Cluster:
         return views
 
     async def map_if_known(self) -> ClusterMap | None:
-        """Return the cluster map that any node knows, or None. This is for callers that can do without one."""
+        """Return the cluster map as any node knows it, or None. This is for callers that can do without one."""
         with suppress(RaftstoreError):
             async with replace(self, node_id=None, timeout_s=PROBE_TIMEOUT_S).connect() as client:
                 return await client.cluster_map()
@@ -232,11 +232,10 @@ class Cluster:
 
     @asynccontextmanager
     async def connect(self, avoid: str | None = None) -> AsyncIterator[Client]:
-        """Use this with `async with` to get a client of the node `node_id`, or of the first one that is ready.
+        """Use this with `async with` to get a client for the node `node_id`, or for the first ready node.
 
-        If none is ready, this takes the one that can do most, and without a majority the one with the newest log. The
-        node `avoid` is taken only if no other one has a majority. NoNodeAnswersError says for each node why it did
-        not answer.
+        If none is ready, the most capable node is used, and without a majority the one with the newest log. The node
+        `avoid` is used only if no other node has a majority. NoNodeAnswersError says why each node did not answer.
         """
         node = self.nodes[0] if len(self.nodes) == 1 else await self._choose_node(avoid)
         try:
@@ -246,7 +245,7 @@ class Cluster:
             if self._own_node is None:
                 raise
             raise Forbidden(
-                f"{refusal}. This machine has only the certificate of its node. Type this where you ran `raftstore "
+                f"{refusal}. This machine has only the certificate of its node. Run this where you ran `raftstore "
                 f"init`, or copy {OPERATOR}.pem and {OPERATOR}.key from there into {self.config.tls_dir}."
             ) from None
 
@@ -301,7 +300,7 @@ class Cluster:
 
     @property
     def identity(self) -> tuple[Path, Path]:
-        """The files with the certificate and the key that are shown to an API on a TCP port."""
+        """The certificate and key files to present to an API on a TCP port."""
         if self._own_node is not None:
             return self._own_node.cert, self._own_node.key
         directory = self.config.tls_dir
@@ -311,14 +310,14 @@ class Cluster:
 
     @functools.cached_property
     def _own_node(self) -> NodeConfig | None:
-        """The node whose certificate is used, because this is its machine and there is no other certificate."""
+        """The local node whose certificate is used because this machine has no other, or None."""
         named = (self.cert_path, self.key_path, os.environ.get("RAFTSTORE_CERT"), os.environ.get("RAFTSTORE_KEY"))
         if any(named) or os.path.exists(self.config.tls_dir / f"{OPERATOR}.key"):
             return None
         here = [node for node in self.config.nodes if os.path.exists(node.key)]
         if len(here) > 1 and os.path.exists(self.config.ca_path.with_suffix(".key")):
             return None  # `init` was run here, so the operator's certificate is missing by mistake.
-        # A pod may have the keys of all nodes in one secret, or all nodes may have theirs under the same path.
+        # A pod may have all nodes' keys in one secret, or all nodes may keep theirs at the same path.
         return min(here, key=lambda node: node.id != self.node_id, default=None)
 
     @functools.cached_property

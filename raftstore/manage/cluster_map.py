@@ -26,19 +26,19 @@ from raftstore.members import (
 from raftstore.members.public_addresses import PUBLIC_ADDRESSES_LEVEL
 from raftstore.types import Reason
 
-SEAT_RETRIES_MAX = 16  # how often a change is tried again because the leader has given or taken a vote
+SEAT_RETRIES_MAX = 16  # how often a change is retried because the leader granted or withdrew a vote
 
-Edit = Callable[[ClusterMap], ClusterMap | None]  # returns the map that is wanted, or None if nothing is left to do
+Edit = Callable[[ClusterMap], ClusterMap | None]  # returns the desired map, or None if there is nothing to do
 
-# In so many of the newest audit events a command looks for a node that is no member. Then it refuses the id as unknown.
+# How many recent audit events a command searches for a removed node, before it rejects the id as unknown.
 EVENTS_SEARCHED_MAX = 16_384
 
 
 async def read_cluster_map(cluster: Cluster, *, progress: Progress = silent) -> ClusterMap:
-    """Return the cluster map that is in force, with a linearizable read.
+    """Return the current cluster map, using a linearizable read.
 
-    Without a majority this returns the last map that the node knows, and tells `progress` that it may be out of date.
-    Raises RefusedError before the bootstrap.
+    Without a majority, this returns the last map that the node knows, and reports to `progress` that it may be out of
+    date. Raises RefusedError before bootstrap.
     """
     async with cluster.connect() as client:
         try:
@@ -49,21 +49,21 @@ async def read_cluster_map(cluster: Cluster, *, progress: Progress = silent) -> 
 
 
 def settings_of(cluster_map: ClusterMap) -> dict[str, int | str]:
-    """Return all that `change_settings` can change, by its key: the shared settings, and the protocol "level"."""
+    """Return everything that `change_settings` can change, by key: the shared settings and the protocol "level"."""
     return {"level": cluster_map.level, **settings_in_force(cluster_map)}
 
 
 async def change_settings(
     cluster: Cluster, changes: Mapping[str, int | str], *, progress: Progress = silent
 ) -> ClusterMap:
-    """Change shared settings while the cluster serves, and return the cluster map.
+    """Change shared settings without downtime, and return the cluster map.
 
-    The keys are those of cluster.conf, such as "timing.lease_ttl_ms". All change at the same moment, because some must
-    fit together. If they do not, nothing changes. After "level" is raised, no node can go back to the release before.
-    A setting that comes with the new level has the value of cluster.conf from that moment on, unless `changes` has one.
-    So have the public addresses of the nodes.
+    The keys are those of cluster.conf, such as "timing.lease_ttl_ms". They change atomically, because some depend on
+    each other. If they are inconsistent, nothing changes. Once "level" is raised, no node can be rolled back to the
+    previous release. A setting that the new level introduces takes its value from cluster.conf, unless `changes` has
+    one. So do the nodes' public addresses.
 
-    The key "timing" takes "dedicated", "busy" or "distant", and stands for the keys of that timing.
+    The key "timing" takes "dedicated", "busy" or "distant", and is shorthand for the keys of that preset.
     """
     timing_name = changes.get(SHORTHAND)
     changes = expand_shorthand(changes)
@@ -75,7 +75,7 @@ async def change_settings(
             if timing_name is not None and max(level, now.level) < SHORT_LEASE_LEVEL:
                 raise RefusedError(
                     f"A named timing needs protocol level {SHORT_LEASE_LEVEL}, but the cluster uses level {now.level}. "
-                    f"After the upgrade, type: raftstore config set level {SHORT_LEASE_LEVEL} timing {timing_name}"
+                    f"After the upgrade, run: raftstore config set level {SHORT_LEASE_LEVEL} timing {timing_name}"
                 )
             in_file = known_at(level, cluster.config.settings())
             new = (in_file.keys() & LATER_SETTINGS.keys()) - settings_in_force(now).keys()
@@ -91,9 +91,9 @@ async def change_settings(
 
 
 async def current_map(client: Client, progress: Progress) -> ClusterMap:
-    """The cluster map that is in force. Raises Unavailable if the node cannot prove that it has the newest one.
+    """The current cluster map. Raises Unavailable if the node cannot prove that it has the latest one.
 
-    An old map could show that a change is needless, although the cluster has never made it.
+    A stale map could make a change look unnecessary, although the cluster never made it.
     """
     known = await local_map(client)
     async with reporting(progress, lambda: why_waiting(client)):
@@ -109,16 +109,16 @@ async def local_map(client: Client) -> ClusterMap:
 
 
 async def change_map(client: Client, edit: Edit, progress: Progress) -> ClusterMap:
-    """Bring one change of the cluster map into force, and return the map.
+    """Commit one change to the cluster map, and return the map.
 
-    The leader gives and takes seats by itself. If only that has happened since the map was read, this tries again.
+    The leader grants and withdraws seats automatically. If nothing else has changed since the read, this retries.
     """
     now = await current_map(client, progress)
     retries_left = SEAT_RETRIES_MAX
     while True:
         wanted = edit(now)
         if wanted is None:
-            progress("The cluster map says so already, so it was not changed.")
+            progress("The cluster map is already up to date, so it was not changed.")
             return now
         try:
             async with reporting(progress, lambda: why_waiting(client)):
@@ -133,7 +133,7 @@ async def change_map(client: Client, edit: Edit, progress: Progress) -> ClusterM
 
 
 async def why_waiting(client: Client) -> str:
-    """Say why the node has not answered yet."""
+    """Explain why the node has not answered yet."""
     refusal = (await client.status()).get("not_ready")
     return refusal.partition(": ")[2] if refusal else "the cluster has not stored the change yet"
 
@@ -147,10 +147,10 @@ def member_in(now: ClusterMap, node_id: str) -> Member:
 
 
 async def was_removed(cluster: Cluster, client: Client, now: ClusterMap, node_id: str) -> bool:
-    """Return whether the node is no member in the map `now`, and there is a sign that it was one.
+    """Return whether the node is not a member in the map `now`, but there is evidence that it once was.
 
-    The map keeps no former members. So this looks at the files here, and then at the newest events of the audit trail.
-    With it, a repeated command succeeds and a typo does not.
+    The map does not record past members, so this checks the local files and then the latest audit events. That lets a
+    repeated command succeed while a typo still fails.
     """
     if now.member(node_id) is not None:
         return False
@@ -161,7 +161,7 @@ async def was_removed(cluster: Cluster, client: Client, now: ClusterMap, node_id
 
 
 def _has_certificate(config: ClusterConfig, node_id: str) -> bool:
-    """Whether the certificate of such a node is here. It stays when the node is removed."""
+    """Whether this machine has a certificate for the node. It is kept when the node is removed."""
     cert = config.tls_dir / f"{node_id}.pem"
     if not os.path.exists(cert):
         return False

@@ -1,22 +1,22 @@
-"""What the operator's procedures raise, beside the errors of a call to a node."""
+"""The errors that operator procedures raise, in addition to those from calls to a node."""
 
 from __future__ import annotations
 
 from raftstore.errors import RaftstoreError
 
-RENEW = "Make new certificates with `raftstore cert renew NODE...` where ca.key is, and copy them to their nodes"
+RENEW = "Run `raftstore cert renew NODE...` on the machine with ca.key, and copy the new files to their nodes"
 
 
 class ProcedureError(RaftstoreError):
-    """A procedure cannot go on. The message says why, and what to do."""
+    """A procedure cannot continue. The message says why, and what to do."""
 
 
 class RefusedError(ProcedureError):
-    """The cluster is not in a state that allows the procedure. Steps that were done before stay done."""
+    """The cluster's state does not allow the procedure. Steps that were already completed are not undone."""
 
 
 class NoNodeAnswersError(ProcedureError):
-    """No node answers, so nothing was sent. `reasons` has one text for each node."""
+    """No node answers, so nothing was sent. `reasons` has one entry per node."""
 
     def __init__(self, reasons: list[str], advice: str) -> None:
         super().__init__(f"no node answers: {', '.join(reasons)}. {advice}.")

@@ -1,4 +1,4 @@
-"""Says which of a node's events still deserve a remark. Their severities are in `raftstore.store.event_kinds`."""
+"""Selects the node events that still deserve a remark. Their severities are in `raftstore.store.event_kinds`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ HEADINGS = {Severity.PAGE: "reports security events:", Severity.TICKET: "reports
 
 
 def about_events(name: str, status: Status) -> Iterator[str]:
-    """Yield a remark for each severity of which this node has current events, beginning with the worst."""
+    """Yield one remark for each severity at which this node has current events, worst first."""
     ages_ms = _ages_ms(status)
     for severity, heading in HEADINGS.items():
         kinds = sorted(kind for kind in ages_ms if severity_of(kind) is severity and _is_current(kind, ages_ms))

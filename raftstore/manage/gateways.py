@@ -1,4 +1,4 @@
-"""What `raftstore status` says about gateways beyond their fitness: differences, refused clients and their machines."""
+"""What `raftstore status` reports about gateways besides fitness: differences, refused clients and machine checks."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from collections.abc import Iterator, Mapping
 from raftstore.status import Objection, Status
 from raftstore.system.wording import counted
 
-CLOCK_OFFSET_MAX_S = 2.0  # Beyond this difference between two clocks, `raftstore status` makes a remark.
+CLOCK_OFFSET_MAX_S = 2.0  # `raftstore status` reports two clocks that differ by more than this.
 
 Statuses = Mapping[str, Status]
 
 
 def about_differences(statuses: Statuses) -> Iterator[str]:
-    """Yield a sentence for each setting in which the gateways must agree and do not.
+    """Yield a sentence for each setting on which the gateways must agree but do not.
 
-    An earlier release tells only its mode. A gateway whose API is out of reach is known from what the others tell.
+    An earlier release reports only its mode. A gateway whose API is unreachable is known through the others.
     """
     values: defaultdict[str, dict[str, str]] = defaultdict(dict)
     for node_id, status in statuses.items():
@@ -28,7 +28,7 @@ def about_differences(statuses: Statuses) -> Iterator[str]:
         if len(set(by_node.values())) > 1:
             found = ", ".join(f"{node_id} has {value}" for node_id, value in by_node.items())
         elif name in reported:
-            found = "one that does not answer here has another one"
+            found = "a gateway that does not answer here has a different one"
         else:
             continue
         what = "server.key (these are the public keys)" if name == "public_key" else name
@@ -36,11 +36,11 @@ def about_differences(statuses: Statuses) -> Iterator[str]:
 
 
 def about_refused_clients(statuses: Statuses) -> Iterator[str]:
-    """Yield a sentence for each gateway that owns clients and cannot serve them. So no other one serves them either."""
+    """Yield a sentence for each gateway that owns clients it cannot serve, which no other gateway serves either."""
     for node_id, status in statuses.items():
         listed = sum("problem" in client for client in status.get("clients", {}).values())
         if count := status.get("client_counts", {}).get("refused", listed):
-            yield f"{node_id} refuses {counted(count, 'client')} that no other gateway serves. Mend what it tells of"
+            yield f"{node_id} refuses {counted(count, 'client')} that no other gateway serves. Fix what it reports"
 
 
 def about_machines(statuses: Statuses) -> Iterator[str]:
@@ -51,7 +51,7 @@ def about_machines(statuses: Statuses) -> Iterator[str]:
 
 
 def remarks_on_machines(statuses: Statuses) -> Iterator[str]:
-    """Yield all that `raftstore doctor` would say on the gateways. What several have in common is said once."""
+    """Yield everything that `raftstore doctor` would report on the gateways. Shared findings appear once."""
     nodes_by_text: defaultdict[str, list[str]] = defaultdict(list)
     for node_id, status in statuses.items():
         reported = [*status.get("warnings", []), status.get("not_ready") or ""]
@@ -70,7 +70,7 @@ def _in_words(found: Objection) -> str:
 
 
 def _about_connections(node_id: str, statuses: Statuses) -> Iterator[str]:
-    """Two nodes may serve although they reach only a third one. Those that do not serve have their own remarks."""
+    """Two nodes may both serve while they reach only a third. Nodes that do not serve get their own remarks."""
     for peer in statuses[node_id].get("peers", []):
         other = peer["node"]
         if not peer["connected"] and other in statuses and statuses[other]["quorum"] and statuses[node_id]["quorum"]:
@@ -78,7 +78,7 @@ def _about_connections(node_id: str, statuses: Statuses) -> Iterator[str]:
 
 
 def _about_clocks(node_id: str, statuses: Statuses) -> Iterator[str]:
-    """The nodes have answered at different moments. So their clocks are compared by way of the cluster time."""
+    """The nodes answered at different times, so their clocks are compared through the cluster time."""
     origins_ms = {
         name: status["wall_ms"] - status["cluster_time_ms"]
         for name, status in statuses.items()
@@ -87,4 +87,4 @@ def _about_clocks(node_id: str, statuses: Statuses) -> Iterator[str]:
     for other, origin_ms in origins_ms.items():
         ahead_s = (origin_ms - origins_ms.get(node_id, origin_ms)) / 1_000
         if abs(ahead_s) > CLOCK_OFFSET_MAX_S:
-            yield f"the clock of {other} is {abs(ahead_s):.0f} s {'ahead' if ahead_s > 0 else 'behind'}. Switch NTP on."
+            yield f"the clock of {other} is {abs(ahead_s):.0f} s {'ahead' if ahead_s > 0 else 'behind'}. Enable NTP."

@@ -1,4 +1,4 @@
-"""Asks all nodes and judges the whole cluster, as `raftstore status` does."""
+"""Queries all nodes and assesses the whole cluster, as `raftstore status` does."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ from raftstore.status import Status
 
 
 class Health(NamedTuple):
-    """How a cluster is at one moment."""
+    """The health of a cluster at one point in time."""
 
     verdict: Verdict
-    """The worst thing that is wrong, and what helps."""
+    """The worst problem, and its remedy."""
     remarks: list[str]
-    """What else deserves attention, in sentences."""
+    """Anything else that deserves attention, as sentences."""
     rows: list[Row]
     """One row for each node."""
     views: dict[str, Status | Unanswered]
-    """What each node has answered, by its id."""
+    """Each node's answer, by id."""
 
     @property
     def causes(self) -> list[Cause]:
-        """The names of all that is wrong, beginning with what the verdict is about. It is empty if all is well."""
+        """The causes of all problems, starting with the verdict's. It is empty if the cluster is healthy."""
         return list(dict.fromkeys(problem.cause for problem in problems(self.views)))
 
 
 async def check_health(cluster: Cluster) -> Health:
-    """Ask all nodes at once, and judge the cluster by their answers.
+    """Query all nodes concurrently, and assess the cluster from their answers.
 
-    This needs no leader, and a cluster in trouble raises no error: `verdict.condition` tells. Nodes that cannot be
+    This needs no leader, and an unhealthy cluster raises no error: check `verdict.condition`. Nodes that cannot be
     reached from here are described as the others see them. If a connection that the next majority needs is missing,
     this waits up to 3 seconds for it.
     """

@@ -22,7 +22,7 @@ Link = frozenset[str]  # the nodes at both ends
 async def ask_until_settled(cluster: Cluster, previous: Views | None = None) -> dict[str, View]:
     """Ask all nodes, and give a connection that the next majority needs `CONNECT_WAIT_S` to appear.
 
-    A caller that asks repeatedly passes its `previous` result, so that it waits only once for the same trouble.
+    A polling caller passes its `previous` result, so that it waits only once for the same problem.
     """
     known = about_missing_links(previous or {})
     views = await ask_and_confirm(cluster)
@@ -34,7 +34,7 @@ async def ask_until_settled(cluster: Cluster, previous: Views | None = None) -> 
 
 
 def about_missing_links(views: Views) -> str:
-    """Say which node the cluster cannot lose because others cannot reach each other, or return an empty text."""
+    """Report a node that the cluster cannot lose because others cannot reach each other, or return an empty string."""
     best = best_of(views)
     if best is None or is_sticky(best):
         return ""
@@ -55,7 +55,7 @@ def about_missing_links(views: Views) -> str:
 
 
 def _missing_links(views: Views) -> set[Link]:
-    """One end's word is enough, because the API of the other end may be out of reach."""
+    """A report from one end is enough, because the other end's API may be unreachable."""
     return {
         Link((name, peer["node"]))
         for name, status in answers(views).items()

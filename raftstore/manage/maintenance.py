@@ -1,4 +1,4 @@
-"""Takes the work off a node: a drain before it stops, a failover after it is lost, a transfer of the leadership."""
+"""Moves work off a node: a drain before it stops, a failover after it fails, or a leadership transfer."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftstore.system.wording import counted, sessions_wait
 from raftstore.types import Reason
 
 POLL_S = 0.2
-# So long a drain waits for one of the same node that is under way already. Then it is refused with NODE_DRAINING.
+# How long a drain waits for one that is already running on the same node. After that it fails with NODE_DRAINING.
 OTHER_DRAIN_MAX_S = 600.0
 
 
@@ -28,12 +28,13 @@ async def drain_node(
 ) -> DrainAnswer:
     """Move all sessions off a node before you stop it. It takes no new ones until `undrain_node` or a restart.
 
-    A session that cannot be moved raises no error, so look at "failed" in the answer. Sticky sessions cannot move. Then
-    the answer comes at once and says when the node will be empty, which is after `end_in_ms` at the latest.
+    A session that cannot be moved raises no error, so check "failed" in the result. Sticky sessions cannot move, so the
+    call returns immediately and says when the node will be empty, at the latest after `end_in_ms`. A witness has
+    nothing to drain, so the call just succeeds.
 
-    A working gateway raises Unavailable if no other one can serve its clients, unless you `force` it.
+    A working gateway raises Unavailable if no other gateway can serve its clients, unless you pass `force`.
 
-    If an earlier call was interrupted, the node goes on with its drain. Then this waits for that, and moves the rest.
+    If an earlier call was interrupted, the node continues that drain. This waits for it, and then moves the rest.
     """
     async with cluster.client(cluster.config.node(node_id)) as client:
 
@@ -70,15 +71,15 @@ async def _drain_in_turn(client: Client, end_in_ms: int | None, force: bool) -> 
 
 
 async def undrain_node(cluster: Cluster, node_id: str, *, progress: Progress = silent) -> UndrainAnswer:
-    """Take the drain of a node back, also while it is under way. Sessions that have moved stay where they are.
+    """Cancel a node's drain, even while it is in progress. Sessions that have already moved stay where they are.
 
-    Raises Unavailable below protocol level 3, where only a restart ends the draining. The call may be repeated.
+    Raises Unavailable below protocol level 3, where only a restart ends a drain. The call is idempotent.
     """
     async with cluster.client(cluster.config.node(node_id)) as client:
-        # A node of an earlier release would only answer that it has no such path.
+        # A node of an earlier release would only answer that the route does not exist.
         now = await client.cluster_map()
         if now is not None and (too_low := why_level_too_low(now, ops.undrain.level, ops.undrain.name)):
-            raise Unavailable(too_low.reason, f"{too_low.detail}. Until then, restart {node_id} to end its draining")
+            raise Unavailable(too_low.reason, f"{too_low.detail}. Until then, restart {node_id} to end the drain")
         try:
             return await client.undrain()
         except Unavailable as refusal:
@@ -89,18 +90,16 @@ async def undrain_node(cluster: Cluster, node_id: str, *, progress: Progress = s
 
 
 async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent) -> FailoverAnswer:
-    """Let the living nodes take over all sessions of the lost node `owner`, by their weights.
+    """Have the surviving nodes take over all sessions of the failed node `owner`, according to their weights.
 
     This waits until the node's lease has expired, because it may act for its sessions until then. If it renews its
-    lease meanwhile, it is not lost, and RefusedError is raised. A session that cannot be taken over raises no error, so
-    look at "refused" in the answer. The call may be repeated, also for a node that was removed.
+    lease meanwhile, it has not failed, and RefusedError is raised. A session that cannot be taken over raises no error,
+    so check "refused" in the result. The call is safe to repeat, even for a removed node.
 
-    If the node is a gateway without a gate, stop its VPN first. Nothing checks that.
+    If the node is a gateway without a gate, stop its VPN first. This function cannot check that.
     """
     if cluster.config.is_sticky:
-        raise RefusedError(
-            "the sessions of a sticky node stay there. Start it again, or let their clients log in again."
-        )
+        raise RefusedError("a sticky node's sessions cannot move. Restart it, or let their clients log in again.")
     async with cluster.connect() as client:
 
         async def remaining() -> str:
@@ -113,10 +112,10 @@ async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent
             async with reporting(progress, remaining):
                 return await client.failover_all(owner)
         except InvalidArgument:
-            # The cluster forgets a removed node when nothing of it is left, and then it does not know its id.
+            # The cluster forgets a removed node once nothing of it is left, and then no longer knows its id.
             if not await was_removed(cluster, client, await current_map(client, progress), owner):
                 raise
-        progress(f"{owner} is no member, and nothing of it is left to take over. This is done already.")
+        progress(f"{owner} is not a member and has no sessions left, so there is nothing to take over.")
         return {"outcome": "taken over", "taken": {}, "refused": 0, "last_problem": None}
 
 
@@ -125,18 +124,20 @@ async def _wait_for_lease_expiry(client: Client, owner: str) -> None:
     while (lease := lease_of(await client.status(), owner)) and lease["live"]:
         until_ms = until_ms or lease["lease_until_ms"]
         if lease["lease_until_ms"] > until_ms:
-            raise RefusedError(f"{owner} still runs, so it is not lost. To move its sessions, use `raftstore drain`.")
+            raise RefusedError(
+                f"{owner} is still running, so it is not lost. To move its sessions, use `raftstore drain`."
+            )
         await asyncio.sleep(POLL_S)
 
 
 async def transfer_leadership(cluster: Cluster, to: str | None = None) -> TransferAnswer:
-    """Find the leader, and let it hand the leadership to the node `to`, or to the one whose log is the newest.
+    """Transfer leadership from the current leader to the node `to`, or to the node with the newest log.
 
-    Do this before you stop the leader. Otherwise the others have to notice first that it is gone.
+    Do this before you stop the leader. Otherwise the others must first notice that it is gone.
     """
     if to is not None:
         cluster.config.node(to)  # This raises ConfigError if there is no such node.
-    if cluster.node_id is None:  # Only the leader can do this. If there is none, any node says so.
+    if cluster.node_id is None:  # Only the leader can do this. If there is none, any node reports that.
         best = best_of(await cluster.ask_all())
         cluster = cluster.at(None if best is None else best["leader"])
     async with cluster.connect() as client:

@@ -1,4 +1,4 @@
-"""How a procedure tells its caller what it waits for, and what people should know meanwhile."""
+"""How a procedure reports what it is waiting for, and anything else that the user should know."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ from raftstore.errors import RaftstoreError
 
 REPORT_EVERY_S = 2.0
 
-Progress = Callable[[str], None]  # gets one message for people at a time, as `print` does
+Progress = Callable[[str], None]  # receives one human-readable message at a time, like `print`
 
 
 def silent(message: str) -> None:
-    """Drop a message. This is the default of `progress`."""
+    """Discard a message. This is the default for `progress`."""
 
 
 @asynccontextmanager
 async def reporting(progress: Progress, what: str | Callable[[], Awaitable[str | None]]) -> AsyncIterator[None]:
-    """While the block runs, report what it waits for, so that nobody thinks that it hangs.
+    """While the block runs, report what it is waiting for, so that it does not appear to hang.
 
-    The first message comes after two seconds, and a further one whenever the text has changed.
+    The first message comes after two seconds, and another whenever the text changes.
     """
 
     async def report() -> None:
         last = None
         while True:
             await asyncio.sleep(REPORT_EVERY_S)
-            with suppress(RaftstoreError):  # If a node is in trouble, the outcome of the procedure says so.
+            with suppress(RaftstoreError):  # If a node has a problem, the procedure's outcome reports it.
                 text = what if isinstance(what, str) else await what()
                 if text is not None and text != last:
                     progress(text)

@@ -33,12 +33,12 @@ CAPACITY_WARNING_SHARE = (
     0.7  # `raftstore status` warns when living sessions take more than this part of sessions.sessions_max
 )
 CERTIFICATE_SOON_MS = 30 * 86_400_000  # for nodes of earlier releases, which do not report when a renewal is due
-UNRELEASED_SHOWN = 3  # sessions that a node could not give up, for each node
-DISPUTE = re.compile(r"the probe from \S+ to (?P<target>\S+) fails at the step [^:]+")  # how such a warning begins
+UNRELEASED_SHOWN = 3  # the most sessions or problems listed for each node
+DISPUTE = re.compile(r"the probe from \S+ to (?P<target>\S+) fails at the step [^:]+")  # the start of such a warning
 
 
 def remarks(views: Views) -> list[str]:
-    """Return all remarks that the verdict does not make already."""
+    """Return all remarks that the verdict does not already cover."""
     members = member_ids(views)
     statuses = answers(views).values()
     worst = verdict(views)
@@ -48,9 +48,9 @@ def remarks(views: Views) -> list[str]:
         if not isinstance(view, Unanswered):
             notes += _remarks_on_node(name, view)
     notes += _about_faults(views, members, worst.sentence)
-    if not any(status["quorum"] for status in statuses):  # All nodes would say the same, so one of them says it.
+    if not any(status["quorum"] for status in statuses):  # All nodes would say the same, so use the first.
         notes.append(_first(statuses, lambda status: status.get("not_ready")))
-    notes.append(_first(statuses, _about_capacity))  # All nodes know of the same sessions.
+    notes.append(_first(statuses, _about_capacity))  # All nodes know the same sessions.
     notes.append(_first(statuses, _about_awaited_gateways))
     notes += [str(removed) for removed in at_removed_nodes(views) if removed.sentence != worst.sentence]
     notes += [f"{about_absent_since_restore(name)}." for name in not_rejoined(views)]
@@ -74,7 +74,7 @@ def _repeats_verdict(note: str, verdict_text: str) -> bool:
 
 
 def _first(statuses: Iterable[Status], remark: Callable[[Status], str | None]) -> str:
-    """The first remark that is not empty, or an empty text."""
+    """The first nonempty remark, or an empty string."""
     return next(filter(None, map(remark, statuses)), "")
 
 
@@ -119,7 +119,7 @@ def _about_faults(views: Views, members: list[str], verdict_text: str) -> Iterat
 
 
 def _remarks_on_node(name: str, status: Status) -> Iterator[str]:
-    """What a node says about itself that deserves attention although it serves."""
+    """What a node reports about itself that deserves attention even if it serves."""
     if unserved := about_unserved(name, status):
         yield f"{unserved}."
     for kept in status.get("unreleased", [])[:UNRELEASED_SHOWN]:
@@ -144,7 +144,7 @@ def _about_refused_sessions(name: str, status: Status) -> Iterator[str]:
 
 
 def _about_disputes(statuses: Mapping[str, Status]) -> Iterator[str]:
-    """Both gateways warn of a disputed probe. Say it once, in the words of its target, which knows its own firewall."""
+    """Both gateways warn of a disputed probe. Report it once, in the target's words, because it knows its firewall."""
     reporters: dict[str, list[str]] = {}
     wordings: dict[str, str] = {}
     for name, status in statuses.items():
@@ -172,40 +172,40 @@ def _about_certificate(name: str, status: Status) -> Iterator[str]:
 
 
 def _about_awaited_gateways(status: Status) -> str:
-    """Say for which gateways new clients wait. They have no gate, so only people can know that they have stopped."""
+    """Report the gateways that new clients wait for. They have no gate, so only an operator can know they stopped."""
     if not status.get("waits_for"):
         return ""
     name = status["waits_for"][0]
-    advice = f"If {name} serves nobody any more, type `raftstore failover --from {name}`"
+    advice = f"If {name} no longer serves any clients, run `raftstore failover --from {name}`"
     return f"New clients wait until {name} has released its own, because it has no gate. {advice}."
 
 
 def _about_revoked(statuses: Mapping[str, Status]) -> Iterator[str]:
-    """Say whom the nodes refuse. Each has its own file, so one may lack a name. An older release does not tell."""
+    """Report which names the nodes reject. Each has its own file, so one may lack a name. Old releases report none."""
     nodes_by_names: dict[str, list[str]] = {}
     for name, status in statuses.items():
         if "revoked" in status:
             nodes_by_names.setdefault(_refused_by(status), []).append(name)
     if any(nodes_by_names):
         for names, nodes in nodes_by_names.items():
-            yield f"Revoked at {', '.join(nodes)}: {names or 'nobody'}."
+            yield f"Revoked at {', '.join(nodes)}: {names or 'none'}."
 
 
 def _refused_by(status: Status) -> str:
-    """The names that a node refuses, with their sources if it tells them."""
+    """The names that a node rejects, with their sources if it reports them."""
     sources = {"cluster map": status.get("revoked_by_cluster"), "file": status.get("revoked_by_file")}
     listed = [f"{', '.join(names)} ({source})" for source, names in sources.items() if names]
     return "; ".join(listed) or ", ".join(status["revoked"])
 
 
 def _about_holders(statuses: Mapping[str, Status]) -> Iterator[str]:
-    """Say where the virtual IP is in the mode "floating". A gateway that cannot announce it is not ready."""
+    """Report where the virtual IP is in floating mode. A gateway that cannot announce it is not ready."""
     for name, status in statuses.items():
         state = status["address"]["state"] if "address" in status else None
         if state == "announced":
             yield f"{name} holds the virtual IP."
         elif state == "announcing":
-            yield f"{name} is announcing the virtual IP. It serves clients when that has succeeded."
+            yield f"{name} is announcing the virtual IP. It will serve clients once that succeeds."
         home = status["address"].get("home") if "address" in status else None
         if home not in (None, name):
             yield (
@@ -215,9 +215,9 @@ def _about_holders(statuses: Mapping[str, Status]) -> Iterator[str]:
 
 
 def _about_levels(views: Views, members: list[str]) -> Iterator[str]:
-    """What to type when all nodes run a release that speaks a higher protocol level.
+    """What to run once all nodes are on a release that supports a higher protocol level.
 
-    Each sticky node is a cluster of its own, and has its own level.
+    Each sticky node is a separate cluster, with its own level.
     """
     statuses = answers(views)
     best = best_of(views)
@@ -227,28 +227,28 @@ def _about_levels(views: Views, members: list[str]) -> Iterator[str]:
             speaks = status.get("level_max", 0)
             if 0 < level < speaks:
                 yield (
-                    f"{name} runs a release that speaks protocol level {speaks}, and uses level {level}. When it will "
-                    f"not go back to the release before, type `raftstore config set level {speaks} --node {name}`."
+                    f"{name} runs a release that supports protocol level {speaks}, but uses level {level}. Once you "
+                    f"no longer need to roll back, run `raftstore config set level {speaks} --node {name}`."
                 )
         return
     if not statuses.keys() >= set(members):
-        return  # Nobody knows which release a silent node runs.
+        return  # The release of a silent node is unknown.
     level = min(statuses[name].get("level", 0) for name in members)
     speaks = min(statuses[name].get("level_max", 0) for name in members)
     if 0 < level < speaks:
         yield (
-            f"All nodes run a release that speaks protocol level {speaks}, and the cluster uses level {level}. When no "
-            f"node will go back to the release before, type `raftstore config set level {speaks}`."
+            f"All nodes run a release that supports protocol level {speaks}, but the cluster uses level {level}. "
+            f"Once you no longer need to roll back, run `raftstore config set level {speaks}`."
         )
 
 
 def _about_capacity(status: Status) -> str:
-    """Warn long before there are so many sessions that the cluster refuses new ones."""
+    """Warn well before the cluster reaches its session limit."""
     living = status.get("sessions_total", 0) - status.get("sessions_ended", 0)
     most = status.get("sessions_max", 0)
     if living <= CAPACITY_WARNING_SHARE * most:
         return ""
     return (
-        f"There are {living} living sessions, and sessions.sessions_max is {most}. The cluster refuses new sessions "
-        "when it is reached. Raise it in time: raftstore config set sessions.sessions_max NUMBER."
+        f"There are {living} live sessions, and sessions.sessions_max is {most}. The cluster refuses new sessions "
+        "at that limit. Raise it soon: raftstore config set sessions.sessions_max NUMBER."
     )

@@ -1,6 +1,6 @@
-"""Finds two clusters of one name, or two holders of the virtual IP, and says which nodes to stop.
+"""Detects two clusters with the same name, or two holders of the virtual IP, and says which nodes to stop.
 
-Both happen only after a promise was broken, such as when former nodes come back after `recover`.
+Both happen only after a guarantee was violated, such as when old nodes come back after `recover`.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ ID_SHOWN = 8  # digits of a cluster id, as in the logs
 
 
 async def ask_and_confirm(cluster: Cluster) -> dict[str, View]:
-    """Ask all nodes, so that the answers show a split brain if there is one, and only then.
+    """Ask all nodes, so that the answers show a split brain if and only if there is one.
 
-    The nodes answer at different moments, so an ordinary move can show two holders. Then they are asked again. Nodes
-    that hold the address under the same epochs in both rounds have held it at the same instant, between the rounds.
+    The nodes answer at different times, so an ordinary move can show two holders. In that case they are asked again.
+    Nodes that hold the address with the same epochs in both rounds held it at the same instant, between the rounds.
     """
     views = await cluster.ask_all()
     before = _holders(views)
@@ -30,7 +30,7 @@ async def ask_and_confirm(cluster: Cluster) -> dict[str, View]:
         views = await cluster.ask_all()
         now = _holders(views)
         if len(before.items() & now.items()) < 2:
-            for name in _all_but_newest(now):  # The address has moved once more.
+            for name in _all_but_newest(now):  # The address has moved again.
                 del answers(views)[name]["address"]
     statuses = answers(views)
     if len({status["leader"] for status in statuses.values()}) > 1:
@@ -40,7 +40,7 @@ async def ask_and_confirm(cluster: Cluster) -> dict[str, View]:
 
 
 async def _add_cluster_id(cluster: Cluster, node_id: str, status: Status) -> None:
-    """An older release names its cluster only in the cluster map. Such a node does not stop at a successor either."""
+    """An older release reports its cluster id only in the map. Such a node does not stop for a successor either."""
     with suppress(RaftstoreError):
         async with cluster.client(cluster.config.node(node_id), PROBE_TIMEOUT_S) as client:
             cluster_map = await client.cluster_map()
@@ -48,7 +48,7 @@ async def _add_cluster_id(cluster: Cluster, node_id: str, status: Status) -> Non
 
 
 def about_two_clusters(views: Views) -> str:
-    """Say that there are two clusters, and what to do. Without them the text is empty."""
+    """Report that there are two clusters, and what to do. Otherwise return an empty string."""
     statuses = answers(views)
     clusters: dict[str, list[str]] = {}
     for name, status in statuses.items():
@@ -58,7 +58,7 @@ def about_two_clusters(views: Views) -> str:
         return ""
 
     def claim_to_stay(cluster_id: str) -> tuple[bool, int, int]:
-        """A successor without a majority may be a restore that has never begun, so it does not beat one that serves."""
+        """A successor without a majority may be a restore that never started, so it does not beat one that serves."""
         has_quorum = any(statuses[name]["quorum"] for name in clusters[cluster_id])
         return has_quorum, sum(is_successor(cluster_id, of=other) for other in clusters), len(clusters[cluster_id])
 
@@ -73,7 +73,7 @@ def about_two_clusters(views: Views) -> str:
 
 
 def about_two_holders(views: Views) -> str:
-    """Say that two gateways hold the virtual IP, and what to do. Without them the text is empty."""
+    """Report that two gateways hold the virtual IP, and what to do. Otherwise return an empty string."""
     holders = _holders(views)
     if len(holders) < 2:
         return ""
@@ -82,7 +82,7 @@ def about_two_holders(views: Views) -> str:
 
 
 def _holders(views: Views) -> dict[str, int]:
-    """The epoch under which each node holds the virtual IP, if it does."""
+    """The epoch with which each holder has the virtual IP."""
     return {name: status["address"]["epoch"] for name, status in answers(views).items() if "address" in status}
 
 

@@ -1,4 +1,4 @@
-"""Says of each gateway whether it could take over now, in a few words for a table."""
+"""Summarizes whether each gateway could take over now, in a few words for a table."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from raftstore.config.tables import FLOATING
 from raftstore.manage.views import DRAINING, NO_ANSWER, NO_MEMBER, SERVES, Row, Unanswered, View, Views, answers, rows
 from raftstore.status import ProbeResult, Status
 
-REASON_SHOWN = 60  # characters of a trouble. The remarks have all of it.
+REASON_SHOWN = 60  # characters of a fault in the table. The remarks or the verdict have the full text.
 STEP_NAMES = {"virtual_ip": "virtual IP", "return_path": "return path"}
 
 
 class Readiness(StrEnum):
-    """Whether a gateway could take over. `UNKNOWN` is no reason for an alarm."""
+    """Whether a gateway could take over. `UNKNOWN` is no cause for alarm."""
 
     YES = "yes"
     UNKNOWN = "unknown"
@@ -24,14 +24,14 @@ class Readiness(StrEnum):
 
 
 class Takeover(NamedTuple):
-    """Whether a gateway could take over now. `str` makes the cell of a table of it."""
+    """Whether a gateway could take over now. `str` formats it as a table cell."""
 
     answer: Readiness
     reason: str = ""
 
     @property
     def is_unfit(self) -> bool:
-        """Whether something is known that speaks against the gateway."""
+        """Whether there is evidence against the gateway."""
         return self.answer in (Readiness.DOUBTFUL, Readiness.NO)
 
     def __str__(self) -> str:
@@ -39,7 +39,7 @@ class Takeover(NamedTuple):
 
 
 def takeovers(views: Views) -> dict[str, Takeover]:
-    """Judge each gateway. A witness is none, nor is a node whose program uses sessions without a gateway."""
+    """Assess each gateway. Witnesses are not gateways, nor are nodes whose programs use sessions directly."""
     if not any("clients" in view for view in views.values() if not isinstance(view, Unanswered)):
         return {}
     gateways = [row for row in rows(views) if _is_gateway(row, views[row.node])]
@@ -67,7 +67,7 @@ def _has_majority_without(status: Status, holder: str) -> bool:
 
 
 def _is_gateway(row: Row, view: View) -> bool:
-    """A node that does not answer counts as one if it has ever had a lease, which a witness has not."""
+    """A silent node counts as a gateway if it has ever had a lease, which a witness never has."""
     if isinstance(view, Unanswered):
         return row.sessions is not None and row.state != NO_MEMBER
     return "clients" in view
@@ -90,14 +90,14 @@ def _judge(row: Row, view: View, holder: str | None) -> Takeover:
         return Takeover(Readiness.NO, _shortened(view.get("not_ready")) or row.state)
     if fitness is None:
         return Takeover(Readiness.UNKNOWN, "earlier release")
-    if differing := view.get("differs_in"):  # Nobody knows which gateway is right.
+    if differing := view.get("differs_in"):  # It is unknown which gateway is right.
         return Takeover(Readiness.UNKNOWN, _shortened(f"the gateways differ in {', '.join(differing)}"))
     if disputed := _steps(view, "disputed"):
         return Takeover(Readiness.UNKNOWN, f"the probe is disputed at {disputed[0]}")
     if "probed" in view and view["probed"].get("handshake") != "passes":
         return Takeover(Readiness.UNKNOWN, "no probe reaches it")
     if "probed" in view and (forwarding := view["probed"].get("forwarding")) != "passes":
-        # A handshake passes at once, but a step needs several attempts to fail. Until then it is unknown.
+        # A handshake passes immediately, but a step needs several attempts to fail. Until then it is unknown.
         why = "no gateway passes forwarding" if forwarding == "closed" else "forwarding is not proven"
         return Takeover(Readiness.UNKNOWN, why)
     return Takeover(Readiness.YES, _reservation(view))
@@ -112,7 +112,7 @@ def full_reason(takeover: Takeover, status: Status) -> str:
 
 
 def _reservation(status: Status) -> str:
-    """What qualifies a yes, or an empty text."""
+    """The caveat for a yes, or an empty string."""
     if status.get("fitness") == "strained":
         return f"but {_shortened(status.get('trouble'))}"
     if "probed" not in status:
@@ -122,7 +122,7 @@ def _reservation(status: Status) -> str:
 
 
 def _steps(status: Status, result: ProbeResult) -> list[str]:
-    """The steps of the probe that end so. Each builds on those before it, so the first one tells most."""
+    """The probe steps with this result. Each builds on the previous ones, so the first is the most informative."""
     return [STEP_NAMES.get(step, step) for step, found in status.get("probed", {}).items() if found == result]
 
 

@@ -14,7 +14,7 @@ Statuses = Mapping[str, Status]
 
 
 def remarks_on_timing(statuses: Statuses) -> Iterator[str]:
-    """Yield a remark for each gateway whose gate was shut lately, and one for the slowest link if it is too slow."""
+    """Yield a remark for each gateway whose gate closed recently, and one for the slowest link if it is too slow."""
     for node_id, status in statuses.items():
         if "gate_closures" in status and status["gate_closures"]["count"]:
             yield f"{_about_closures(node_id, status['gate_closures'])} {_advice_for_closures(status)}"
@@ -38,7 +38,7 @@ def _advice_for_closures(status: Status) -> str:
 
 
 def _slow_links(statuses: Statuses) -> Iterator[tuple[int, str, str]]:
-    """Yield the round trip in milliseconds and both ends. Links of learners cause no elections."""
+    """Yield the round-trip time in milliseconds, and both ends. Links to learners cause no elections."""
     for node_id, status in statuses.items():
         voters = status.get("voters", [])
         if "timing" not in status or node_id not in voters:
@@ -52,7 +52,7 @@ def _slow_links(statuses: Statuses) -> Iterator[tuple[int, str, str]]:
 def _about_link(statuses: Statuses, round_trip_ms: int, node_id: str, peer_id: str) -> str:
     keys = statuses[node_id]["timing"]
     slower = slower_timing(keys, round_trip_ms=round_trip_ms)
-    advice = "Lengthen the election timeouts and the leases." if slower is None else f"Type: {_command(slower)}"
+    advice = "Lengthen the election timeouts and the leases." if slower is None else f"Run: {_command(slower)}"
     return (
         f"The round trip between {' and '.join(sorted((node_id, peer_id)))} takes {round_trip_ms} ms, but the timing "
         f"allows {round_trip_max_ms(keys)} ms. A lost packet can cause an election or cost a lease. {advice}"

@@ -1,4 +1,4 @@
-"""Finds an outage in the clients' own traffic, which shows faults that no check and no probe sees.
+"""Detects an outage from the clients' own traffic, which reveals faults that checks and probes miss.
 
 The rule `raftstore:clients_unanswered` in `deploy/alerts.yml` makes the same decision from the metrics.
 """
@@ -11,13 +11,13 @@ from raftstore.manage.takeover import STEP_NAMES
 from raftstore.manage.views import GONE, Views, answers, rows
 from raftstore.status import Status
 
-SEVERAL_CLIENTS = 2  # So many unanswered clients are an outage even if the probes pass. One may talk to a dead host.
-COUNTING_MS = 15_000  # A new holder of the virtual IP needs up to so long to count its unanswered clients.
+SEVERAL_CLIENTS = 2  # This many unanswered clients are an outage even if probes pass. One may talk to a dead host.
+COUNTING_MS = 15_000  # A new holder of the virtual IP needs up to this long to count its unanswered clients.
 WHAT_TO_CHECK = "Check the servers, forwarding on the gateways, and the return path"
 
 
 def about_unanswered_clients(views: Views) -> str:
-    """Say that clients ask and no gateway sends them anything, and what to check. Otherwise the text is empty."""
+    """Report that clients get no answer from any gateway, and what to check. Otherwise return an empty string."""
     statuses = answers(views)
     asked = {name: status for name, status in statuses.items() if _unanswered_at(status)}
     count = sum(map(_unanswered_at, asked.values()))
@@ -37,7 +37,7 @@ def about_unanswered_clients(views: Views) -> str:
 
 
 def about_trials(statuses: Mapping[str, Status]) -> str:
-    """Say at which gateways the virtual IP has been without an answer for the clients, or return an empty text."""
+    """Report which gateways have held the virtual IP without answering clients, or return an empty string."""
     for status in statuses.values():
         if "address" in status and (tried := status["address"].get("tried")):
             return f"The virtual IP was tried at {', '.join(tried)} without success"
@@ -57,7 +57,7 @@ def _has_just_inherited_outage(status: Status) -> bool:
 
 
 def _steps_not_passed(node_id: str, status: Status) -> Iterator[str]:
-    """A closed step may be intended, but it proves nothing for the gateway. One that is unknown is never a fault."""
+    """A closed step may be intentional, but proves nothing in the gateway's favor. An unknown one is never a fault."""
     for step, result in status.get("probed", {}).items():
         if result not in ("passes", "unknown"):
             yield f"{node_id} does not pass the probe at {STEP_NAMES.get(step, step)}"

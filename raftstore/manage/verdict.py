@@ -1,6 +1,6 @@
-"""Finds what is wrong with a whole cluster. The *verdict* is the worst of it, with the command that helps.
+"""Finds what is wrong with a cluster. The *verdict* is the worst problem, with the command that fixes it.
 
-A verdict is made only of problems, and each problem has a `Cause`. So no exit status but 0 is without a name.
+A verdict is built only from problems, and each problem has a `Cause`, so every nonzero exit status has a name.
 """
 
 from __future__ import annotations
@@ -46,25 +46,25 @@ STEPS_BEHIND_TUNNEL: tuple[ProbeStep, ...] = ("forwarding", "return_path")
 
 
 class Verdict(NamedTuple):
-    """The most important thing to know about a cluster. `str` makes one line of it."""
+    """The most important thing to know about a cluster. `str` formats it as one line."""
 
     condition: Condition
-    """For programs."""
+    """The machine-readable condition."""
     sentence: str
-    """For people."""
+    """The human-readable description."""
     command: str = ""
-    """The command that helps, if there is one."""
+    """The command that fixes the problem, if there is one."""
 
     def __str__(self) -> str:
         return _line(self.sentence, self.command)
 
 
 class Problem(NamedTuple):
-    """One thing that is wrong with a cluster. `str` makes one line of it."""
+    """One thing that is wrong with a cluster. `str` formats it as one line."""
 
     cause: Cause
     sentence: str
-    command: str = ""  # the command that helps, if there is one
+    command: str = ""  # the command that fixes it, if there is one
 
     def __str__(self) -> str:
         return _line(self.sentence, self.command)
@@ -75,9 +75,9 @@ def _line(sentence: str, command: str) -> str:
 
 
 def verdict(views: Views, config: ClusterConfig | None = None) -> Verdict:
-    """Say what is wrong and what to type. If several things are wrong, this is about the worst.
+    """Return the worst problem, and what to run.
 
-    `views` are those of `ask_until_settled`. `config` tells that there are gateways even if none of them answers.
+    `views` come from `ask_until_settled`. `config` shows that there are gateways even if none of them answers.
     """
     found = list(problems(views, config))
     if not found:
@@ -86,7 +86,7 @@ def verdict(views: Views, config: ClusterConfig | None = None) -> Verdict:
 
 
 def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Problem]:
-    """Yield all that is wrong, in the order in which to mend it. What follows from a lost majority is left out."""
+    """Yield all problems, in the order in which to fix them. Consequences of a lost majority are omitted."""
     answered = answers(views)
     if two_clusters := about_two_clusters(views):
         yield Problem(Cause.TWO_CLUSTERS, two_clusters)
@@ -111,14 +111,16 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
                 Cause.GATEWAY_WARNS, f"The nodes serve, but packets may not pass. See the warnings for {name}"
             )
     for name, status in answered.items():
-        has_gateway = "clients" in status  # It binds its clients again by itself, or has thrown them out on purpose.
+        has_gateway = "clients" in status  # It rebinds its clients automatically, or has disconnected them on purpose.
         if not has_gateway and (unserved := about_unserved(name, status)):
             yield Problem(Cause.SESSIONS_UNSERVED, unserved)
 
 
 def _expired_certificates(views: Views) -> Iterator[Problem]:
     if expired := [name for name, view in views.items() if _certificate_has_expired(view)]:
-        sentence = "Certificates have expired. Type this where ca.key is, and copy the new files to their nodes"
+        sentence = (
+            "Certificates have expired. Run this on the machine with ca.key, and copy the new files to their nodes"
+        )
         yield Problem(Cause.CERTIFICATE_EXPIRED, sentence, shell_command("raftstore cert renew", *expired))
 
 
@@ -132,7 +134,7 @@ def _certificate_has_expired(view: View) -> bool:
 def _divergence(views: Views) -> Iterator[Problem]:
     """Find two nodes whose audit chains differ at the same log index.
 
-    Each sticky node has a log of its own, so their chains are not compared.
+    Each sticky node has its own log, so their chains are not compared.
     """
     seen: dict[int, tuple[str, str]] = {}
     for name, status in answers(views).items():
@@ -142,7 +144,7 @@ def _divergence(views: Views) -> Iterator[Problem]:
             continue
         first, first_head = seen.setdefault(index, (name, head))
         if head != first_head:
-            remedy = 'See STATE_DIVERGENCE on the page "Troubleshooting" of the manual'
+            remedy = 'See STATE_DIVERGENCE under "Troubleshooting" in the manual'
             sentence = f"{first} and {name} DIFFER at log index {index}. {remedy}"
             yield Problem(Cause.HISTORIES_DIFFER, sentence)
 
@@ -150,12 +152,12 @@ def _divergence(views: Views) -> Iterator[Problem]:
 def _without_majority(views: Views, config: ClusterConfig | None) -> Problem:
     answered = answers(views)
     if not answered:
-        sentence = "No node answers. Start them. Embedded nodes answer if they were made with api=True"
+        sentence = "No node answers. Start them. Embedded nodes answer only if they were created with api=True"
         return Problem(Cause.NO_NODE_ANSWERS, sentence + _about_timeouts(views))
     if all(status["role"] == "new" for status in answered.values()):
         sentence = (
             "The nodes belong to no cluster yet. If they had one, do not bootstrap, and check that their data volumes "
-            "are mounted. For a new cluster, type this once when all of them run"
+            "are mounted. For a new cluster, run this once all of them are running"
         )
         return Problem(Cause.NOT_BOOTSTRAPPED, sentence, "raftstore bootstrap")
     has_gateways = bool(config and config.wireguard) or any("clients" in status for status in answered.values())
@@ -171,7 +173,7 @@ def _about_timeouts(views: Views) -> str:
 
 
 def _way_to_majority(views: Views) -> str:
-    """Say how many more nodes are enough, and which. Neither a learner helps, nor a node that has lost its disk."""
+    """Say how many more nodes are needed, and which. Learners and nodes that have lost their disks do not help."""
     statuses = answers(views)
     best = best_of(views)
     assert best is not None
@@ -196,20 +198,20 @@ def _way_to_majority(views: Views) -> str:
         return f"{lacking} more nodes are enough: start {lacking} of {', '.join(able)} again"
     if not_back := not_rejoined(views):  # A restored cluster waits for all of its nodes.
         return f"Start {' and '.join(not_back)}, each with an empty data directory"
-    return f"Start {' and '.join(absent)} again" if absent else "Look at the network between the nodes"
+    return f"Start {' and '.join(absent)} again" if absent else "Check the network between the nodes"
 
 
 def _about_unseated(unseated: list[str], statuses: Mapping[str, Status]) -> str:
     paths = {name: status["data_dir"] for name, status in statuses.items() if "data_dir" in status}
     directories = ", ".join(f"{paths.get(name, 'that')} of {name}" for name in unseated)
     return (
-        f"These data directories are not those that the cluster knows, so they have no seat: {directories}. Look for a "
+        f"The cluster does not recognize these data directories, so they have no seat: {directories}. Look for a "
         'volume that is not mounted, or for data hidden below a mount. See "The majority is lost" in the manual'
     )
 
 
 def not_rejoined(views: Views) -> list[str]:
-    """The members that do not answer, and have not been in the cluster since it was restored."""
+    """The members that do not answer, and have not joined the cluster since it was restored."""
     best = best_of(views)
     return [] if best is None else [name for name in best.get("not_rejoined", []) if name not in answers(views)]
 
@@ -219,7 +221,7 @@ def about_absent_since_restore(name: str) -> str:
 
 
 def about_unserved(name: str, status: Status) -> str:
-    """Say that sessions are bound at this node while nobody acts for them, or return an empty text."""
+    """Report sessions that are bound to this node while nothing acts for them, or return an empty string."""
     count = status.get("sessions_unserved", 0)
     if not count:
         return ""
@@ -228,10 +230,10 @@ def about_unserved(name: str, status: Status) -> str:
 
 
 def _outages(views: Views) -> Iterator[Problem]:
-    """Find what may cut all clients off, although there is a majority.
+    """Find problems that may cut off all clients even though there is a majority.
 
-    A gateway of which nothing is known may well serve. One that was drained is out of service on purpose. Unanswered
-    clients come last, because the other problems would explain them.
+    A gateway about which nothing is known may well be serving, and a drained one is out of service on purpose.
+    Unanswered clients come last, because the other problems would explain them.
     """
     answered = answers(views)
     for name, status in answered.items():
@@ -240,7 +242,7 @@ def _outages(views: Views) -> Iterator[Problem]:
             yield Problem(Cause.VIRTUAL_IP_UNANNOUNCED, f"The VPN may be down. {why}".rstrip("."))
     gateways = takeovers(views)
     on_duty = [row.node for row in rows(views) if row.state != DRAINING and "fitness" in answered.get(row.node, {})]
-    on_duty.sort(key=lambda name: "address" not in answered[name])  # The holder's trouble is what the clients meet.
+    on_duty.sort(key=lambda name: "address" not in answered[name])  # Clients experience the holder's fault.
     if on_duty and all(takeover.is_unfit for takeover in gateways.values()):
         reasons = {name: full_reason(gateways[name], answered[name]) for name in on_duty}
         reason = reasons[on_duty[0]]
@@ -279,11 +281,11 @@ def at_removed_nodes(views: Views) -> list[Problem]:
 
 
 def _node_problems(views: Views) -> Iterator[Problem]:
-    """A problem for each member that does not serve. Those that are gone come first, and those with most sessions."""
+    """A problem for each member that does not serve. Those that are gone come first, then those with most sessions."""
     affected = [row for row in rows(views) if row.state not in (SERVES, NO_MEMBER, DRAINING)]
     for row in sorted(affected, key=lambda row: (row.state == GONE, row.sessions or 0), reverse=True):
         if not row.sessions and _may_be_shut_out(row, answers(views)):
-            sentence = f"{row.node} is away, and a certificate of its name is revoked. If it has no newer one, type"
+            sentence = f"{row.node} is away, and a certificate of its name is revoked. If it has no newer one, run"
             yield Problem(Cause.NODE_AWAY, sentence, shell_command("raftstore cert renew", row.node))
         elif not row.sessions and row.node in not_rejoined(views):
             yield Problem(Cause.NODE_AWAY, about_absent_since_restore(row.node))
@@ -310,17 +312,17 @@ def _about_old_release(name: str, views: Views) -> str:
 
 
 def _may_be_shut_out(row: Row, statuses: Mapping[str, Status]) -> bool:
-    """Whether a revocation may be why the others do not hear this node. The name stays listed after a renewal."""
+    """Whether a revocation may be why the others cannot reach this node. The name stays listed after a renewal."""
     return row.state in (GONE, NO_ANSWER) and any(row.node in status.get("revoked", []) for status in statuses.values())
 
 
 def _about_node(row: Row, view: View, lease: LeaseStatus | None) -> Problem:
-    """Say why this node does not serve, in a cluster that has a majority."""
+    """Explain why this node does not serve, in a cluster that has a majority."""
     start = f"raftstore run --node {row.node}"
     if row.state == NOT_STARTED:
-        return Problem(Cause.NODE_AWAY, f"{row.node} was added and never started. Type this on its machine", start)
+        return Problem(Cause.NODE_AWAY, f"{row.node} was added and never started. Run this on its machine", start)
     if row.state == NO_ANSWER:
-        sentence = f"{row.node} does not answer. If it does not run, type this on its machine"
+        sentence = f"{row.node} does not answer. If it is not running, run this on its machine"
         return Problem(Cause.NODE_AWAY, sentence, start)
     if row.state != GONE:
         why = why_not_serving(row.node, view) or f"{row.node} cannot serve now"
@@ -335,7 +337,7 @@ def _needs_failover(lease: LeaseStatus, fate: str) -> Problem:
     node_id = lease["node"]
     sentence = f"{node_id} {fate}; {sessions_wait(lease['sessions'])}"
     if "is_ungated" not in lease:
-        sentence += f". {stop_vpn_first(node_id)} Then type"
+        sentence += f". {stop_vpn_first(node_id)} Then run"
     elif lease["is_ungated"]:
-        sentence += ". It has no gate, so stop its VPN first, and then type"
+        sentence += ". It has no gate, so stop its VPN first, and then run"
     return Problem(Cause.SESSIONS_WAIT, sentence, f"raftstore failover --from {node_id}")

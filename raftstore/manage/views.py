@@ -1,4 +1,4 @@
-"""What all nodes have said about themselves at one moment, and a row for each node that is made from that."""
+"""What all nodes reported about themselves at one point in time, and the row derived from that for each node."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import NamedTuple
 from raftstore.status import LeaseStatus, PeerStatus, Status
 
 NOT_IN_FILE = "cluster.conf has no [[node]] table for it"  # why a member cannot be asked
-EMBEDDED = "A node that a program embeds answers only if it was made with api=True"
+EMBEDDED = "An embedded node answers only if it was created with api=True"
 
-# The states of a row that decide about the verdict.
+# The row states that determine the verdict.
 SERVES = "serves"
 DRAINING = "draining"
 GONE = "gone"
@@ -21,16 +21,16 @@ NOT_STARTED = "not started"
 
 
 class Unanswered(NamedTuple):
-    """Stands in the place of the status of a node that has not answered."""
+    """Replaces the status of a node that did not answer."""
 
     reason: str
-    """Why, for people."""
+    """A human-readable explanation."""
     certificate_expired: bool = False
     """Whether the cause is that the node's certificate has expired."""
 
 
 class NobodyAtSocket(Unanswered):
-    """Nobody listens at the node's Unix socket. This is no field of `Unanswered`, because programs unpack that."""
+    """Nothing listens on the node's Unix socket. This is not a field of `Unanswered`, because programs unpack that."""
 
     __slots__ = ()
 
@@ -42,11 +42,11 @@ class TimedOut(Unanswered):
 
 
 View = Status | Unanswered
-Views = Mapping[str, View]  # by the ids of the nodes, in the order of cluster.conf
+Views = Mapping[str, View]  # by node id, in the order of cluster.conf
 
 
 class Row(NamedTuple):
-    """What `raftstore status` shows of a node first. None means that nobody who answers knows it."""
+    """A node's main columns in `raftstore status`. None means that no responding node knows the value."""
 
     node: str
     """The id of the node."""
@@ -62,11 +62,11 @@ class Row(NamedTuple):
     lag: int | None
     """How many log entries it lacks."""
     last_contact_ms: int | None
-    """The time since the leader has heard from it."""
+    """The time since the leader last heard from it."""
 
 
 def answers(views: Views) -> dict[str, Status]:
-    """The status of each node that has answered."""
+    """The status of each node that answered."""
     return {name: view for name, view in views.items() if not isinstance(view, Unanswered)}
 
 
@@ -82,7 +82,7 @@ def best_of(views: Views) -> Status | None:
 def log_ends(statuses: Mapping[str, Status]) -> dict[str, tuple[int, int]]:
     """Return the term and the index of each node's last entry, so that the newest log has the greatest pair.
 
-    If an older release does not report the term, only the indexes can be compared, and all terms are 0.
+    If an older release does not report the term, only the indexes can be compared, so all terms are 0.
     """
     has_terms = all("last_term" in status for status in statuses.values())
     return {
@@ -92,7 +92,7 @@ def log_ends(statuses: Mapping[str, Status]) -> dict[str, tuple[int, int]]:
 
 
 def is_sticky(status: Status) -> bool:
-    """Whether the node is a cluster of its own, so that it knows nothing about the others."""
+    """Whether the node is a separate cluster, and so knows nothing about the others."""
     return status.get("strategy") == "sticky"
 
 
@@ -105,13 +105,13 @@ def member_ids(views: Views) -> list[str]:
 
 
 def lease_of(status: Status | None, node_id: str) -> LeaseStatus | None:
-    """What a status says about the lease of a node. A witness has none, nor has a node that never ran."""
+    """What a status says about a node's lease. A witness has none, and neither does a node that never ran."""
     leases = [] if status is None else status.get("nodes", [])
     return next((lease for lease in leases if lease["node"] == node_id), None)
 
 
 def releases(views: Views) -> dict[str, str]:
-    """The release of each node that has answered. It is empty if all run a release that does not tell it."""
+    """The release of each node that answered. It is empty if none of them reports its release."""
     statuses = answers(views)
     if not any("release" in status for status in statuses.values()):
         return {}
@@ -125,7 +125,7 @@ def is_lost_to_majority(node_id: str, statuses: Collection[Status]) -> bool:
 
 
 def why_not_serving(name: str, view: View) -> str:
-    """Why a node does not serve, or an empty text. A witness is never ready, because it only votes."""
+    """Why a node does not serve, or an empty string. A witness only votes, so it needs just a majority."""
     if isinstance(view, Unanswered):
         return f"{name} does not answer: {view.reason}" + (f". {EMBEDDED}." if isinstance(view, NobodyAtSocket) else "")
     if view.get("stopped"):
@@ -136,7 +136,7 @@ def why_not_serving(name: str, view: View) -> str:
 
 
 def rows(views: Views) -> list[Row]:
-    """A row for each node, also for those that do not answer, as far as the others know them."""
+    """A row for each node. Nodes that do not answer are described as the others see them."""
     best = best_of(views)
     peers = {} if best is None else {peer["node"]: peer for peer in best.get("peers", [])}
     members = member_ids(views)
@@ -178,7 +178,7 @@ def _state_by_others(best: Status | None, lease: LeaseStatus | None, peer: PeerS
     if best is None or not best["quorum"] or is_sticky(best):
         return NO_ANSWER
     if peer is not None and peer.get("connected") and (lease is None or lease["live"]):
-        return SERVES  # Perhaps only its API cannot be reached from here, as with a Unix socket on another machine.
+        return SERVES  # Perhaps only its API is unreachable from here, as with a Unix socket on another machine.
     if lease is None and peer is not None and not peer.get("voter", True):
         return NOT_STARTED  # It has neither a lease nor a vote. A witness has a vote, and nothing else.
     return GONE

@@ -1,7 +1,7 @@
-"""The page of `raftstore page`: one file with its style and scripts, which loads nothing else.
+"""The web page of `raftstore page`: one self-contained file with its styles and scripts.
 
-`server.py` serves it, and `watch.py` asks the nodes. `leases.py`, `lanes.py`, `history.py` and `clients.py` turn their
-answers into what the page shows.
+`server.py` serves it, and `watch.py` queries the nodes. `leases.py`, `lanes.py`, `history.py` and `clients.py` turn
+their answers into what the page shows.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ def _part(name: str) -> str:
 
 
 def lanes_script() -> str:
-    """Return the script that draws who owned each session when. The reports of test runs use it, too."""
+    """Return the script that draws each session's owners over time. Test run reports use it too."""
     return _part("lanes.js")
 
 

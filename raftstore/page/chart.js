@@ -1,10 +1,10 @@
-// Draws the axis and the lanes of the operator's page with the help of lanes.js, and says what the pointer is on.
-const COLOURS_OF_GATEWAYS = 6; // More could not be told apart. Further gateways repeat them, and differ by their tags.
+// Draws the axis and the lanes of the operator's page using lanes.js, and shows a tooltip for the pointer.
+const COLOURS_OF_GATEWAYS = 6; // More would be hard to tell apart. Further gateways reuse them, and differ by their tags.
 const STEPS_S = [0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600];
 const GAP = { from: 0, to: 1, node: 2 };
-const GAP_WIDTH_MIN = 4; // pixels, so that even the shortest gap is seen
+const GAP_WIDTH_MIN = 4; // pixels, so that even the shortest gap is visible
 const MARK_WIDTH = 13;
-const MARK_SHIFT_MAX = 40; // how far a mark may give way to others. Zooming in shows those that have found no room.
+const MARK_SHIFT_MAX = 40; // how far a mark may shift to make room. Zooming in shows those that did not fit.
 const AXIS_ROW = 18;
 const HATCHES = [];
 const isDark = matchMedia("(prefers-color-scheme: dark)");
@@ -19,7 +19,7 @@ function setPast(past) {
   wanted.nodes = data.nodes.map(() => true);
 }
 
-// The shortest names of the nodes: the numbers with which their names end if those differ, and otherwise letters.
+// The shortest names for the nodes: their trailing numbers if those are unique, and otherwise letters.
 function tagsOf(nodes) {
   const numbers = nodes.map((node) => node.match(/(?<!\d)0*(\d{1,2})$/)?.[1]);
   if (numbers.every(Boolean) && new Set(numbers).size === nodes.length) return numbers;
@@ -59,7 +59,7 @@ function ticks(width) {
   return found;
 }
 
-// Below the times there is a row for the lack of a majority, and one for each node that has been without a lease.
+// Below the times, there is one row for loss of the majority, and one for each node that has been without a lease.
 function troubles() {
   const rows = data.nodes.map((node, place) => ({
     label: `${node} without lease`,
@@ -127,7 +127,7 @@ function tagMarks(pen, lane, x, width) {
   return stays.filter((stay) => !stay.isNamed);
 }
 
-// The marks below the bars, each moved aside as far as it takes to cover no other. Refusals are never crowded out.
+// The marks below the bars, each shifted just enough to avoid overlap. Refusals are never crowded out.
 function placedMarks(pen, lane, x, width) {
   const events = lane.marks.filter(([at]) => at >= view.from && at <= view.to)
     .map(([at, isRefusal]) => ({ kind: isRefusal ? "refusal" : "change", at: x(at) }));
@@ -178,14 +178,14 @@ const hideTip = () => { $("tip").hidden = true; };
 function whatWas(lane, at) {
   const least = (GAP_WIDTH_MIN / lanes_.clientWidth) * (view.to - view.from);
   const gap = lane.gaps.find((each) => Math.min(each[GAP.from], each[GAP.to] - least) <= at && at <= each[GAP.to]);
-  if (gap && gap[GAP.node] < 0) return "No owner could act before this takeover. Nobody knows for how long.";
+  if (gap && gap[GAP.node] < 0) return "No owner could act before this takeover. The duration is unknown.";
   if (gap) return `No owner may act, because ${data.nodes[gap[GAP.node]]} has no lease.`;
   const row = lane.own.findLast((each) => each[OWN.from] <= at);
   if (!row) return null;
   const state = data.states[row[OWN.state]].toLowerCase(), since = row[OWN.from] > data.begin_ms ? ` since ${zonedClock(row[OWN.from])}` : "";
   if (state === "terminated") return `ended${since}`;
-  if (row[OWN.node] < 0) return "Nobody knows any more who owned it.";
-  if (at > row[OWN.known]) return `Its last known owner is ${data.nodes[row[OWN.node]]}. Nobody knows whether that could act.`;
+  if (row[OWN.node] < 0) return "Its owner at this time is no longer known.";
+  if (at > row[OWN.known]) return `Its last known owner is ${data.nodes[row[OWN.node]]}. It is unknown whether that node could act.`;
   return `${data.nodes[row[OWN.node]]}${since}, epoch ${row[OWN.epoch]}, ${state}`;
 }
 

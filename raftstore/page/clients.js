@@ -22,16 +22,16 @@ function clientRow(client, listedMs) {
     cell(client.endpoint),
     cell(handshake && `${lasting(Math.floor((listedMs - handshake) / 1000) * 1000)} ago`, { title: handshake ? zonedClock(handshake) : "" }),
     cell(client.received && [make("span", { textContent: `${client.received} received` }), make("small", { textContent: `${client.sent} sent` })],
-      { title: "at this gateway, since the client came there" }));
+      { title: "at this gateway, since the client moved to it" }));
 }
 
 function clientCount({ listed_ms: listedMs, problem, total, found, rows }) {
-  if (listedMs === null) return problem ? `The clients cannot be listed: ${problem}` : "Listing the clients.";
+  if (listedMs === null) return problem ? `The clients cannot be listed: ${problem}` : "Loading the clients.";
   const all = `${counted(total)} ${total === 1 ? "client" : "clients"}`;
   return [
     `${found < total ? `${counted(found)} of ${all}` : all}, as of ${zonedClock(listedMs)}.`,
-    rows.length < found && `The first ${rows.length} are shown, and the search finds the others.`,
-    rows.some((row) => row.state === "unknown") && "A state is unknown while the client's gateway does not tell it.",
+    rows.length < found && `The first ${rows.length} are shown. Use the search to find the others.`,
+    rows.some((row) => row.state === "unknown") && "A state is unknown while the client's gateway does not report it.",
     problem && `They cannot be listed now: ${problem}`,
   ].filter(Boolean).join(" ");
 }
@@ -39,7 +39,7 @@ function clientCount({ listed_ms: listedMs, problem, total, found, rows }) {
 function showClients(clients) {
   $("wireguard").hidden = !clients;
   const told = JSON.stringify([clients, data.nodes]);
-  if (!clients || told === shownClients) return; // New rows would take away what the reader has selected.
+  if (!clients || told === shownClients) return; // Replacing the rows would clear the user's selection.
   shownClients = told;
   const focused = document.activeElement?.dataset?.client;
   $("clients-count").textContent = clientCount(clients);

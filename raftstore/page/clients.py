@@ -1,7 +1,7 @@
 """The WireGuard clients that the page shows.
 
-To list them takes the whole shared table and all sessions. So it happens seldom, the more seldom the more clients there
-are, and beside the browser's questions, which get the last list meanwhile.
+Listing them reads the whole shared table and all sessions. So it happens rarely, even more so with many clients, and
+runs in the background while browser requests get the previous list.
 """
 
 from __future__ import annotations
@@ -20,32 +20,32 @@ from raftstore.system.wording import byte_size
 from raftstore.wireguard.clients.entry import printable
 
 CLIENTS_SHOWN_MAX = 100  # The search finds the other clients.
-CLIENTS_FRESH_S = 5.0  # For so long one list of clients serves all browsers.
-FRESH_PER_CLIENT_S = 0.003  # It serves for so long for each client, if that is longer.
+CLIENTS_FRESH_S = 5.0  # How long one list of clients serves all browsers.
+FRESH_PER_CLIENT_S = 0.003  # The list stays fresh this long per client, if that is longer.
 FIRST_LIST_WAIT_S = 1.0  # After that the page appears without the clients, and gets them later.
 URGENT_STATES = ("waiting", "refused")  # in the order in which they are shown, before all others
 WITHDRAWN_STATES = ("disabled", "expired")  # They are shown last.
 
 
 class ClientList:
-    """The last list of the clients."""
+    """The most recent list of clients."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._by_name: dict[str, WireguardClient] = {}
         self._listed_ms: int | None = None
-        self._problem: str | None = None  # why the last attempt has failed
+        self._problem: str | None = None  # why the last attempt failed
         self._fresh_until_s = 0.0
         self._listing: asyncio.Task[None] | None = None
 
     async def refresh(self) -> None:
-        """Begin to list the clients again, if it is time for that."""
+        """Start listing the clients again, if the list is stale."""
         if self._listing is None:
             self._listing = asyncio.create_task(self._list())
             await asyncio.wait([self._listing], timeout=FIRST_LIST_WAIT_S)
         elif self._listing.done() and time.monotonic() >= self._fresh_until_s:
             last, self._listing = self._listing, asyncio.create_task(self._list())
-            last.result()  # An error that nobody expected is not lost.
+            last.result()  # Re-raise any unexpected error.
 
     async def close(self) -> None:
         """Stop listing."""
@@ -65,7 +65,7 @@ class ClientList:
         self._fresh_until_s = time.monotonic() + max(CLIENTS_FRESH_S, FRESH_PER_CLIENT_S * len(self._by_name))
 
     def label(self, session_id: str) -> str | None:
-        """Return what people call this session, if they have another name for it than its id."""
+        """Return the session's display name, if it has one besides its id."""
         if session_id == ADDRESS:
             return "virtual IP"
         client = self._by_name.get(session_id)
@@ -80,7 +80,7 @@ class ClientList:
         return find.casefold() in "\n".join(texts).casefold()
 
     def phases(self, find: str) -> Iterator[tuple[str, Phase]]:
-        """Yield the sessions of the clients that match. The nodes can only search for the beginning of an id."""
+        """Yield the sessions of the matching clients. The nodes can search only by id prefix."""
         for name, client in self._by_name.items():
             if client.epoch is not None and self.matches(name, find):
                 yield name, Phase(client.gateway, client.epoch, "ATTACHED", address=_endpoint(client))
@@ -103,7 +103,7 @@ class ClientList:
         }
 
     def _row(self, client: WireguardClient) -> dict[str, object]:
-        """Each field is named here, so that no key reaches the browser, whatever the list may hold one day."""
+        """Fields are listed explicitly, so that no key can reach the browser if the list ever gains one."""
         return {
             "id": client.client,
             "label": self.label(client.client),

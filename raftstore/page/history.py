@@ -1,4 +1,4 @@
-"""Reads the audit events of a session for people."""
+"""Describes a session's audit events in plain English."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ Event = Mapping[str, Any]
 
 
 def is_takeover(event: Event) -> bool:
-    """Whether a node has taken the session from an owner whose lease had ended."""
+    """Whether a node took the session from an owner whose lease had expired."""
     return event["event"] == "OwnerChanged" and event["reason"] in ("FAILOVER", "AUTOMATIC_FAILOVER")
 
 
 def address_in(event: Event) -> str | None:
-    """Return from where the client was connected. Most events do not tell it, and a setting leaves it out of all."""
+    """Return the client's address. Most events do not include it, and a setting omits it from all of them."""
     address: str | None = event.get("remote")
     return None if address == NOWHERE.remote else address
 
 
 def describe(event: Event) -> str:
-    """Say in words what has happened to a session."""
+    """Describe what happened to a session."""
     owner = event["owner"]
     reason = event["reason"]
     detail = event["detail"]
     match event["event"]:
         case "SessionCreated":
-            text = f"begins at {owner}"
+            text = f"is created at {owner}"
         case "Revived":
-            text = f"begins again at {owner}"
+            text = f"is revived at {owner}"
         case "Reattached":
             text = f"its client is at {owner}"
         case "Detached":
@@ -42,9 +42,9 @@ def describe(event: Event) -> str:
         case "OwnerChanged":
             text = f"{owner} takes it over, because its owner was gone"
         case "Resumed":
-            text = f"{owner} takes it up"
+            text = f"{owner} resumes it"
         case "Terminated" | "Expired":
-            text = f"ends ({reason or 'its time is over'})"
+            text = f"ends ({reason or 'it expired'})"
         case "Refused":
             text = f"{event['op']} at {event['node']} is refused: {reason}"
         case other:

@@ -1,9 +1,9 @@
-// Draws the lanes of sessions on the canvas #lanes: who owned each session when.
-// Two pages use this: the one of `raftstore page`, and the report of a test run. Nothing here changes data.
+// Draws the session lanes on the canvas #lanes: who owned each session, and when. Two pages use this: `raftstore page`
+// and the report of a test run. Nothing here changes data.
 //
-// The page defines `data`, `visible` (the lanes in sight), `view` and `wanted` (what the reader has chosen), `ticks` (of
-// the axis of time), the looks of the nodes and faults (FILLS, INKS, HATCHES, BANDS), and
-// `drawLane`, which puts a lane together. Times have any unit. Rows are arrays; the names of their places:
+// The page defines `data`, `visible` (the lanes in view), `view` and `wanted` (the user's selection), `ticks` (of the
+// time axis), the styles of nodes and faults (FILLS, INKS, HATCHES, BANDS), and `drawLane`, which assembles a lane.
+// Times can have any unit. Rows are arrays, with these indexes:
 "use strict";
 const OWN = { from: 0, known: 1, to: 2, node: 3, epoch: 4, state: 5, first: 6, last: 7 };
 const FAULT = { kind: 0, from: 1, to: 2, nodes: 3, detail: 4, open: 5 };

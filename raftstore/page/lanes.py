@@ -1,6 +1,6 @@
-"""Keeps what is known about sessions, chooses those that the page draws, and makes their lanes.
+"""Tracks what is known about sessions, chooses which ones the page draws, and builds their lanes.
 
-Times are milliseconds of the wall clock. `lanes.js` names the places in the rows of a lane.
+Times are wall-clock milliseconds. `lanes.js` names the indexes in a lane's rows.
 """
 
 from __future__ import annotations
@@ -14,27 +14,27 @@ from raftstore.page.history import Event, address_in, is_takeover
 from raftstore.page.leases import LeaseHistory, LeaseState
 from raftstore.types import Session
 
-EVENTS_MAX = 10_000  # the newest audit events that are kept
-# Sessions whose last owner is kept. For older ones, the owner before a takeover is drawn as not known.
+EVENTS_MAX = 10_000  # how many recent audit events are kept
+# How many sessions' last owners are kept. For older ones, the owner before a takeover is drawn as unknown.
 OWNERS_KEPT_MAX = 30_000
 STATES = ("RECOVERING", "ATTACHED", "FROZEN", "TERMINATED")
 ENDED = "TERMINATED"
 CREATION_EVENTS = ("SessionCreated", "Revived")
-MARKED_EVENTS = ("Reattached", "Detached", "Thawed", "Refused")  # The bars show the others, or they mean little.
+MARKED_EVENTS = ("Reattached", "Detached", "Thawed", "Refused")  # The bars show the others, or they matter little.
 
 
 class Phase(NamedTuple):
-    """How a session is, from some time on."""
+    """The state of a session from a given time on."""
 
-    owner: str | None  # None if nobody knows it any more
+    owner: str | None  # None if it is no longer known
     epoch: int
     state: str
-    since_ms: int = 0  # 0 if that is longer ago than the page shows
+    since_ms: int = 0  # 0 if that is earlier than the page shows
     address: str | None = None  # of its client
 
     @classmethod
     def of(cls, session: Session) -> Phase:
-        """Return how a session is that a node has listed."""
+        """Return the phase of a session that a node has listed."""
         binding = session.binding or session.last_binding or NOWHERE
         address = None if binding.remote == NOWHERE.remote else binding.remote
         return cls(session.owner, session.epoch, session.state.name, address=address)
@@ -44,7 +44,7 @@ class SessionHistory(NamedTuple):
     """What is known about one session."""
 
     session_id: str
-    phases: list[Phase]  # in their order; at least one
+    phases: list[Phase]  # in order; at least one
     events: list[Event]
     address: str | None
 
@@ -53,27 +53,27 @@ class SessionHistory(NamedTuple):
         return self.phases[-1].state != ENDED and self.phases[-1].owner in missing
 
     def rank(self, missing: Collection[str]) -> tuple[bool, bool, int, str]:
-        """Sessions that wait come first and ended ones last. Among equals, the one that has moved last comes first."""
+        """Waiting sessions come first, and ended ones last. Among equals, the most recently moved comes first."""
         moved_ms = max((event["wall_ms"] for event in self.events if event["event"] == "OwnerChanged"), default=0)
         return not self.waits(missing), self.phases[-1].state == ENDED, -moved_ms, self.session_id
 
 
 class TrailCache:
-    """The newest audit events. Each has one more field than the nodes tell, `previous_owner`, which may be None."""
+    """The latest audit events. Each has one extra field, `previous_owner`, which may be None."""
 
     def __init__(self) -> None:
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
-        self._owners: dict[str, tuple[str, int]] = {}  # with the epoch; the least recently noted comes first
+        self._owners: dict[str, tuple[str, int]] = {}  # with the epoch; least recently recorded first
 
     def add(self, event: Event) -> str | None:
-        """Keep the next event, and return who owned its session before it."""
+        """Store the next event, and return its session's previous owner."""
         previous_owner = None
         if _is_transition(event):
             previous_epoch = event["epoch"] - (event["event"] == "OwnerChanged")
             owner, epoch = self._owners.get(event["session_id"], (None, None))
             if event["reason"] == "TRANSFER":
                 previous_owner = event["detail"]
-            elif epoch == previous_epoch:  # A takeover does not name the former owner.
+            elif epoch == previous_epoch:  # A takeover does not name the previous owner.
                 previous_owner = owner
             self._record_owner(event["session_id"], event["owner"], event["epoch"])
         self.events.append({**event, "previous_owner": previous_owner})
@@ -85,7 +85,7 @@ class TrailCache:
         return owner if newest > epoch else None
 
     def stories(self, listed: Iterable[tuple[str, Phase]]) -> list[SessionHistory]:
-        """Return the story of each session that has changed lately, and of each listed one."""
+        """Return the history of each recently changed session, and of each listed one."""
         phase_of = dict(listed)
         events_of: dict[str, list[Event]] = {name: [] for name in phase_of}
         for event in self.events:
@@ -133,7 +133,7 @@ def lane(
 ) -> dict[str, object]:
     """Return the bars of a session's owners, the gaps in which none could act, and its marks.
 
-    After `sure_ms` nobody could tell whether anything has changed.
+    After `sure_ms`, it is unknown whether anything changed.
     """
     bars = []
     gaps = []
@@ -144,7 +144,7 @@ def lane(
             continue
         known_ms = max(begin_ms, min(end_ms, sure_ms)) if lease is LeaseState.HELD else begin_ms
         bars.append([begin_ms, known_ms, end_ms, node, phase.epoch, STATES.index(phase.state)])
-    # Before each takeover there was a gap, even if nobody knows how long it was.
+    # Every takeover was preceded by a gap, even if its length is unknown.
     ends_ms = {end_ms for _, end_ms, _ in gaps}
     taken_ms = [event["wall_ms"] for event in story.events if is_takeover(event)]
     gaps += [[at_ms, at_ms, -1] for at_ms in taken_ms if at_ms not in ends_ms]
@@ -154,7 +154,7 @@ def lane(
 
 
 def _is_second_end(event: Event) -> bool:
-    """Both a client's gateway and the command that removes the client end its session. One of them comes too late."""
+    """Both a client's gateway and the command that removes the client end its session, so one of them is too late."""
     return bool(event["event"] == "Refused" and event["op"] == "terminate" and event["from_state"] == ENDED)
 
 

@@ -1,8 +1,8 @@
-"""When each node held its lease, as far as the audit trail and the nodes' answers tell.
+"""When each node held its lease, as far as the audit trail and the nodes' answers show.
 
-The trail has no event for the end of a lease, nor for its renewal. A status tells when the last lease of a node has
-ended, but only until the node has a new one. So this remembers what it has seen, and admits what nobody knows any more.
-Times are milliseconds of the wall clock, unless their names say otherwise.
+The trail has no event for the expiry or renewal of a lease. A status shows when a node's last lease expired, but only
+until the node has a new one. So this remembers what it has seen, and marks the rest as unknown. Times are wall-clock
+milliseconds, unless their names say otherwise.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from raftstore.manage.views import Views, answers, best_of
 from raftstore.page.history import Event, is_takeover
 from raftstore.status import Status
 
-DOUBT_MIN_MS = 5_000  # A change that is known so closely counts as known. Two looks of a browser are closer.
-LEASE_CHANGES_MAX = 1_000  # of each node, the newest
+DOUBT_MIN_MS = 5_000  # A change known this precisely counts as known. A browser polls more often than this.
+LEASE_CHANGES_MAX = 1_000  # the most recent changes kept for each node
 
 
 class LeaseState(Enum):
@@ -29,7 +29,7 @@ class LeaseState(Enum):
 
 
 class LeaseInterval(NamedTuple):
-    """A time in which that did not change."""
+    """An interval in which the lease state did not change."""
 
     lease: LeaseState
     begin_ms: int
@@ -41,15 +41,15 @@ class _Timeline:
 
     def __init__(self) -> None:
         self.changes: deque[tuple[int, LeaseState]] = deque(maxlen=LEASE_CHANGES_MAX)
-        self.known_until_ms: int | None = None  # for how long the last change is known to hold
-        self.is_end_guessed = False  # whether only a takeover tells that the lease has ended
+        self.known_until_ms: int | None = None  # until when the last change is known to hold
+        self.is_end_guessed = False  # whether the lease's end is only inferred from a takeover
 
     @property
     def current(self) -> LeaseState:
         return self.changes[-1][1] if self.changes else LeaseState.HELD
 
     def change(self, lease: LeaseState, at_ms: int) -> None:
-        """Note that the lease became so at this very time."""
+        """Record that the lease entered this state at exactly this time."""
         if lease is not self.current:
             at_ms = max(at_ms, self.changes[-1][0] if self.changes else 0)
             self.changes.append((at_ms, lease))
@@ -58,19 +58,19 @@ class _Timeline:
         self.known_until_ms = max(at_ms, self.known_until_ms or 0)
 
     def find(self, lease: LeaseState, at_ms: int) -> None:
-        """Note that the lease was so at this time. It may have changed at any time since it was last known."""
+        """Record the lease's state at this time. It may have changed at any point since it was last known."""
         if lease is not self.current:
             self.doubt(at_ms)
         self.change(lease, at_ms)
 
     def doubt(self, at_ms: int) -> None:
-        """Note that the lease may have changed between the time when it was last known and this time."""
+        """Record that the lease may have changed between when it was last known and this time."""
         known_until_ms = self.known_until_ms or 0
         if at_ms - known_until_ms > DOUBT_MIN_MS:
             self.change(LeaseState.UNKNOWN, known_until_ms)
 
     def end(self, at_ms: int) -> None:
-        """Note when the last lease has ended. That replaces what was concluded from a takeover."""
+        """Record when the last lease ended. This replaces what was inferred from a takeover."""
         if self.is_end_guessed:
             at_ms = min(at_ms, self.changes.pop()[0])
             if self.current is LeaseState.UNKNOWN:
@@ -80,13 +80,13 @@ class _Timeline:
 
 
 class LeaseHistory:
-    """The leases of all nodes over time. Give it each event in turn, and then the answers that are as new as they."""
+    """The leases of all nodes over time. Feed it each event in order, and then answers that are equally recent."""
 
     def __init__(self) -> None:
         self._timelines: defaultdict[str, _Timeline] = defaultdict(_Timeline)
 
     def read(self, event: Event, previous_owner: str | None) -> None:
-        """Learn from an event. `previous_owner` owned its session before it."""
+        """Process an event. `previous_owner` owned its session before it."""
         at_ms = event["wall_ms"]
         node = event["node"]
         if event["event"] == "NodeLeft":
@@ -96,7 +96,7 @@ class LeaseHistory:
         elif event["event"] == "NodeJoined":
             timeline = self._timelines[node]
             if timeline.current is LeaseState.HELD and timeline.known_until_ms is not None:
-                timeline.doubt(at_ms)  # The process before this one has ended without a word.
+                timeline.doubt(at_ms)  # The previous process exited without leaving an event.
             timeline.change(LeaseState.HELD, at_ms)
         elif node and event["session_id"] and event["event"] != "Refused":
             self._timelines[node].find(LeaseState.HELD, at_ms)  # Only a node with a lease can change a session.
@@ -107,7 +107,7 @@ class LeaseHistory:
             timeline.is_end_guessed |= was_held
 
     def look(self, views: Views, now_ms: int, events: Iterable[Event]) -> None:
-        """Learn from what the nodes say now. `events` help to turn cluster time into the time of day."""
+        """Process the nodes' current answers. `events` help to convert cluster time to wall-clock time."""
         best = best_of(views)
         if best is not None and best["quorum"]:
             self._observe_with_majority(best, now_ms, events)
@@ -124,7 +124,7 @@ class LeaseHistory:
     def _observe_with_majority(self, status: Status, now_ms: int, events: Iterable[Event]) -> None:
         leases = {lease["node"]: lease for lease in status["nodes"]}
         for node in self._timelines.keys() - leases.keys():
-            self._timelines[node].change(LeaseState.UNKNOWN, now_ms)  # It was removed, and nobody misses it any more.
+            self._timelines[node].change(LeaseState.UNKNOWN, now_ms)  # It was removed, so it no longer matters.
         for node, lease in leases.items():
             timeline = self._timelines[node]
             if lease["live"]:
@@ -145,7 +145,7 @@ class LeaseHistory:
         return {node for node, timeline in self._timelines.items() if timeline.current is LeaseState.LOST}
 
     def stretches(self, node: str, begin_ms: int, end_ms: int) -> Iterator[LeaseInterval]:
-        """Divide this time at each change of the node's lease."""
+        """Split this interval at each change of the node's lease."""
         lease = LeaseState.HELD
         for at_ms, following in self._timelines[node].changes if node in self._timelines else ():
             if at_ms > end_ms:
@@ -158,6 +158,6 @@ class LeaseHistory:
 
 
 def _time_of_day(cluster_ms: int, clocks: Iterable[tuple[int, int]]) -> int:
-    """Convert by the nearest pair of both times, because cluster time stands still while there is no leader."""
+    """Convert using the nearest known pair of both times, because cluster time stops while there is no leader."""
     near_cluster_ms, near_wall_ms = min(clocks, key=lambda pair: abs(pair[0] - cluster_ms))
     return near_wall_ms + cluster_ms - near_cluster_ms

@@ -1,12 +1,12 @@
-// Asks `raftstore page` again and again, and shows the answer. Text from the cluster is only ever set as text, because
-// clients choose the ids of their sessions.
+// Polls `raftstore page` and shows the result. Text from the cluster is only ever set as text, because clients choose
+// their session ids.
 const ASK_EVERY_MS = 2000;
 
 let shown = null, shownFind = "", opened = null, explained = "";
 
-// -- what stands around the lanes ----------------------------------------------------------------------------------------
+// -- everything around the lanes -----------------------------------------------------------------------------------------
 
-const names = new Map(); // The buttons stay, so that the reader's focus does.
+const names = new Map(); // The buttons are reused, so that focus is preserved.
 function showNames() {
   for (const [id, button] of names) if (!visible.some((lane) => lane.id === id)) { button.remove(); names.delete(id); }
   visible.forEach((lane, place) => {
@@ -69,7 +69,7 @@ function show(state) {
   if (focused) $("nodes").querySelector(`button[data-node="${CSS.escape(focused)}"]`)?.focus();
   const since = `since ${clock(data.begin_ms).slice(0, 5)} ${zone(data.begin_ms)}`;
   $("past").textContent = `Who owned what ${data.end_ms - data.begin_ms > 3590000 ? "in the last hour" : since}`;
-  $("more").textContent = !visible.length ? "No session is here." : data.has_more ? "There are more sessions. Those that wait come first, and then those that moved last. The search finds the others." : "";
+  $("more").textContent = !visible.length ? "No sessions to show." : data.has_more ? "There are more sessions. Waiting ones come first, then the most recently moved. Use the search to find the others." : "";
   $("owners").replaceChildren(...data.nodes.map((node) => make("li", {}, swatch(node), node)));
   showClients(state.clients);
   showNames();
@@ -77,10 +77,10 @@ function show(state) {
   if (opened) explain(opened, false);
 }
 
-// Shows the most important sentence. `since` is null if all is up to date, and 0 if nobody knows since when it is not.
+// Shows the verdict. `since` is null if everything is up to date, and 0 if it is unknown when it became stale.
 function say(sentence, since) {
   if ($("sentence").textContent !== sentence) $("sentence").textContent = document.title = sentence;
-  const stale = since === null ? "" : since ? `This may be stale since ${zonedClock(since)}.` : "Nobody can prove that this is up to date.";
+  const stale = since === null ? "" : since ? `This may be stale since ${zonedClock(since)}.` : "No node can confirm that this is up to date.";
   $("stale").hidden = !stale;
   if ($("stale").textContent !== stale) $("stale").textContent = stale;
 }
@@ -93,7 +93,7 @@ async function explain(id, isNew = true) {
   try {
     answer = await (await fetch("session?id=" + encodeURIComponent(id))).text();
   } catch {
-    return; // The next question about the state says what is wrong.
+    return; // The next state poll reports the problem.
   }
   const found = JSON.parse(answer), hadFocus = $("session").contains(document.activeElement);
   if (opened !== id || found.problem || (!isNew && answer === explained)) return;
@@ -111,7 +111,7 @@ async function explain(id, isNew = true) {
   close.addEventListener("click", () => { opened = null; $("session").hidden = true; showNames(); $("find").focus(); });
   $("session").replaceChildren(make("h3", { textContent: found.label ? `${found.label} (${id})` : id }), make("p", { textContent: now }),
     make("p", { className: "soft", textContent: "Can its client reattach?" }), make("dl", {}, ...verdicts),
-    make("p", { className: "soft", textContent: past.length ? "What has happened, the newest first" : "Nothing has happened to it lately. To see more, type: raftstore audit tail --session ID" }), make("ol", {}, ...past), close);
+    make("p", { className: "soft", textContent: past.length ? "History, newest first" : "No recent events. To see older ones, run: raftstore audit tail --session ID" }), make("ol", {}, ...past), close);
   $("session").hidden = false;
   if (isNew || hadFocus) $("session").focus({ preventScroll: true });
   if (isNew) $("session").scrollIntoView({ block: "nearest" });
@@ -136,7 +136,7 @@ async function ask() {
     if (state.problem) say(state.problem, shown?.sure_ms ?? 0);
     else if (find === $("find").value.trim()) { shownFind = find; show(state); }
   } catch {
-    say("Nobody answers this page any more. Start raftstore page again.", shown?.sure_ms ?? 0);
+    say("The connection is lost. Start raftstore page again.", shown?.sure_ms ?? 0);
   }
   clearTimeout(timer);
   if (!document.hidden) timer = setTimeout(ask, ASK_EVERY_MS);
@@ -157,7 +157,7 @@ $("clients").addEventListener("click", (event) => { if (event.target.dataset.cli
 lanes_.addEventListener("pointermove", (event) => { if (event.pointerType === "mouse") showTip(event); });
 lanes_.addEventListener("pointerleave", (event) => { if (event.pointerType === "mouse") hideTip(); });
 addEventListener("scroll", hideTip);
-watchGestures((event) => { // A finger cannot hover, so its tap says what it is on.
+watchGestures((event) => { // A finger cannot hover, so a tap shows the tooltip.
   if (event.pointerType !== "mouse") showTip(event);
   else if (laneAt(event)) explain(laneAt(event).id);
 });

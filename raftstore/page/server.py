@@ -1,4 +1,4 @@
-"""Serves the page to a browser on this machine. Whoever has the address with its token can look, and only look."""
+"""Serves the page to a local browser. Anyone who has the URL with its token has read-only access."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ POLICY = (
 
 
 def application(watch: ClusterWatch, token: str) -> web.Application:
-    """The page and its two questions. Every path begins with the token."""
+    """The page and its two JSON endpoints. Every path starts with the token."""
 
     @web.middleware
     async def guard(
         request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
-        # A foreign page could point a host name of its own at the loopback address.
+        # Another site could point its own host name at the loopback address.
         given = f"{request.path}/".split("/")[1].encode()
         if request.url.host not in HOSTS or not hmac.compare_digest(given, token.encode()):
-            return web.Response(status=404, text="The address is not complete. `raftstore page` prints it.\n")
+            return web.Response(status=404, text="This URL is incomplete. Use the one that `raftstore page` prints.\n")
         try:
             response = await handler(request)
         except RaftstoreError as problem:  # for example a node of another release

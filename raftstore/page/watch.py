@@ -1,4 +1,4 @@
-"""Asks the nodes for what the page shows, with the operator's own certificate. It only reads."""
+"""Queries the nodes for what the page shows, using the operator's certificate. It only reads."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ from raftstore.page.leases import LEASE_CHANGES_MAX, LeaseHistory, LeaseState
 from raftstore.status import Status
 from raftstore.types import Session, SessionState
 
-FRESH_S = 1.0  # an answer that is younger serves all browsers that ask
+FRESH_S = 1.0  # how long one answer serves all browsers
 SHOWN_MS = 3_600_000
-SHOWN_MIN_MS = 60_000  # a young cluster has a short past, and the axis begins with it
+SHOWN_MIN_MS = 60_000  # the shortest axis, for a cluster with little history
 EVENTS_WAIT_S = 5.0
-LANES_MAX = 50  # So many sessions are drawn. The search finds the others.
+LANES_MAX = 50  # This many sessions are drawn. The search finds the others.
 LISTED = 200  # sessions in one page of a node's list
-HISTORY_MAX = 200  # events of one session, the newest
+HISTORY_MAX = 200  # the most recent events of one session
 LIVING_STATES = (SessionState.ATTACHED, SessionState.RECOVERING, SessionState.FROZEN)
 
 
 class ClusterWatch:
-    """What the page knows about the cluster. It asks the nodes only when a browser asks."""
+    """What the page knows about the cluster. It queries the nodes only when a browser asks."""
 
     def __init__(self, cluster: Cluster, fresh_s: float = FRESH_S) -> None:
         self._cluster = cluster
@@ -51,19 +51,21 @@ class ClusterWatch:
         self._number = 0  # of the last event that was read
         self._leases = LeaseHistory()
         self._clients = None if cluster.config.wireguard is None else ClientList(cluster)
-        self._sessions: list[Session] = []  # as the nodes have listed them last
-        self._sure_ms: int | None = None  # when a node with a majority has answered last
-        self._without_majority: deque[list[int]] = deque(maxlen=LEASE_CHANGES_MAX)  # when that was seen first and last
+        self._sessions: list[Session] = []  # as the nodes last listed them
+        self._sure_ms: int | None = None  # when a node with a majority last answered
+        self._without_majority: deque[list[int]] = deque(
+            maxlen=LEASE_CHANGES_MAX
+        )  # when each outage was first and last seen
 
     async def close(self) -> None:
-        """End what still runs in the background."""
+        """Stop any background work."""
         if self._clients is not None:
             await self._clients.close()
 
     async def state(self, find: str) -> dict[str, object]:
-        """All that the page shows, except for the details of one session.
+        """Everything that the page shows, except the details of one session.
 
-        `find` is a gateway, or a part of an id, of a label or of an address.
+        `find` is a gateway, or part of an id, a label or an address.
         """
         async with self._turn:
             if time.monotonic() > self._fresh_until_s:
@@ -104,7 +106,7 @@ class ClusterWatch:
                 async with self._client(node) as client:
                     found = await client.explain(session_id)
             except InvalidArgument as problem:
-                return {"node": node.id, "accepts": False, "why": f"This is no id: {problem.problem}"}
+                return {"node": node.id, "accepts": False, "why": f"This is not a valid id: {problem.problem}"}
             except RaftstoreError as problem:
                 return {"node": node.id, "accepts": None, "why": getattr(problem, "detail", "") or str(problem)}
             why = found.get("detail") or found.get("reason") or ""
@@ -128,7 +130,7 @@ class ClusterWatch:
     # ---- asking
 
     async def _poll(self) -> None:
-        """Ask all nodes, read the new audit events, and note who has a lease."""
+        """Query all nodes, read the new audit events, and record who has a lease."""
         views = await ask_until_settled(self._cluster, self._views)
         best = best_of(views)
         now_ms = _now_ms()
@@ -162,7 +164,7 @@ class ClusterWatch:
                     break
 
     async def _list(self, find: str) -> None:
-        """List sessions that wait, and those that `find` may mean. Most sessions have had no event for long."""
+        """List waiting sessions, and those that `find` may match. Most sessions have had no recent event."""
         best = best_of(self._views)
         if best is None:
             return
@@ -180,16 +182,16 @@ class ClusterWatch:
                         found += await _living(client, selection)
             self._sessions = found
 
-    # ---- telling
+    # ---- presenting
 
     def _witnesses(self) -> set[str]:
-        """The nodes that only vote. Of one that does not answer, cluster.conf tells it."""
+        """The nodes that only vote. For a node that does not answer, cluster.conf decides."""
         answered = answers(self._views)
         by_file = {node.id for node in self._cluster.config.nodes if node.role == WITNESS}
         return (by_file - answered.keys()) | {name for name, status in answered.items() if status.get("is_witness")}
 
     def _nodes(self) -> list[str]:
-        """The members that can own sessions, and behind them the nodes that were removed."""
+        """The members that can own sessions, followed by the removed nodes."""
         witnesses = self._witnesses()
         return [node for node in dict.fromkeys([*self._views, *self._leases.nodes()]) if node not in witnesses]
 
@@ -233,7 +235,7 @@ class ClusterWatch:
         }
 
     def _stories(self, find: str, begin_ms: int) -> list[SessionHistory]:
-        """The sessions that `find` means, without those that had ended at `begin_ms`."""
+        """The sessions that match `find`, except those that had ended by `begin_ms`."""
         is_node = find in self._nodes()
         listed: list[tuple[str, Phase]] = []
         if self._clients is not None and find and not is_node:
@@ -254,7 +256,7 @@ class ClusterWatch:
 
 
 def _id_before(beginning: str) -> str | None:
-    """Return an id just before those that have this beginning, or None if no id can have it."""
+    """Return an id just before those with this prefix, or None if no id can have it."""
     if not re.fullmatch("[!-~]+", beginning):
         return None
     if beginning[-1] == "!":  # the first character that ids may have
@@ -263,7 +265,7 @@ def _id_before(beginning: str) -> str | None:
 
 
 async def _living(client: Client, selection: dict[str, Any]) -> list[Session]:
-    """Return the first sessions of this selection that have not ended, and more than there are lanes if it has them."""
+    """Return the first live sessions in this selection. If there are enough, return more than there are lanes."""
     page = await client.list_sessions(limit=LISTED, **selection)
     living = [session for session in page if session.state is not SessionState.TERMINATED]
     if len(page) < LISTED or len(living) > LANES_MAX:

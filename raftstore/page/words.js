@@ -1,4 +1,4 @@
-// What the other scripts use to make elements and to write times. Times are those of the browser's zone.
+// Helpers that create elements and format times. Times are in the browser's time zone.
 const $ = (id) => document.getElementById(id);
 const make = (tag, props = {}, ...children) => {
   const made = Object.assign(document.createElement(tag), props);

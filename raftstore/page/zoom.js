@@ -1,10 +1,10 @@
-// Lets the reader choose the time that the lanes show: by dragging, pinching, the wheel, keys and buttons.
-// The choice stands in the address behind "#", so that it is still there when the page is loaded again.
+// Lets the user choose the time range of the lanes: by dragging, pinching, the wheel, keys and buttons.
+// The range is stored in the URL fragment, so that it survives a reload.
 const SPAN_MIN_MS = 100;
-const DRAG_MIN = 8; // pixels. A shorter way is a click.
-const KEEP_AFTER_MS = 150; // Browsers limit how often the address may change.
+const DRAG_MIN = 8; // pixels. A shorter drag is a click.
+const KEEP_AFTER_MS = 150; // Browsers limit how often the URL may change.
 
-// null shows all. Otherwise this has the length of the time and its end. The end is null if it moves on with the clock.
+// null shows everything. Otherwise this holds the range's length and end. The end is null if it follows the clock.
 let zoom = zoomIn(location.hash), keeping = 0;
 
 function zoomIn(hash) {
@@ -37,7 +37,7 @@ function keepZoom() {
   history.replaceState(null, "", location.pathname + hash);
 }
 
-// Makes the time so many times as long. The moment at this share of the width stays where it is.
+// Scales the range by `factor`, keeping the time at this share of the width in place.
 function stretch(factor, share) {
   const span = view.to - view.from, at = view.from + share * span, next = Math.max(span * factor, SPAN_MIN_MS);
   look(at - share * next, at + (1 - share) * next);
@@ -48,9 +48,9 @@ function move(share) {
   look(view.from + by, view.to + by);
 }
 
-// Does what a key or its button means, and returns whether it means anything.
+// Performs the action of a key or its button, and returns whether it has one.
 function press(key) {
-  const fixed = view.to >= data.end_ms ? 1 : 0.5; // Whoever looks at the present keeps it in sight.
+  const fixed = view.to >= data.end_ms ? 1 : 0.5; // If the current time is in view, keep it in view.
   switch (key) {
     case "+": case "=": stretch(0.5, fixed); return true;
     case "-": stretch(2, fixed); return true;
@@ -61,7 +61,7 @@ function press(key) {
   }
 }
 
-// One pointer selects a time, and two fingers pinch. `clicked` gets what is neither.
+// One pointer selects a range, and two fingers pinch. `clicked` gets everything else.
 function watchGestures(clicked) {
   const pointers = new Map(); // where each one is, from the left of the window
   let drag = null;
@@ -95,7 +95,7 @@ function watchGestures(clicked) {
   lanes_.addEventListener("pointercancel", finish);
 }
 
-lanes_.addEventListener("wheel", (event) => { // The wheel alone scrolls the page. Touchpads tell a pinch as Ctrl with the wheel.
+lanes_.addEventListener("wheel", (event) => { // The wheel alone scrolls the page. Touchpads report a pinch as Ctrl+wheel.
   if (event.ctrlKey || event.metaKey) stretch(Math.exp(Math.min(Math.max(event.deltaY, -50), 50) / 100), shareAt(event.clientX));
   else if (zoom && Math.abs(event.deltaX) > Math.abs(event.deltaY)) move(event.deltaX / lanes_.clientWidth);
   else return;

@@ -1,4 +1,4 @@
-"""`raftstore demo` starts three real nodes, breaks them, and shows which promises they kept."""
+"""`raftstore demo` starts three real nodes, injects faults, and shows which promises were kept."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ SCENE_WIDTH = 100
     "--policy",
     type=click.Choice(POLICIES),
     default="deny",
-    help="With strategy shared: the sessions of a lost node wait (deny) or end for good (terminate).",
+    help="With strategy shared: the sessions of a lost node wait (deny) or end (terminate).",
 )
-@click.option("--wireguard", is_flag=True, help="Break real WireGuard gateways while a client downloads something.")
+@click.option("--wireguard", is_flag=True, help="Break real WireGuard gateways during a client's download.")
 def demo(strategy: str, policy: str, wireguard: bool) -> None:
     """Start three real nodes on this machine, break them, and see which promises they keep.
 
-    The demo takes less than a minute. It keeps its files in a temporary directory and removes them at the end. The last
-    table lists the promises. Exit status 0 means that every one was kept. Only --wireguard needs root rights.
+    The demo takes less than a minute. It keeps its files in a temporary directory and removes them afterwards. The
+    final table lists the promises, and exit status 0 means that all were kept. Only --wireguard needs root.
 
     \b
       raftstore demo
@@ -50,16 +50,16 @@ def demo(strategy: str, policy: str, wireguard: bool) -> None:
       raftstore demo --strategy sticky
           each node decides alone about its own sessions, and keeps them through a kill -9
       raftstore demo --wireguard
-          kills the gateway of a real WireGuard client, whose download goes on; needs `apt install
+          kills the gateway of a real WireGuard client, whose download continues; needs `apt install
           wireguard-tools`, and wireguard-go if the kernel has no WireGuard or with RAFTSTORE_WIREGUARD_GO=1
     """
     require_node_platform()
     if strategy == "sticky" and policy == "terminate":
-        problem = "has no meaning with --strategy sticky, because there a session cannot change its owner."
+        problem = "has no meaning with --strategy sticky, because sticky sessions never change owner."
         raise click.UsageError(f"--policy terminate {problem}")
     if wireguard:
         if (strategy, policy) != ("shared", "deny"):
-            raise click.UsageError("--wireguard is a demo of its own, so leave --strategy and --policy out.")
+            raise click.UsageError("--wireguard is a separate demo, so omit --strategy and --policy.")
         if why := why_no_tunnel():
             raise Failure(f"this demo cannot run here: {why}.")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -88,11 +88,11 @@ async def _run(console: Console, strategy: str, policy: str, wireguard: bool) ->
     demo: type[Demo]
     cluster: LocalProcesses
     if wireguard:
-        console.print("Starting three gateways, a client and a server in network namespaces of this machine ...")
+        console.print("Starting three gateways, a client and a server in network namespaces on this machine ...")
         demo = WireguardDemo
         cluster = Site()
     else:
-        console.print("Starting three nodes as processes, with certificates and directories of their own ...")
+        console.print("Starting three nodes as processes, each with its own certificate and directory ...")
         demo = StickyDemo if strategy == "sticky" else TerminateDemo if policy == "terminate" else SharedDemo
         timing = {"lease_ttl_ms": LEASE_TTL_MS}
         cluster = LocalProcesses(3, strategy=strategy, partition_policy=policy, timing=timing)

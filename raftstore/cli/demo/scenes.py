@@ -1,11 +1,11 @@
-"""What the scenes of a demo share, and the scenes with three nodes.
+"""The base class for demos, and the scenes with three nodes.
 
-A scene does with real processes what a client, an operator or a fault would do, and says so. Then it notes whether a
-promise was kept, judging only by what the nodes answered. During all scenes a watcher asks every node which sessions it
-owns, and looks for two owners.
+Each scene acts out with real processes what a client, an operator or a fault would do, and narrates it. It then records
+whether a promise was kept, judging only by the nodes' answers. Throughout, a watcher asks every node which sessions it
+owns, and checks that no session has two owners.
 
-With `strategy = "shared"` all nodes decide together, and any of them may take a session over. With "sticky" each node
-decides alone about the sessions that it has made.
+With `strategy = "shared"`, all nodes decide together, and any of them may take over a session. With "sticky", each node
+alone decides about the sessions that it created.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ LEASE_TTL_MS = 2_000  # shorter than the default, so that the demo does not wait
 WAIT_S = 15.0  # how long a scene waits for anything before the demo gives up
 SESSIONS = 60  # how many are created in the first scene
 RACES = 20
-GUESTS = 5  # how many sessions the drained node has, and how many each sticky node makes
-NOTICE_SLACK_MS = 250  # how long after the end of a lease the demo may notice it, because it asks now and then
-TTL_MS = 700  # of the session that expires
-TRANSIENT_ERRORS = (Unreachable, NoAnswer, Unavailable)  # A scene that waits asks again after these.
+GUESTS = 5  # sessions on the drained node, and on each sticky node
+NOTICE_SLACK_MS = 250  # how late the demo may notice that a lease has expired, because it polls
+TTL_MS = 700  # for the session that expires
+TRANSIENT_ERRORS = (Unreachable, NoAnswer, Unavailable)  # A waiting scene retries after these.
 
 Scene = Callable[[], Awaitable[None]]
 Printer = Callable[[str], None]  # prints one line
@@ -41,11 +41,11 @@ T = TypeVar("T")
 
 
 class DemoFailed(RaftstoreError):  # noqa: N818 - says what happened
-    """The demo could not go on. The message says what it waited for."""
+    """The demo could not continue. The message says what it was waiting for."""
 
 
 class Promise(NamedTuple):
-    """What was promised, whether it was kept, and what the demo saw. It becomes a row of the table at the end."""
+    """A promise, whether it was kept, and what the demo saw. Each becomes a row in the final table."""
 
     text: str
     kept: bool
@@ -53,11 +53,11 @@ class Promise(NamedTuple):
 
 
 class Watcher:
-    """Asks all nodes who owns the watched sessions, again and again, for as long as the demo runs.
+    """Polls all nodes for the owners of the watched sessions, for as long as the demo runs.
 
-    The nodes are asked one after the other, so two of them may say yes although the session moved in between. Therefore
-    the watcher asks the first one again. If it still says yes, with the same epoch, it was the owner during the whole
-    time, and there were two owners at the moment of the second answer. `overlaps` lists these cases.
+    The nodes are asked in turn, so two may say yes because the session moved in between. The watcher therefore asks the
+    first one again. If it still says yes with the same epoch, it was the owner throughout, and there were two owners at
+    the time of the second answer. `overlaps` lists these cases.
     """
 
     def __init__(self, cluster: LocalProcesses) -> None:
@@ -67,7 +67,7 @@ class Watcher:
         self.overlaps: list[str] = []
 
     async def run(self) -> None:
-        """Ask until this task is cancelled."""
+        """Poll until this task is cancelled."""
         while True:
             for session_id in list(self.sessions):
                 await self.look(session_id)
@@ -88,7 +88,7 @@ class Watcher:
 
 
 class Demo(ABC):
-    """Plays the scenes of one demo, one after the other. A subclass has the scenes."""
+    """Plays the scenes of a demo in order. Subclasses define the scenes."""
 
     def __init__(self, cluster: LocalProcesses, say: Printer, title: Printer) -> None:
         self.cluster = cluster
@@ -101,12 +101,12 @@ class Demo(ABC):
 
     @abstractmethod
     def scenes(self) -> Sequence[Scene]:
-        """Return the scenes in their order."""
+        """Return the scenes in order."""
 
     async def run(self) -> list[Promise]:
         """Play all scenes and return what was promised.
 
-        If a scene fails, the demo ends there, and that counts as a broken promise.
+        If a scene fails, the demo stops, and that counts as a broken promise.
         """
         watching = asyncio.create_task(self.watcher.run())
         try:
@@ -126,16 +126,16 @@ class Demo(ABC):
 
     # --- what the scenes use --------------------------------------------------------------------------------------
     def note(self, promise: str, kept: bool, evidence: str) -> None:
-        """Note whether a promise was kept, and the evidence for it."""
+        """Record whether a promise was kept, and the evidence."""
         self.promises.append(Promise(promise, kept, evidence))
 
     def binding(self) -> Binding:
-        """Return the transport of a client that has just connected. Each call returns another one."""
+        """Return the transport of a newly connected client. Each call returns a new one."""
         self._ports += 1
         return Binding(f"t{self._ports}", "udp", f"198.51.100.7:{self._ports}")
 
     async def until(self, ask: Callable[[], Awaitable[T]], what: str, holds: Callable[[T], object] = bool) -> T:
-        """Ask until this holds for the answer, and return the answer. Raises DemoFailed after WAIT_S."""
+        """Poll until the answer satisfies `holds`, and return it. Raises DemoFailed after WAIT_S."""
 
         async def fitting_answers() -> list[T]:
             answer = await ask()
@@ -147,7 +147,7 @@ class Demo(ABC):
         return answer
 
     async def operate(self, *arguments: str) -> str:
-        """Run a `raftstore` command, as an operator does. Show and return what it prints."""
+        """Run a `raftstore` command as an operator would, and show and return its output."""
         command = sys.executable, "-m", "raftstore", *arguments, "--config", f"{self.cluster.directory}/cluster.conf"
         output = await asyncio.to_thread(run, *command)
         for line in (f"$ raftstore {' '.join(arguments)}", *output.splitlines()):
@@ -155,7 +155,7 @@ class Demo(ABC):
         return output
 
     async def attached(self, node_id: str, session_id: str, **settings: Any) -> Session:
-        """Create a session at a node, and let the watcher watch it. `settings` are arguments of `create`."""
+        """Create a session on a node, and add it to the watcher. `settings` are passed to `create`."""
         create = partial(self.clients[node_id].create, session_id, binding=self.binding(), **settings)
         session = await self.until(create, f"{node_id} creates the session {session_id}")
         self.watcher.sessions.append(session_id)
@@ -170,12 +170,12 @@ class Demo(ABC):
         )
 
     async def events_of(self, node_id: str, session_id: str) -> list[dict[str, Any]]:
-        """Return the audit events of a session, as this node has them."""
+        """Return this node's audit events for a session."""
         events = self.clients[node_id].events(after=0, follow=False)
         return [event async for event in events if event.get("session_id") == session_id]
 
     async def answer_to(self, work: Awaitable[Session]) -> str:
-        """Return the reason with which an operation was refused, or "accepted"."""
+        """Return the reason why an operation was refused, or "accepted"."""
         try:
             await work
         except (Unavailable, OutcomeUnknown, Rejected) as refusal:
@@ -187,12 +187,12 @@ class SharedDemo(Demo):
     """The demo with `partition_policy = "deny"`: the sessions of a lost owner wait for its return or for a failover."""
 
     def scenes(self) -> Sequence[Scene]:
-        """Return the scenes in their order."""
+        """Return the scenes in order."""
         first = self.create, self.race, self.migrate, self.partition
         return *first, self.kill_owner, self.expire, self.drain, self.audit
 
     async def create(self) -> None:
-        """Create sessions at all nodes, and read them back at one."""
+        """Create sessions on all nodes, and read them back from one."""
         leader = await self.cluster.leader()
         self.title("Sessions are created, each on the node where its client arrived")
         self.say(f"Three nodes are running, and {leader} is their leader.")
@@ -201,13 +201,15 @@ class SharedDemo(Demo):
         created = (client.create(f"session-{i}", binding=self.binding()) for i, client in enumerate(clients))
         sessions = await asyncio.gather(*created)
         took_ms = (time.perf_counter() - started) * 1000
-        self.say(f"{SESSIONS} sessions took {took_ms:.0f} ms. Each was on the disks of a majority before the answer.")
+        self.say(
+            f"{SESSIONS} sessions took {took_ms:.0f} ms. Each was on disk on a majority before it was acknowledged."
+        )
         seen = await asyncio.gather(*(self.clients["vpn-3"].get(session.session_id) for session in sessions))
         evidence = f"vpn-3 showed {len(seen)} sessions as they had been created"
         self.note("Every node sees an acknowledged session.", seen == sessions, evidence)
 
     async def race(self) -> None:
-        """Ask the owner of a session and another node for the same reattach at the same time."""
+        """Send the same reattach to a session's owner and to another node concurrently."""
         self.title("Two nodes want to reattach the same session at the same time")
         session = await self.attached("vpn-1", "racer")
         refusals = 0
@@ -239,7 +241,7 @@ class SharedDemo(Demo):
         steps = [first, first + 1, moved.state_version, waits.state_version, bound.state_version]
         self.say(f"1 freeze     version {first} -> {steps[1]}   vpn-1 has stopped acting for the session")
         self.say(f"2 transfer   version {steps[1]} -> {steps[2]}   {moved.owner} is the owner now, epoch {moved.epoch}")
-        self.say(f"3 resume     version {steps[2]} -> {steps[3]}   the client may come back")
+        self.say(f"3 resume     version {steps[2]} -> {steps[3]}   the client may reconnect")
         self.say(f"4 reattach   version {steps[3]} -> {steps[4]}   the client is back")
         is_right = (bound.owner, bound.epoch, steps[4]) == ("vpn-2", session.epoch + 1, first + 4)
         self.note(
@@ -249,8 +251,8 @@ class SharedDemo(Demo):
         )
 
     async def partition(self) -> None:
-        """Separate a node from the others, and show when it stops acting for its sessions."""
-        self.title("vpn-3 is separated from the other nodes")
+        """Partition a node from the others, and show when it stops acting for its sessions."""
+        self.title("vpn-3 is partitioned from the other nodes")
         session = await self.attached("vpn-3", "islander")
         cut_off = self.clients["vpn-3"]
         await cut_off.isolate(["vpn-1", "vpn-2"])
@@ -261,29 +263,29 @@ class SharedDemo(Demo):
         first_ms, reason = await self._refused(session)
         self.say(f"vpn-3 refuses with {reason} after {first_ms:.1f} ms.")
         owns = partial(cut_off.owns, "islander")
-        self.say(f"owns() is still {await owns()} there, because the lease of vpn-3 has not ended yet.")
+        self.say(f"owns() is still {await owns()} there, because the lease of vpn-3 has not expired yet.")
         await self.until(owns, "owns() becomes false on vpn-3", lambda answer: not answer)
         fenced_ms = (time.perf_counter() - cut_s) * 1000
         self.say(f"owns() is false {fenced_ms:.0f} ms after the cut. At the cut, the lease had {lease_ms} ms left.")
         late_ms, late_reason = await self._refused(session)
         is_right = reason == late_reason == Reason.NO_QUORUM
         evidence = f"NO_QUORUM in {first_ms:.1f} and {late_ms:.1f} ms"
-        self.note("A node without a majority refuses changes at once.", is_right, evidence)
+        self.note("A node without a majority refuses changes immediately.", is_right, evidence)
         self.note(
-            "A node stops acting for its sessions when its lease expires, even if nobody can tell it.",
+            "A node stops acting for its sessions when its lease expires, even if no other node can reach it.",
             lease_ms > 0 and fenced_ms <= lease_ms + NOTICE_SLACK_MS,
             f"{fenced_ms:.0f} ms after the cut, with {lease_ms} ms of lease left at the cut",
         )
         await self.heal(session)
 
     async def _refused(self, session: Session) -> tuple[float, str]:
-        """Let vpn-3 try a reattach. Return how many milliseconds its refusal took, and the reason."""
+        """Try a reattach on vpn-3. Return how many milliseconds the refusal took, and the reason."""
         started = time.perf_counter()
         reason = await self.answer_to(self.reattach("vpn-3", session, timeout_ms=1_000))
         return (time.perf_counter() - started) * 1000, reason
 
     async def heal(self, session: Session) -> None:
-        """Connect vpn-3 again, and show that the refused reattach has changed nothing."""
+        """Reconnect vpn-3, and show that the refused reattach changed nothing."""
         await self.clients["vpn-3"].isolate([])
         await self.cluster.wait_ready("vpn-3")
         seen = [await client.get("islander") for client in self.clients.values()]
@@ -304,7 +306,7 @@ class SharedDemo(Demo):
         killed_s = time.perf_counter()
         answers = []
         version = session.state_version
-        self.say(f"vpn-2, the owner of {session.session_id}, is killed. vpn-1 tries a failover at once.")
+        self.say(f"vpn-2, the owner of {session.session_id}, is killed. vpn-1 tries a failover immediately.")
         successor = self.clients["vpn-1"]
 
         async def take_over() -> bool:
@@ -319,27 +321,27 @@ class SharedDemo(Demo):
         self.say(f"It is refused {refused} times with OWNER_STILL_LIVE, and accepted after {took_ms:.0f} ms.")
         self.say(f"Now {taken.owner} is the owner, and the epoch has changed from {session.epoch} to {taken.epoch}.")
         self.note(
-            "Nobody takes a session over before the lease of its dead owner has expired.",
+            "No node takes over a session before its dead owner's lease has expired.",
             refused > 0 and taken.epoch == session.epoch + 1,
             f"{refused} attempts were refused, and one was accepted {took_ms:.0f} ms after the kill",
         )
         self.cluster.start("vpn-2")
         await self.cluster.wait_ready("vpn-2")
-        self.say("vpn-2 is started again and has caught up.")
+        self.say("vpn-2 has restarted and caught up.")
 
     async def expire(self) -> None:
-        """Let a session reach the end of its time to live, and try to use it again."""
+        """Let a session's TTL expire, and try to use the session again."""
         self.title("A session expires")
         session = await self.attached("vpn-1", "mayfly", ttl_ms=TTL_MS)
         owns = partial(self.clients["vpn-1"].owns, "mayfly")
-        await self.until(owns, "owns() becomes false when the time to live is over", lambda answer: not answer)
+        await self.until(owns, "owns() becomes false when the TTL expires", lambda answer: not answer)
         reason = await self.answer_to(self.reattach("vpn-1", session))
         tombstone = await self._ended("mayfly")
         again = await self.answer_to(self.clients["vpn-3"].create("mayfly", binding=self.binding()))
-        self.say(f"Its time to live of {TTL_MS} ms is over. A reattach is refused with {reason}.")
+        self.say(f"Its TTL of {TTL_MS} ms has expired. A reattach is refused with {reason}.")
         self.say(f"The cluster ends the session ({tombstone.reason}). A new one with the same id: {again}.")
         self.note(
-            "An expired session cannot be used, and nobody can create it again by mistake.",
+            "An expired session cannot be used, or recreated by mistake.",
             reason in (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED) and again == Reason.SESSION_TERMINATED,
             f"{reason}, then {again}",
         )
@@ -350,12 +352,12 @@ class SharedDemo(Demo):
         return await self.until(look, f"{session_id} ends", lambda seen: seen.state is SessionState.TERMINATED)
 
     async def drain(self) -> None:
-        """Drain a node, as an operator does before maintenance."""
+        """Drain a node, as an operator would before maintenance."""
         self.title("vpn-3 is drained for maintenance")
         for i in range(GUESTS):
             await self.attached("vpn-3", f"guest-{i}")
         await self.operate("drain", "--node", "vpn-3")
-        drained = self.clients["vpn-3"]  # The node itself is asked, because the others may be behind.
+        drained = self.clients["vpn-3"]  # Ask the node itself, because the others may lag.
         left = sum(row["sessions"] for row in (await drained.status())["nodes"] if row["node"] == "vpn-3")
         refusal = await self.answer_to(drained.create("late-guest", binding=self.binding()))
         self.say(f"vpn-3 has {left} sessions now. A new session there is refused with {refusal}.")
@@ -366,18 +368,18 @@ class SharedDemo(Demo):
         )
 
     async def audit(self) -> None:
-        """Compare the audit files of all nodes, as an operator does."""
+        """Compare the audit files of all nodes, as an operator would."""
         self.title("All nodes have written the same audit trail")
         result = (await self.operate("audit", "verify")).splitlines()[-1]
         promise = "Every change and every refusal has one audit event, which is the same on all nodes."
-        self.note(promise, "tell the same about all events" in result, result)
+        self.note(promise, "agree on all events" in result, result)
 
 
 class TerminateDemo(SharedDemo):
-    """The demo of `partition_policy = "terminate"`: the sessions of a lost owner end for good."""
+    """The demo with `partition_policy = "terminate"`: the sessions of a lost owner are terminated."""
 
     def scenes(self) -> Sequence[Scene]:
-        """Return the one scene."""
+        """Return the only scene."""
         return (self.end_sessions,)
 
     async def end_sessions(self) -> None:
@@ -389,30 +391,30 @@ class TerminateDemo(SharedDemo):
         self.say("vpn-2 is killed. It owns doomed, and orphan, which was created with the policy deny.")
         ended = await self._ended("doomed")
         waits = await self.clients["vpn-1"].get("orphan")
-        self.say(f"When its lease is over, the other nodes end doomed ({ended.reason}). orphan is {waits.state.name}.")
+        self.say(f"When its lease expires, the other nodes end doomed ({ended.reason}). orphan is {waits.state.name}.")
         evidence = f"orphan (deny) is {waits.state.name}, and doomed ended with {ended.reason}"
         is_right = waits.state is not SessionState.TERMINATED and ended.reason == "OWNER_LOST"
-        self.note("A single session can have another policy than the cluster.", is_right, evidence)
+        self.note("A single session can override the cluster's policy.", is_right, evidence)
 
         self.cluster.start("vpn-2")
         await self.cluster.wait_ready("vpn-2")
         seen = [await client.get("doomed") for client in self.clients.values()]
         refusal = await self.answer_to(self.reattach("vpn-2", ended))
-        self.say(f"vpn-2 is started again. It refuses a reattach with {refusal}.")
+        self.say(f"vpn-2 is restarted. It refuses a reattach with {refusal}.")
         is_right = seen == [ended] * len(seen) and refusal == Reason.SESSION_TERMINATED
         evidence = f"{len(seen)} nodes say {ended.reason}, and a reattach is refused with {refusal}"
-        self.note("A session that has ended stays so, and all nodes agree on why.", is_right, evidence)
+        self.note("A terminated session stays terminated, and all nodes agree on why.", is_right, evidence)
 
 
 class StickyDemo(Demo):
     """The demo of `strategy = "sticky"`. Every node serves its own sessions, whatever happens to the others."""
 
     def scenes(self) -> Sequence[Scene]:
-        """Return the one scene."""
+        """Return the only scene."""
         return (self.stay,)
 
     async def stay(self) -> None:
-        """Ask the wrong nodes for sessions, kill a node, and start it again."""
+        """Ask the wrong nodes for sessions, then kill and restart a node."""
         self.title("The id of a session says which node owns it")
         nodes = self.cluster.node_ids
         clients = self.clients
@@ -420,7 +422,7 @@ class StickyDemo(Demo):
         self.watcher.sessions += [session.session_id for session in sessions]
         lost = sessions[:GUESTS]
         others = sessions[GUESTS:]
-        self.say(f"{nodes[0]} makes the session {lost[0].session_id} without asking another node.")
+        self.say(f"{nodes[0]} creates the session {lost[0].session_id} without asking another node.")
         wrong = dict(zip(nodes, [*nodes[1:], nodes[0]], strict=True))
         asked = (clients[wrong[session.owner]].get(session.session_id) for session in sessions)
         answers = await asyncio.gather(*asked, return_exceptions=True)
@@ -428,7 +430,7 @@ class StickyDemo(Demo):
         self.say(f"  {answers[0]}")
         named = [(a.reason, a.owner) for a in answers if isinstance(a, Rejected)]
         is_right = named == [(Reason.OWNERSHIP_CONFLICT, session.owner) for session in sessions]
-        evidence = f"{len(answers)} sessions were looked for at a wrong node"
+        evidence = f"{len(answers)} sessions were requested from the wrong node"
         self.note("Every other node names the right one.", is_right, evidence)
 
         self.cluster.kill(nodes[0])
@@ -436,22 +438,21 @@ class StickyDemo(Demo):
         self.say(f"{nodes[0]} is killed with kill -9. The other nodes reattach their {len(served)} sessions.")
         is_right = [s.state_version for s in served] == [s.state_version + 1 for s in others]
         evidence = f"{len(served)} of {len(others)} sessions of the other nodes were reattached"
-        self.note("A dead node disturbs no other node.", is_right, evidence)
+        self.note("A dead node does not affect the others.", is_right, evidence)
 
         self.cluster.start(nodes[0])
         await self.cluster.wait_ready(nodes[0])
         back = [await clients[nodes[0]].get(session.session_id) for session in lost]
-        self.say(f"{nodes[0]} is started again and still has its sessions.")
+        self.say(f"{nodes[0]} is restarted and still has its sessions.")
         same = sum(map(_is_as_it_was, lost, back))
-        evidence = f"{same} of {len(lost)} sessions are as they were"
+        evidence = f"{same} of {len(lost)} sessions are unchanged"
         self.note("When it comes back, its sessions do, too.", same == len(lost), evidence)
 
 
 def _is_as_it_was(before: Session, after: Session) -> bool:
     """Return whether a session has survived the restart of its node.
 
-    The new process releases the binding of the old one, because the client's connection is gone. That is one more
-    version.
+    The new process releases the old one's binding, because the client's connection is gone. That adds one version.
     """
     released = after.reason == "OWNER_RESTARTED"
     return (after.epoch, after.state_version) == (before.epoch, before.state_version + released)

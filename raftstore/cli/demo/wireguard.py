@@ -1,4 +1,4 @@
-"""The demo of WireGuard gateways: a client's download goes on although its gateway is killed."""
+"""The WireGuard demo: a client's download continues even though its gateway is killed."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from raftstore.testing.network import INSIDE, SHARED, Site
 CLIENT = "alice"
 BLOCK_BYTES = 16_384
 SEND_EVERY_S = 0.01  # This is slow enough to leave the CPU to the gateways.
-FLOWING_BYTES = 500_000  # When so much more has arrived, the download goes on.
+FLOWING_BYTES = 500_000  # Once this many more bytes have arrived, the download counts as flowing.
 
 
 class Download:
-    """A TCP connection through the tunnel. Small packets beside it show for how long the tunnel is silent."""
+    """A TCP connection through the tunnel. Small UDP packets alongside it measure how long the tunnel is silent."""
 
     def __init__(self, site: Site, address: str) -> None:
         self.size = 0
-        self.packet_times = [0.0]  # when each small packet has arrived
-        self.blocks = [0.0]  # when each part of the download has arrived
+        self.packet_times = [0.0]  # arrival times of the UDP packets
+        self.blocks = [0.0]  # arrival times of the download's blocks
         self.is_over = False
         self.sent = hashlib.sha256()
         self.arrived = hashlib.sha256()
         self.task = asyncio.create_task(self._run((site.net.inside, INSIDE[0]), (site.net.near, address)))
 
     async def _run(self, *ends: tuple[Namespace, str]) -> None:
-        """Be both ends of the connection, until it is over and everything has arrived."""
+        """Run both ends of the connection until the download is over and everything has arrived."""
         loop = asyncio.get_running_loop()
         server, reader = (_socket(*end, socket.SOCK_STREAM) for end in ends)
         sender, receiver = (_socket(*end, socket.SOCK_DGRAM) for end in ends)
@@ -45,7 +45,7 @@ class Download:
         writer, _ = await loop.sock_accept(server)
         with server, reader, writer, sender, receiver:
             while not (self.is_over and self.sent.digest() == self.arrived.digest()):
-                with contextlib.suppress(OSError):  # Nobody answers for the client while it has no gateway.
+                with contextlib.suppress(OSError):  # The client is unreachable while it has no gateway.
                     sender.sendto(b"?", receiver.getsockname())
                 block = os.urandom(0 if self.is_over else BLOCK_BYTES)
                 with contextlib.suppress(BlockingIOError):
@@ -69,33 +69,33 @@ def _socket(host: Namespace, address: str, kind: socket.SocketKind) -> socket.so
 
 
 class WireguardDemo(Demo):
-    """Moves a client and kills its gateway, while the client downloads something."""
+    """Moves a client and kills its gateway during a download."""
 
     cluster: Site
     _download: Download
 
     def scenes(self) -> Sequence[Scene]:
-        """Return the scenes in their order."""
+        """Return the scenes in order."""
         return self.connect, self.move, self.kill, self.end
 
     async def connect(self) -> None:
-        """Add a client as an operator does, and start its download."""
-        self.title("A client connects to three gateways that have one address")
+        """Add a client as an operator would, and start its download."""
+        self.title("A client connects to three gateways that share one address")
         self.say(f"The gateways and the client use {implementation()}.")
-        self.say(f"{', '.join(self.clients)} run, and all answer for {SHARED[0]}. An operator adds a client:")
+        self.say(f"{', '.join(self.clients)} are running, and all answer for {SHARED[0]}. An operator adds a client:")
         configuration = await self.operate("wireguard", "add", CLIENT)
-        self.say("The usual WireGuard program connects with what this prints.")
-        self.say("Gateways wait for a moment before they serve a new client ...")
+        self.say("A standard WireGuard client connects with this configuration.")
+        self.say("Gateways wait briefly before they serve a new client ...")
         make_device(self.cluster.net.near).connect(configuration)
         address = configuration.partition("Address = ")[2].partition(",")[0]
         self._download = Download(self.cluster, address)
         await self._flow()
         self.watcher.sessions.append(CLIENT)
         rate = await self._flow()
-        self.say(f"{CLIENT} downloads {rate:.1f} MB per second by TCP, through {await self._gateway()}.")
+        self.say(f"{CLIENT} downloads {rate:.1f} MB per second over TCP, through {await self._gateway()}.")
 
     async def move(self) -> None:
-        """Move the client as an operator does."""
+        """Move the client as an operator would."""
         self.title("An operator moves the client while the download runs")
         previous = await self._gateway()
         started_s = time.monotonic()
@@ -105,7 +105,7 @@ class WireguardDemo(Demo):
         self._judge("A client can move while it is busy.", await self._gateway() == other, started_s)
 
     async def kill(self) -> None:
-        """Kill the gateway, and wait for another one. Then start it again."""
+        """Kill the gateway, wait for another one to take over, and then restart it."""
         self.title("The gateway is killed, and comes back")
         lost = await self._gateway()
         started_s = time.monotonic()
@@ -120,19 +120,19 @@ class WireguardDemo(Demo):
         self.cluster.start(lost)
         await self.cluster.wait_ready(lost)
         await self._flow()
-        self.say(f"{lost} runs again. {CLIENT} stays with {owner}, so nothing is interrupted once more.")
+        self.say(f"{lost} is back. {CLIENT} stays with {owner}, which avoids a second interruption.")
         is_empty = not (await self.clients[lost].status())["clients"] and await self._gateway() == owner
-        self.note("A gateway that comes back stays empty.", is_empty, f"{lost} serves nobody")
+        self.note("A gateway that comes back stays empty.", is_empty, f"{lost} serves no clients")
 
     async def end(self) -> None:
-        """End the download, and compare what was sent with what has arrived."""
+        """Finish the download, and compare what was sent with what arrived."""
         download = self._download
         download.is_over = True
         await asyncio.wait((download.task,), timeout=WAIT_S)
         checksums = {checksum.hexdigest() for checksum in (download.sent, download.arrived)}
         short = " and ".join(f"{checksum:.12}..." for checksum in checksums)
         evidence = f"{download.size / 1e6:.0f} MB, SHA-256 at both ends: {short}"
-        self.note("No TCP connection breaks, and each byte is right.", len(checksums) == 1, evidence)
+        self.note("No TCP connection breaks, and every byte arrives intact.", len(checksums) == 1, evidence)
 
     # --- what the scenes use --------------------------------------------------------------------------------------
     async def _gateway(self) -> str:
@@ -140,7 +140,7 @@ class WireguardDemo(Demo):
         return (await self.clients[self.cluster.running()[0]].get(CLIENT)).owner
 
     async def _flow(self) -> float:
-        """Wait until the download goes on, and return its rate in MB per second."""
+        """Wait until the download makes progress, and return its rate in MB per second."""
         download = self._download
         size = self._download.size
         started_s = time.monotonic()
@@ -148,11 +148,11 @@ class WireguardDemo(Demo):
         async def has_more() -> bool:
             return download.size >= size + FLOWING_BYTES and download.packet_times[-1] > started_s
 
-        await self.until(has_more, "the download goes on")
+        await self.until(has_more, "the download continues")
         return (download.size - size) / 1e6 / (time.monotonic() - started_s)
 
     def _judge(self, promise: str, kept: bool, since_s: float) -> None:
-        """Note a promise, with the longest times in which nothing has arrived since then."""
+        """Record a promise, with the longest gaps in traffic since `since_s`."""
         tunnel, tcp = (
             1000 * max(after - before for before, after in itertools.pairwise(times) if after > since_s)
             for times in (self._download.packet_times, self._download.blocks)

@@ -1,4 +1,4 @@
-"""Fetches and verifies the audit trails of nodes, and tells from them who owned a session.
+"""Fetches and verifies the nodes' audit trails, and determines from them who owned a session.
 
-Begin at `trails.py`, which finds the files for `verification.py` and `owner.py`.
+Start with `trails.py`, which finds the files for `verification.py` and `owner.py`.
 """

@@ -1,7 +1,7 @@
-"""Tells who owned a session at a moment, if the hash chain bears that out and no node contradicts it.
+"""Determines who owned a session at a given time, if the hash chain supports it and no node contradicts it.
 
-Each trail is searched and verified by itself. The whole one that knows most gives the answer. Then all trails are
-compared over the events that this answer relies on.
+Each trail is searched and verified separately. The most complete intact trail provides the answer. All trails are then
+compared over the events that the answer relies on.
 """
 
 from __future__ import annotations
@@ -22,25 +22,25 @@ from raftstore.store.audit.read import Trail
 from raftstore.store.audit.search import OwnerFound, events_since, owner_at, relied_on, why_unproven
 from raftstore.store.audit.verify import VerifyReport, verify_trail
 
-STICKY_SAMPLE_EVENTS = 1_000  # Without a cluster.conf, so many events of each trail tell whether nodes are sticky.
+STICKY_SAMPLE_EVENTS = 1_000  # Without a cluster.conf, this many events per trail show whether nodes are sticky.
 
 
 class AuditOwner(NamedTuple):
-    """Who owned a session at a moment, and which nodes say so."""
+    """Who owned a session at a given time, and which nodes confirm it."""
 
     found: OwnerFound
-    """`last` is the newest event of the session by then, or None, and `since` the one that made its owner the owner.
-    `later` is the next change of the owner, if it came soon. `gaps` are the events that are missing after `last`."""
+    """`last` is the session's latest event up to that time, or None, and `since` is the event that gave it its owner.
+    `later` is the next change of owner, if it came soon. `gaps` are the events missing after `last`."""
     agree: list[str]
     """The nodes whose trails hold these events under the same chain heads."""
     remarks: list[str]
     """A sentence for each node that could not be asked, is damaged, or lacks events."""
     through_api: bool
-    """Whether the files came from the nodes, and not from this machine."""
+    """Whether the files came from the nodes rather than from this machine."""
     has_damage: bool
-    """Whether the files of some node do not fit their hash chain. The answer is not from those."""
+    """Whether any node's files fail the hash chain check. The answer does not come from those files."""
     is_partial: bool
-    """Whether a node that was to be asked could not be or is damaged, or no second one confirms the answer."""
+    """Whether a node was unreachable or has damaged files, or no second node confirms the answer."""
 
 
 class _Finding(NamedTuple):
@@ -52,7 +52,7 @@ class _Finding(NamedTuple):
 def find_owner(
     cluster: Cluster, session_id: str, at_ms: int, files: Sequence[Path] = (), *, through_api: bool | None = None
 ) -> AuditOwner:
-    """Return who owned a session at a moment, which is given in milliseconds since 1970.
+    """Return who owned a session at a given time, in milliseconds since the Unix epoch.
 
     `files` and `through_api` mean the same as for `verify_audit`. Raises RefusedError if no trail proves its answer, or
     if nodes contradict each other.
@@ -77,14 +77,14 @@ def find_owner(
 
 
 def _is_about_one_node(trail: Trail, finding: _Finding) -> bool:
-    """Whether only the trail's own node acts in it. That cannot hold for two nodes that share their events."""
+    """Whether only the trail's own node acts in it. This cannot be true of two nodes that share their events."""
     ends = (deque(events_since([path], disk=trail.disk), STICKY_SAMPLE_EVENTS) for path in reversed(trail.paths))
     events = islice((event for end in ends for event in reversed(end)), STICKY_SAMPLE_EVENTS)
     return {event["node"] for event in events if event["event"] != GAP_EVENT} - {None, ""} == {finding.report.node}
 
 
 def _best(findings: Sequence[_Finding], session_id: str, *, are_separate: bool) -> _Finding:
-    """The proven finding that knows most. Separate trails number their events apart, but not a session's versions."""
+    """The most complete proven finding. Separate trails have their own event numbers, but share session versions."""
 
     def knowledge(finding: _Finding) -> tuple[int, bool, bool, int]:
         last, since, _, gaps = finding.found
@@ -95,9 +95,9 @@ def _best(findings: Sequence[_Finding], session_id: str, *, are_separate: bool) 
     proven = [finding for finding in findings if not finding.problem]
     problems = [finding.problem for finding in findings if finding.problem]
     best = max(proven, key=knowledge, default=None)
-    # No other trail can stand in for that of a sticky node.
+    # No other trail can substitute for a sticky node's.
     if best is None or (problems and (are_separate or best.found.last is None)):
-        advice = "Use the files of another node. `raftstore audit verify` shows which are whole"
+        advice = "Use the files of another node. `raftstore audit verify` shows which are intact"
         raise RefusedError(f"These files do not prove who owned {session_id}. {problems[0]}. {advice}.")
     return best
 
@@ -110,14 +110,14 @@ def _refuse_contradictions(trails: Trails, findings: dict[Path, _Finding], best:
 
     differences = agreement_of([report for _, report in trails.each(verify_same_events)]).differences
     if not differences and best.found.last is not None:
-        # A false trail need not share an event with the others. It must still fit those that cover the moment.
+        # A forged trail may share no event with the others. It must still agree with those that cover the time.
         differences = [
-            f"{best.report.node} and {other.report.node} do not have the same last event of it by then"
+            f"{best.report.node} and {other.report.node} disagree on its last event up to that time"
             for other in findings.values()
             if not other.problem and other.found.last and not other.found.gaps and not _has_same_last(other, best)
         ]
     if differences:
-        advice = "`raftstore audit verify` says more. With --node, or the files of one node, you get what that one says"
+        advice = "`raftstore audit verify` has details. For one node's answer, use --node or name that node's files"
         raise RefusedError(f"The nodes contradict each other about {session_id}: {'; '.join(differences)}. {advice}.")
 
 
@@ -142,7 +142,7 @@ def _conclude(trails: Trails, findings: Sequence[_Finding], best: _Finding, *, a
         elif finding is best or (quotes_the_same and not are_separate and not any(gap["to"] for gap in gaps)):
             agree.append(name)
             if gaps and not best.found.gaps:
-                remarks.append(f"{name} is behind, and its files end before that moment.")
+                remarks.append(f"{name} is behind, and its files end before that time.")
         elif not are_separate:
             remarks.append(f"{name} cannot confirm this, because it is behind or lacks events.")
     is_alone = len(agree) < 2 and len(findings) > 1 and not are_separate

@@ -1,7 +1,7 @@
-"""Finds the audit trails that a procedure reads: in directories that somebody names, on this machine, or at the nodes.
+"""Finds the audit trails for a procedure: in directories that the caller names, on this machine, or on the nodes.
 
-The files of a node come through its API piece by piece, when a reader first needs them. Each piece is fetched once and
-kept in a temporary file without a name. So a node cannot show one thing to the search and another to the verifier.
+A node's files are fetched through its API in pieces, when a reader first needs them. Each piece is fetched once and
+kept in an anonymous temporary file, so a node cannot show one thing to the search and another to the verifier.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# The copies leave so much of the temporary directory free, or the command asks for another TMPDIR.
+# The copies must leave this much free in the temporary directory, or the command asks for another TMPDIR.
 SPARE_BYTES_MIN = 32 << 20
 
-TOO_OLD = "its release does not serve audit files; upgrade it, or type this on its machine"
+TOO_OLD = "its release does not serve audit files; upgrade it, or run this on its machine"
 
 
 @dataclass
@@ -41,12 +41,12 @@ class Trails:
 
     found: list[Trail] = field(default_factory=list)
     absent: dict[str, str] = field(default_factory=dict)  # a sentence for each node, by its id
-    unreadable: set[str] = field(default_factory=set)  # those of them whose files came, and are damaged
-    heads: dict[str, str] = field(default_factory=dict)  # what each node has given as its signed head
+    unreadable: set[str] = field(default_factory=set)  # the absent nodes whose files arrived but are damaged
+    heads: dict[str, str] = field(default_factory=dict)  # the signed head that each node returned
     through_api: bool = False
 
     def each(self, work: Callable[[Trail], T]) -> list[tuple[Trail, T]]:
-        """Do the work for each trail. If a node fails meanwhile, it becomes absent, and the others still count."""
+        """Run `work` on each trail. A node that fails meanwhile is marked absent, and the others still count."""
         results = []
         for trail in self.found:
             try:
@@ -65,7 +65,7 @@ class Trails:
         return results
 
     def leave_out(self, node_id: str, reason: str) -> None:
-        """Note that a node could not be asked."""
+        """Record that a node could not be asked."""
         self.absent[node_id] = f"{node_id} could not be asked: {reason.rstrip('.')}."
 
 
@@ -77,9 +77,9 @@ class NoRoomError(ProcedureError):
 def open_trails(
     cluster: Cluster, files: Sequence[Path] = (), through_api: bool | None = None, *, with_heads: bool = False
 ) -> Iterator[Trails]:
-    """Yield the trails in `files`, or else those of the cluster's nodes.
+    """Yield the trails in `files` or, if there are none, those of the cluster's nodes.
 
-    Unless `through_api` decides, the nodes are asked if none of them has audit files on this machine.
+    Unless `through_api` says otherwise, the nodes are asked only if none of them has audit files on this machine.
     """
     if files and through_api:
         raise InvalidArgument("files", "cannot be named if the nodes are asked through the API")
@@ -97,7 +97,7 @@ def open_trails(
 
 
 def files_of(config: ClusterConfig, node_id: str) -> list[Path]:
-    """The audit files of a node on this machine, with those in the archive that are older."""
+    """A node's audit files on this machine, including older ones in the archive."""
     directory = config.node(node_id).audit_dir
     archive = config.archive_of(node_id)
     files = list_files(directory) if directory.is_dir() else []
@@ -148,7 +148,7 @@ def _at_the_nodes(cluster: Cluster, stack: ExitStack, store: IO[bytes], *, with_
         client = cluster.client(cluster.config.node(name))
         stack.callback(_close, runner, client)
         try:
-            if with_heads:  # This comes first, so that the files that are listed reach as far as the head.
+            if with_heads:  # Fetch the head first, so that the listed files extend at least as far.
                 trails.heads[name] = runner.run(client.audit_head())
             sizes = runner.run(client.audit_files())
         except RaftstoreError as problem:
@@ -181,21 +181,21 @@ def _in_words(problem: Exception) -> str:
 
 
 class _Copies:
-    """The files of one node, as long as they were when it listed them. This is a `Source` for the readers."""
+    """One node's files, up to the sizes that it listed. This is a `Source` for the readers."""
 
     def __init__(self, runner: asyncio.Runner, client: Client, sizes: dict[str, int], store: IO[bytes]) -> None:
         self._runner = runner
         self._client = client
         self._sizes = sizes
         self._store = store
-        self._places: dict[tuple[str, int], int] = {}  # where the store has a piece, by its file and its offset there
+        self._places: dict[tuple[str, int], int] = {}  # each piece's position in the store, by file and offset
 
     def open(self, path: str, *, read_only: bool) -> _Copy:
         name = Path(path).name
         return _Copy(self, name, self._sizes[name])
 
     def read(self, name: str, offset: int, size: int) -> bytes:
-        """Return bytes of a file, at most up to the end of the piece in which they begin."""
+        """Return bytes from a file, stopping at the end of the piece in which they start."""
         within = offset % PIECE_BYTES
         begin = offset - within
         length = min(PIECE_BYTES, self._sizes[name] - begin)
@@ -206,13 +206,15 @@ class _Copies:
     async def _fetch(self, name: str, begin: int, length: int) -> bytes:
         piece = await self._client.audit_piece(name, begin)
         if len(piece) < length:
-            raise ProcedureError(f"{name} has become shorter while it was read")
+            raise ProcedureError(f"{name} shrank while it was being read")
         return piece[:length]
 
     def _keep(self, piece: bytes) -> int:
         directory = tempfile.gettempdir()
         if shutil.disk_usage(directory).free < len(piece) + SPARE_BYTES_MIN:
-            raise NoRoomError(f"{directory} has no room for copies of the audit files. Set TMPDIR to a larger place.")
+            raise NoRoomError(
+                f"{directory} has no room for copies of the audit files. Set TMPDIR to a larger file system."
+            )
         place = self._store.tell()
         self._store.write(piece)
         self._store.flush()
@@ -238,4 +240,4 @@ class _Copy:
         return self._size
 
     def close(self) -> None:
-        """The copies stay for the next reader."""
+        """Do nothing, because the copies are kept for the next reader."""

@@ -1,7 +1,7 @@
 """Verifies the audit trails of several nodes, compares them, and collects their signed chain heads.
 
-Nothing that a node says about its own trail is believed. The hash chain is computed here, from the bytes of its files.
-That is work for the CPU, so these are plain functions. In an event loop, call them with `asyncio.to_thread`.
+Nothing that a node claims about its own trail is trusted: the hash chain is recomputed here from the bytes of its
+files. That is CPU-bound, so these are plain functions. From an event loop, call them with `asyncio.to_thread`.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from raftstore.store.audit.verify import VerifyReport, unfilled, verify_files, v
 
 
 class AuditCheck(NamedTuple):
-    """What the audit trails of several nodes are like, and how they compare."""
+    """The state of several nodes' audit trails, and how they compare."""
 
     trails: list[VerifyReport]
     """For each trail its `node`, its `first` and `last` event, its chain `head`, its `gaps` and its `problems`."""
     agree: list[list[str]]
-    """Groups of nodes whose trails are whole, and tell the same about all events that they share."""
+    """Groups of nodes whose trails are intact and agree on all events that they share."""
     differences: list[str]
     """A sentence for each contradiction, with the nodes and the first event."""
     not_compared: list[str]
     """A sentence for each node that could not be asked or compared."""
     are_separate: bool
-    """Whether the nodes are sticky. Each then has a trail of its own, and they are not compared."""
+    """Whether the nodes are sticky. Each then has its own trail, and they are not compared."""
     through_api: bool
-    """Whether the files came from the nodes, and not from this machine."""
+    """Whether the files came from the nodes rather than from this machine."""
 
     @property
     def has_failed(self) -> bool:
@@ -43,15 +43,15 @@ class AuditCheck(NamedTuple):
 
     @property
     def is_partial(self) -> bool:
-        """Whether all nodes were to be asked, and some could not be asked or compared."""
+        """Whether the nodes were asked, but some could not be reached or compared."""
         return self.through_api and bool(self.not_compared)
 
 
 class AuditHeads(NamedTuple):
-    """The newest chain heads of the nodes."""
+    """The nodes' latest chain heads."""
 
     signed: list[str]
-    """A line for each node whose files bear out its head. `verify_audit` reads a file of such lines."""
+    """One line for each node whose files match its head. `verify_audit` reads a file of such lines."""
     check: AuditCheck
     """How the nodes compare around these heads. Files on this machine are only signed, and not compared."""
 
@@ -64,15 +64,15 @@ def verify_audit(
     against: Path | None = None,
     ca: Path | None = None,
 ) -> AuditCheck:
-    """Check that the audit trails are complete and unchanged, and that the nodes tell the same.
+    """Check that the audit trails are complete and unmodified, and that the nodes agree.
 
-    This reads `files` and directories if there are any, or else the files of the nodes on this machine. If there are
-    none, it asks all nodes. `through_api` forces one of the last two. `against` is a file with signed chain heads, and
-    `ca` is a former authority of them, beside the present one.
+    This reads `files`, which may include directories, or else the nodes' files on this machine. If there are none, it
+    asks all nodes. `through_api` forces one of the last two sources. `against` is a file of signed chain heads, and
+    `ca` is a previous CA to accept for them in addition to the current one.
     """
     heads = []
     if against is not None:
-        from raftstore.store.audit.heads import read_heads  # The import is slow, and few need it.
+        from raftstore.store.audit.heads import read_heads  # a slow import that is rarely needed
 
         heads = read_heads(against, *_authority_files(cluster, ca))
     with open_trails(cluster, files, through_api) as trails:
@@ -91,10 +91,10 @@ def verify_audit(
 
 
 def collect_audit_heads(cluster: Cluster, *, through_api: bool | None = None) -> AuditHeads:
-    """Return the newest chain head of each node, signed with the key of that node.
+    """Return each node's latest chain head, signed with that node's key.
 
-    `through_api` means the same as for `verify_audit`. A node that is asked signs by itself. Its signature is checked,
-    its head is computed again, and the others must have the same head there, as far as they have come.
+    `through_api` is as for `verify_audit`. A node that is asked signs its own head. The signature is verified, the head
+    is recomputed, and every other node that has reached that event must have the same head there.
     """
     from raftstore.store.audit.heads import VerifiedHead, contradictions, sign_head, signed_head  # The import is slow.
     from raftstore.store.transport.pem import certificates_in
@@ -124,20 +124,20 @@ def collect_audit_heads(cluster: Cluster, *, through_api: bool | None = None) ->
                     f"its head is not signed with a certificate for it from {cluster.config.ca_path}"
                 )
             elif contradictions([heads[report.node]], [report], are_separate=True):
-                report.problems.append("its files do not have the head that it has signed")
+                report.problems.append("its files do not match the head that it signed")
         lines = [trails.heads[report.node] for report in reports if not report.problems]
         return AuditHeads(lines, _compare(cluster, trails, reports))
 
 
 def is_sticky(cluster: Cluster) -> bool | None:
-    """Whether each node keeps a log of its own. None without a cluster.conf, which copied files do not need."""
+    """Whether each node keeps its own log. None without a cluster.conf, which copied files do not need."""
     with suppress(ConfigError):
         return cluster.config.is_sticky
     return None
 
 
 def _authority_files(cluster: Cluster, given: Path | None) -> list[Path]:
-    """The given file and that of cluster.conf. An auditor who names one needs neither cluster.conf nor its CA."""
+    """The given CA file and the one in cluster.conf. An auditor who names a CA needs no cluster.conf."""
     if given is None:
         return [cluster.config.ca_path]
     with suppress(ConfigError, OSError):
@@ -152,5 +152,5 @@ def _compare(cluster: Cluster, trails: Trails, reports: list[VerifyReport]) -> A
     groups, differences, apart = TrailAgreement([], [], []) if are_separate else agreement_of(read)
     not_compared = [text for name, text in trails.absent.items() if name not in trails.unreadable]
     damaged = [VerifyReport([], name, problems=[trails.absent[name]]) for name in sorted(trails.unreadable)]
-    (not_compared if trails.through_api else differences).extend(apart)  # Whoever brings files expects a comparison.
+    (not_compared if trails.through_api else differences).extend(apart)  # Whoever supplies files expects a comparison.
     return AuditCheck(reports + damaged, groups, differences, not_compared, are_separate, trails.through_api)

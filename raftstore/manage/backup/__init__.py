@@ -1,1 +1,1 @@
-"""Saves the state of a cluster (`saving.py`), and makes a new cluster from a backup or a survivor (`recovery.py`)."""
+"""Backs up a cluster's state (`saving.py`), and builds a new cluster from a backup or a survivor (`recovery.py`)."""

@@ -1,7 +1,7 @@
-"""Opens the backup that a user names: a file or a stream, plain or in gzip. Other kinds of file are named as such.
+"""Opens a backup from a file or a stream, plain or gzipped. For any other kind of file, the error says what it is.
 
-The checks read a backup twice. So a stream and the content of a gzip file are held in memory, where the state is loaded
-anyway, and the sessions' values never reach a temporary directory.
+The checks read a backup twice, so a stream or the content of a gzip file is held in memory. The state is loaded there
+anyway, and session values never reach a temporary directory.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftstore.system.disk import Disk, ReadOnlyFile, SequentialReader
 from raftstore.system.file_kinds import BACKUP, GZIP, HEAD_BYTES, TEXT, kind_of, mismatch
 from raftstore.system.platform import sync_file
 
-# The size of a backup that is unpacked from gzip or goes through a pipe. A larger one must be a plain file.
+# The maximum size of a backup that is gzipped or goes through a pipe. A larger one must be a plain file.
 UNPACKED_BACKUP_BYTES_MAX = 1 << 30
 _BLOCK_BYTES = 1 << 20
 
@@ -58,7 +58,7 @@ class MemoryFile:
                 sync_file(stream.fileno())
 
     def pread(self, size: int, offset: int) -> bytes:
-        """Return `size` bytes from `offset` on, or fewer at the end."""
+        """Return `size` bytes starting at `offset`, or fewer at the end of the file."""
         return bytes(self._data[offset : offset + size])
 
     def size(self) -> int:
@@ -82,7 +82,7 @@ def name_of(file: BackupFile) -> str:
 def open_backup(file: BackupFile, disk: Disk) -> Iterator[ReadOnlyFile]:
     """Yield the plain bytes of a backup.
 
-    Raises DamagedBackupError for a file of another kind, and for any damage that the block finds.
+    Raises DamagedBackupError for a file of another kind, and for any damage found inside the `with` block.
     """
     source = name_of(file)
     with reporting_damage(), closing(_open(file, source, disk)) as packed:
@@ -94,12 +94,12 @@ def open_backup(file: BackupFile, disk: Disk) -> Iterator[ReadOnlyFile]:
 
 @contextmanager
 def reporting_damage() -> Iterator[None]:
-    """Raise DamagedBackupError for any damage that the block finds in a backup."""
+    """Raise DamagedBackupError for any damage to a backup that is found inside the `with` block."""
     try:
         yield
     except (CorruptionError, ValueError) as problem:
         text = str(problem).removesuffix(f"; {REMEDY}")
-        raise DamagedBackupError(f"{text}. The file is not whole, so use another one.") from None
+        raise DamagedBackupError(f"{text}. The file is not intact, so use another one.") from None
 
 
 def _open(file: BackupFile, source: str, disk: Disk) -> ReadOnlyFile:
@@ -112,7 +112,7 @@ def _open(file: BackupFile, source: str, disk: Disk) -> ReadOnlyFile:
 
 
 def _read_stream(stream: IO[bytes] | gzip.GzipFile, source: str) -> MemoryFile:
-    """Read to the end. If the first bytes show that this is no backup, stop there, because it may have no end."""
+    """Read to the end, but stop early if the first bytes show that this is not a backup, because it may be endless."""
     copy = MemoryFile(source)
     while copy.size() < HEAD_BYTES and (data := stream.read(HEAD_BYTES)):
         copy.append(data)

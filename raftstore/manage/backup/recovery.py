@@ -1,16 +1,16 @@
-"""Disaster recovery: makes a new cluster from a backup, or from the data of one survivor.
+"""Disaster recovery: builds a new cluster from a backup, or from the data of one survivor.
 
-A restored cluster is a new one that remembers. It has a cluster id of its own, so no process and no directory of the
-former cluster can talk to it. At first it consists of one data directory. The other nodes start with empty directories,
-and get their votes one by one.
+A restored cluster is a new cluster with the old state. It has its own cluster id, so no process or directory of the old
+cluster can talk to it. It starts out as a single data directory. The other nodes start with empty directories, and get
+their votes one by one.
 
-There must not be two restored clusters of which each has owners. So after `restore` the node leads only when all the
-others have connected with empty directories and have stored the new cluster id, as at a founding
-(raftstore/store/raft/election.py). After `recover` it leads at once, because somebody has said that the others are
-gone.
+There must never be two restored clusters that both have owners. So after `restore`, the node leads only once all the
+others have connected with empty directories and stored the new cluster id, as at bootstrap
+(raftstore/store/raft/election.py). After `recover` it leads immediately, because the operator has confirmed that the
+others are gone.
 
-If the former nodes come back all the same, they stop when they meet the new cluster, whose id names theirs
-(raftstore/members/lineage.py). That is a second line of defence only, because they may never meet it.
+If the old nodes come back anyway, they stop when they contact the new cluster, whose id refers to theirs
+(raftstore/members/lineage.py). That is only a second line of defense, because they may never contact it.
 """
 
 import os
@@ -48,27 +48,27 @@ from raftstore.store.storage.start_mark import is_unused, remove_mark
 from raftstore.system.disk import Disk
 from raftstore.system.users import user_and_host
 
-CONFIRMATION = "the others are gone"  # what a person has to say before `recover_cluster` does anything
+CONFIRMATION = "the others are gone"  # what the operator must enter before `recover_cluster` does anything
 PROBE_TIMEOUT_S = 1.0
-HANDSHAKE_TIMEOUT_S = 5.0  # A busy node must not be taken for a silent port.
+HANDSHAKE_TIMEOUT_S = 5.0  # A busy node must not be mistaken for a silent port.
 
 
 class Restored(NamedTuple):
-    """What `restore_cluster` has made."""
+    """The result of `restore_cluster`."""
 
     changed_settings: list[str]
-    """In what cluster.conf differs from the former cluster, in sentences. The file counts from now on."""
+    """One sentence for each difference between cluster.conf and the old cluster. The file applies from now on."""
     waits_for: list[str]
     """The nodes that must start with empty data directories before the cluster serves."""
 
 
 class Recovered(NamedTuple):
-    """What `recover_cluster` has made."""
+    """The result of `recover_cluster`."""
 
     changed_settings: list[str]
-    """In what cluster.conf differs from the former cluster, in sentences. The file counts from now on."""
+    """One sentence for each difference between cluster.conf and the old cluster. The file applies from now on."""
     old_data_dir: Path
-    """Where the former data directory of the node is now."""
+    """Where the node's old data directory was moved."""
 
 
 def restore_cluster(
@@ -81,11 +81,11 @@ def restore_cluster(
     confirm: str | Callable[[], str] = "",
     progress: Progress = silent,
 ) -> Restored:
-    """Make the data directory of a new cluster from a backup, after the former cluster has stopped for good.
+    """Create a new cluster's data directory from a backup, after the old cluster has been shut down permanently.
 
-    Call this for one node only, on its machine. Then start that node, and all others with empty data directories.
-    Clients can reattach to their sessions, unless `end_sessions` is set. All epochs and versions begin above `above`,
-    which you need only if the clock was set back. `file` is what `load_backup` takes.
+    Call this for one node only, on its machine. Then start that node, and start all others with empty data directories.
+    Clients can reattach to their sessions, unless `end_sessions` is set. All epochs and versions start above `above`,
+    which you need only if the clock was set back. `file` is as for `load_backup`.
 
     Raises ProcedureError, and changes nothing, if the node has data or if another node still answers. If its port
     accepts connections without a node's TLS handshake, as a proxy does, `confirm` is needed as for `recover_cluster`.
@@ -95,7 +95,9 @@ def restore_cluster(
         identities.check_format(DISK, str(node.data_dir))
     for directory in (node.data_dir, node.audit_dir):
         if not is_unused(DISK, str(directory)):
-            raise ProcedureError(f"{directory} is not empty. Move its content away if nobody needs this node's data.")
+            raise ProcedureError(
+                f"{directory} is not empty. Move its contents elsewhere if this node's data is not needed."
+            )
     saved = load_backup(file)
     if not config.is_sticky and (unclear := _probe_others(config, node, saved.cluster_map.members)):
         progress(_about_open_ports(unclear))
@@ -115,14 +117,14 @@ def recover_cluster(
     end_sessions: bool = False,
     progress: Progress = silent,
 ) -> Recovered:
-    """Make a new cluster from the data of one stopped node, after a majority has lost its disks.
+    """Build a new cluster from the data of one stopped node, after a majority of the nodes have lost their disks.
 
-    What the node has never heard of is lost. It serves as soon as it starts. So if another node still serves clients,
-    sessions get two owners, and a probe of their ports cannot rule that out. Therefore `confirm` must be the words
-    "the others are gone", or a function that asks a person for them. It is called after all checks.
+    Changes that the node never received are lost. It serves as soon as it starts, so if another node is still serving
+    clients, sessions get two owners. Probing their ports cannot rule that out. `confirm` must therefore be the phrase
+    "the others are gone", or a function that prompts for it, which is called after all checks.
 
-    `above` and `end_sessions` are those of `restore_cluster`. Raises ProcedureError, and changes nothing, if another
-    node answers or if the words are wrong.
+    `above` and `end_sessions` are as for `restore_cluster`. Raises ProcedureError, and changes nothing, if another node
+    answers or the phrase is wrong.
     """
     node = _founder(config, node_id)
     if config.is_sticky:
@@ -137,7 +139,7 @@ def recover_cluster(
         index, term = found.end
         progress(f"the log of {node.id} ends with entry {index} of term {term}")
         if has_replaced_mark(DISK, str(node.data_dir)):
-            progress(f"{node.id} has met a cluster that was restored from its own, and that may know more.")
+            progress(f"{node.id} has seen a cluster that was restored from its own, and that may have newer data.")
         progress(f"If a node other than {node.id} still serves clients, sessions get two owners.")
         _require_confirmation(confirm)
         if "AUDIT_MISMATCH" not in problems:  # Otherwise the end of the log was never committed.
@@ -153,7 +155,7 @@ def recover_cluster(
 def _founder(config: ClusterConfig, node_id: str) -> NodeConfig:
     """Return the configuration of the node that bootstraps the new cluster, with the real path of its data directory.
 
-    A link then stays as it is, and the new directory is made on the disk to which it leads.
+    A symlink is thus left alone, and the new directory is created on the disk that it points to.
     """
     node = config.node(node_id)
     node = replace(node, data_dir=Path(os.path.realpath(node.data_dir)))
@@ -168,9 +170,9 @@ def _founder(config: ClusterConfig, node_id: str) -> NodeConfig:
 def _replace_directory(
     config: ClusterConfig, node: NodeConfig, found: SavedState, above: int, end_sessions: bool, aside: str | None = None
 ) -> None:
-    """Put the data directory of a new cluster in its place. With `aside`, the former directory gets that name.
+    """Install the new cluster's data directory. With `aside`, the old directory is renamed to that.
 
-    Such a node leads at once, and its audit trail goes on in the new directory.
+    In that case the node leads immediately, and its audit trail continues in the new directory.
     """
     place = str(node.data_dir)
     made = f"{node.data_dir}.restoring-{secrets.token_hex(4)}"
@@ -187,7 +189,7 @@ def _replace_directory(
         shutil.rmtree(made, ignore_errors=True)
         raise
     if aside is not None:
-        with suppress(FileNotFoundError):  # Perhaps `audit.dir` names another place.
+        with suppress(FileNotFoundError):  # `audit.dir` may point elsewhere.
             DISK.rename(f"{aside}/audit", f"{place}/audit")
     DISK.sync_dir(str(node.data_dir.parent))
 
@@ -205,7 +207,7 @@ def make_directory(
     end_sessions: bool = False,
     entropy: Callable[[int], bytes] = os.urandom,
 ) -> StateMachine:
-    """Make the data directory `place` of a new cluster with the state `found`. Returns the state with which it begins.
+    """Create the data directory `place` for a new cluster with the state `found`, and return its initial state.
 
     With `leads_at_once` the node does not wait for the others.
     """
@@ -218,8 +220,9 @@ def make_directory(
     machine = begin_again(found.machine, seatless, wall_ms=wall_ms, above=above, end_sessions=end_sessions)
     source = f"entry {machine.index} with chain head {machine.head.hex()} of cluster {found.cluster_map.cluster_id}"
     index, term = found.end
-    # The node's audit files may know what its log has lost, because a node applies an entry as soon as the disks of a
-    # majority have it. So the new cluster counts on behind them, and the trail names the number between as a gap.
+    # The node's audit files may contain events that its log has lost, because a node applies an entry as soon as a
+    # majority has it on disk. So the new cluster continues numbering after them, and the trail records the numbers in
+    # between as a gap.
     audit = config.node(node_id).audit_dir
     for event in read_events(audit, machine.event_seq - 1, NUMBER_MAX, disk) if disk.exists(str(audit)) else ():
         if event.get("head") != machine.head.hex():
@@ -242,9 +245,9 @@ def make_directory(
 
 
 def _keeping_privacy(config: ClusterConfig, found: SavedState) -> ClusterConfig:
-    """Return the configuration of the new cluster: the file's, but it omits addresses if the former cluster did.
+    """Return the new cluster's configuration: the file's, but omitting client addresses if the old cluster did.
 
-    The file may never have heard of that setting, and an address cannot be taken out of the trail again. A sticky node
+    The file may never have had that setting, and an address cannot be removed from the trail later. A sticky node
     always follows its file.
     """
     omitting = {CLIENT_ADDRESSES: "omit"}
@@ -253,9 +256,9 @@ def _keeping_privacy(config: ClusterConfig, found: SavedState) -> ClusterConfig:
 
 
 def _keeping_public_addresses(config: ClusterConfig, first: ClusterMap, previous: ClusterMap) -> ClusterMap:
-    """Return the first map, in which a member has its former public address unless the file gives it another one.
+    """Return the first map, in which each member keeps its public address unless the file gives it another one.
 
-    The file of this machine may never have heard of `raftstore member update`. A sticky node always follows its file.
+    The local file may not reflect an earlier `raftstore member update`. A sticky node always follows its file.
     """
     in_file = config.public_addresses_for(first)
     kept = {
@@ -269,13 +272,13 @@ def _keeping_public_addresses(config: ClusterConfig, first: ClusterMap, previous
 def _require_confirmation(confirm: str | Callable[[], str]) -> None:
     words = confirm if isinstance(confirm, str) else confirm()
     if words != CONFIRMATION:
-        raise ProcedureError(f'nothing was changed, because the words were not "{CONFIRMATION}".')
+        raise ProcedureError(f'nothing was changed, because the confirmation was not "{CONFIRMATION}".')
 
 
 def _probe_others(config: ClusterConfig, node: NodeConfig, members: tuple[Member, ...]) -> list[str]:
-    """Return the other nodes whose ports are open although no node answers there. Raises ProcedureError if one does.
+    """Return the other nodes whose ports are open although no node answers. Raises ProcedureError if one does.
 
-    Without a valid certificate nobody can tell a node from a proxy, so each open port counts as a node.
+    Without a valid certificate, a node cannot be told from a proxy, so every open port counts as a node.
     """
     places = {(m.node_id, m.address) for m in members} | {(n.id, str(n.peer)) for n in config.nodes}
     open_ports = [(other, address) for other, address in places if other != node.id and _accepts_connections(address)]
@@ -293,24 +296,24 @@ def _probe_others(config: ClusterConfig, node: NodeConfig, members: tuple[Member
 def _about_open_ports(node_ids: list[str]) -> str:
     return (
         f"Something accepts connections for {', '.join(node_ids)}, but completes no TLS handshake as a node. That may "
-        "be a proxy, or a node that hangs or has a bad certificate. Go on only if you know that no such node runs."
+        "be a proxy, or a node that hangs or has a bad certificate. Continue only if no such node is running."
     )
 
 
 def _is_node(address: str, tls: ssl.SSLContext) -> bool:
-    """Whether the other side shows a certificate of the cluster's CA."""
+    """Whether the peer presents a certificate from the cluster's CA."""
     try:
         with socket.create_connection(Address.parse(address), HANDSHAKE_TIMEOUT_S) as connection:
             secured = tls.wrap_socket(connection)
     except OSError:
         return False
     with secured, suppress(OSError):
-        secured.unwrap()  # To hang up without this would look like a failed handshake.
+        secured.unwrap()  # Closing without this would look like a failed handshake.
     return True
 
 
 def _accepts_connections(address: str) -> bool:
-    """Whether somebody accepts connections at the address of a node."""
+    """Whether anything accepts connections at a node's address."""
     try:
         socket.create_connection(Address.parse(address), PROBE_TIMEOUT_S).close()
     except OSError:

@@ -64,9 +64,9 @@ class UnreadBackup(NamedTuple):
 async def save_backup(cluster: Cluster, file: Path, *, local: bool = False) -> SavedState:
     """Save all sessions, nodes and settings to a new file that only this user can read, and return what it holds.
 
-    The read is linearizable, so it needs a majority. With `local` the node saves what it knows, which may be stale.
-    Without a majority that is the node with the newest log. After an error there is no file. The exception is
-    FormatError: the node runs another release, which can use the file, so it stays.
+    The read is linearizable, so it needs a majority. With `local`, the node saves its own copy, which may be stale. If
+    there is no majority, the node with the newest log is used. After an error, the file is removed. The exception is
+    FormatError: the node runs another release, which can use the file, so it is kept.
     """
     saved = await download_backup(cluster, file, local=local)
     if isinstance(saved, UnreadBackup):
@@ -77,9 +77,9 @@ async def save_backup(cluster: Cluster, file: Path, *, local: bool = False) -> S
 async def download_backup(
     cluster: Cluster, file: Path, *, local: bool = False, progress: Progress = silent
 ) -> SavedState | UnreadBackup:
-    """Do what `save_backup` does, but succeed if the file is whole and only its content is of another release.
+    """Like `save_backup`, but succeed if the file is intact and only its content belongs to another release.
 
-    FormatError then means that even the frame is unknown, so that nothing proves that the download is complete.
+    FormatError then means that even the framing is unknown, so nothing proves that the download is complete.
     """
     with _new_file(file) as output, closing(DISK.open(str(file), read_only=True)) as written:
         async with cluster.connect() as client:
@@ -95,7 +95,7 @@ async def download_backup(
 async def stream_backup(
     cluster: Cluster, stream: IO[bytes], source: str, *, local: bool = False, progress: Progress = silent
 ) -> SavedState | UnreadBackup:
-    """Do what `download_backup` does, but write to a stream, whose name in messages is `source`.
+    """Like `download_backup`, but write to a stream, which messages call `source`.
 
     The backup is verified first, because nothing can be taken back from a pipe.
     """
@@ -113,7 +113,7 @@ async def stream_backup(
 async def _pieces(client: Client, local: bool, progress: Progress) -> AsyncIterator[bytes]:
     if local:
         status = await client.status()
-        progress(f"This saves the copy of {status['node']}, which may be old.")
+        progress(f"This saves the copy of {status['node']}, which may be stale.")
     async for piece in client.snapshot(consistency="local" if local else "linearizable"):
         yield piece
 
@@ -123,7 +123,7 @@ async def _check_download(
 ) -> SavedState | UnreadBackup | FormatError:
     """Verify the frame, and then the content if this release can read it.
 
-    The error for an unknown frame is returned and not raised, because such a download is kept.
+    The error for unknown framing is returned rather than raised, because such a download is kept.
     """
     try:
         with reporting_damage():
@@ -135,8 +135,9 @@ async def _check_download(
             with reporting_damage():
                 return _load(file, source)
         except DamagedBackupError:
-            # The node sent exactly these bytes. Only a later protocol level excuses content that looks invalid. A local
-            # backup includes entries that the node has not applied, so it can be of any level that the node speaks.
+            # The node sent exactly these bytes, so only a later protocol level excuses content that looks invalid. A
+            # local backup includes entries that the node has not applied, so it can have any level that the node
+            # supports.
             status = await client.status()
             level = status.get("level_max", 0) if local else status.get("level", 0)
             check_level(source, level, LEVEL_MAX)
@@ -148,8 +149,8 @@ async def _check_download(
 def load_backup(file: BackupFile, disk: Disk = DISK) -> SavedState:
     """Verify a backup, and load the state in it. This needs no node.
 
-    `file` is a path or an open binary file, and may be compressed with gzip. Raises DamagedBackupError if it is not
-    whole or is another kind of file, and FormatError if another release has written it.
+    `file` is a path or an open binary file, and may be compressed with gzip. Raises DamagedBackupError if it is damaged
+    or is another kind of file, and FormatError if another release wrote it.
     """
     with open_backup(file, disk) as opened:
         return _load(opened, name_of(file))
@@ -171,10 +172,10 @@ def _checked_state(source: str, end: tuple[int, int], cluster: bytes, machine: S
 
 @contextmanager
 def stopped_node(directory: Path, disk: Disk = DISK, trail: AuditTrail | None = None) -> Iterator[SavedState]:
-    """Load the newest snapshot of a stopped node and all entries behind it, and keep the node from starting meanwhile.
+    """Load a stopped node's latest snapshot and all later entries, and keep the node from starting meanwhile.
 
-    Nobody knows which of the last entries were committed. All of them count, because an acknowledged one may be there.
-    The audit files may lack the events of these entries. Closing `trail` adds them.
+    It is unknown which of the last entries were committed. All are applied, because any of them may have been
+    acknowledged. The audit files may lack their events. Closing `trail` adds them.
     """
     identity = identities.read_identity(disk, str(directory))
     if identity is None:
@@ -199,20 +200,20 @@ def stopped_node(directory: Path, disk: Disk = DISK, trail: AuditTrail | None = 
 
 
 def nodes_with_data(cluster: Cluster) -> list[NodeConfig]:
-    """Return those of the cluster's `nodes` whose data directories are on this machine."""
+    """Return the cluster's `nodes` whose data directories are on this machine."""
     return [node for node in cluster.nodes if (node.data_dir / identities.FILE_NAME).exists()]
 
 
 def own_copy(cluster: Cluster) -> tuple[NodeConfig, SavedState]:
-    """Load the newest state that a node has on this machine's disk, whether it runs or not. Nothing is changed.
+    """Load the newest state that any node has on this machine's disk, running or not. Nothing is changed.
 
-    The whole log counts, as in `stopped_node`. The node itself may know less, because after a start it applies its log
-    only when it has a majority.
+    The whole log is applied, as in `stopped_node`. The node itself may know less, because after a restart it applies
+    its log only once it has a majority.
     """
     copies = [(node, _read_directory(cluster.config.cluster, node)) for node in nodes_with_data(cluster)]
     if not copies:
         places = ", ".join(str(node.data_dir) for node in cluster.nodes)
-        raise ProcedureError(f"no node has its data in {places}. Type this on the machine of a node that has survived.")
+        raise ProcedureError(f"no node has its data in {places}. Run this on the machine of a surviving node.")
     return max(copies, key=lambda copy: copy[1].end[::-1])  # by the term first, as Raft compares logs
 
 
@@ -223,7 +224,7 @@ def _read_directory(cluster_name: str, node: NodeConfig) -> SavedState:
     identities.check_identity(directory, identity, identity._replace(cluster=cluster_name, node_id=node.id))
     try:
         copy = read_copy(DISK, directory)
-    except CorruptionError as damage:  # Its usual remedy would give up what may be the last copy.
+    except CorruptionError as damage:  # The usual remedy would discard what may be the last copy.
         raise ProcedureError(f"{str(damage).removesuffix(f'; {REMEDY}')}. Use another node's copy.") from None
     check_entries(f"{directory}/wal", copy.entries)
     machine = restore(copy.chunks) if copy.chunks else StateMachine()
@@ -244,7 +245,7 @@ def _apply_all(machine: StateMachine, entries: list[Entry], trail: AuditTrail | 
 
 @contextmanager
 def _new_file(path: Path) -> Iterator[BinaryIO]:
-    """Write a file that only this user can read. It is durable at the end, and is removed if anything fails."""
+    """Write a file that only this user can read. It is synced on success, and removed on failure."""
     with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         try:
             yield file

@@ -22,11 +22,11 @@ from raftstore.store.transport.tls import certificates_in, renewal_time
 
 
 def read_ca(config: ClusterConfig, key: Path | None = None, *, progress: Progress = silent) -> Issued:
-    """Return the CA with its key, which lies beside its certificate unless `key` names another file."""
+    """Return the CA with its key, which is next to its certificate unless `key` names another file."""
     beside = config.ca_path.with_suffix(".key")
     if key is None and os.path.exists(config.ca_path) and not os.path.exists(beside):
         raise TransportError(
-            f"{beside}: there is no such file. Type this on the machine that keeps it, because only the key of the CA "
+            f"{beside}: there is no such file. Run this on the machine that has it, because only the CA's key "
             "can issue certificates."
         )
     ca = Issued.read(config.ca_path, key or beside)
@@ -37,12 +37,12 @@ def read_ca(config: ClusterConfig, key: Path | None = None, *, progress: Progres
 
 
 def after_revocations(ca: Issued, revoked: Mapping[str, int]) -> Issued:
-    """Return the CA such that these revocations spare what it issues, as those of its file `revoked` do."""
+    """Return a CA whose new certificates are unaffected by these revocations, as with its `revoked` file."""
     return replace(ca, revoked={**ca.revoked, **beyond(revoked, ca.revoked)})
 
 
 def certify(ca: Issued, config: ClusterConfig, name: str) -> tuple[Path, Path]:
-    """Write a new certificate and key for a node, or for the operators. Old ones go. Returns the two paths."""
+    """Write a new certificate and key for a node or the operator, replacing any old ones. Returns both paths."""
     if name == OPERATOR:
         issued = issue_client(ca, config.cluster, OPERATOR, certs.OPERATOR)
         paths = config.tls_dir / f"{OPERATOR}.pem", config.tls_dir / f"{OPERATOR}.key"
@@ -55,7 +55,7 @@ def certify(ca: Issued, config: ClusterConfig, name: str) -> tuple[Path, Path]:
 
 
 def hosts_of(node: NodeConfig) -> list[str]:
-    """The names under which others reach a node. Prometheus and curl look for the API's host in the certificate."""
+    """The names by which a node is reached. Prometheus and curl expect the API's host in the certificate."""
     api = node.api.address
     if api is None or api.host in (node.peer.host, "0.0.0.0", "::"):
         return [node.peer.host]
@@ -63,9 +63,9 @@ def hosts_of(node: NodeConfig) -> list[str]:
 
 
 def missing_hosts(node: NodeConfig) -> list[str]:
-    """Return the node's hosts that its certificate does not name. These are all if it cannot be read.
+    """Return the node's hosts that its certificate does not name, or all of them if it cannot be read.
 
-    Nodes and commands know a node by its id. But curl and Prometheus look for the host that they have dialled.
+    Nodes and commands identify a node by its id, but curl and Prometheus check the host that they connected to.
     """
     try:
         names = certificates_in(node.cert)[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value

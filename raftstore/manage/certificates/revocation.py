@@ -1,7 +1,7 @@
-"""Revokes certificates: in the file `revoked` on this machine, and through the cluster map at all nodes.
+"""Revokes certificates: in the local file `revoked`, and on all nodes through the cluster map.
 
-The file comes first, because it needs nobody's answer. So when the cluster does not take a revocation, that is no error
-here. The result says why, and which nodes have it.
+The file comes first, because it does not depend on any node. So it is not an error if the cluster does not accept a
+revocation. The result says why, and which nodes have it.
 """
 
 from __future__ import annotations
@@ -30,74 +30,76 @@ from raftstore.store.transport.revocations import read_revocations
 from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.types import Reason
 
-# So long a revocation is tried again while there is no leader, or the map changes. Then only the file has it.
+# How long a revocation is retried while there is no leader or the map changes. After that, only the file has it.
 REVOKE_RETRY_MAX_S = 5.0
-# So long the nodes that answer have to apply a committed revocation. The command names those that have not.
+# How long reachable nodes have to apply a committed revocation. The command names those that have not.
 REVOKE_SPREAD_MAX_S = 3.0
 _POLL_S = 0.1
 
-Answers = dict[str, ClusterMap | RaftstoreError]  # by node, the cluster map that it has applied, or why it is unknown
+Answers = dict[str, ClusterMap | RaftstoreError]  # each node's applied cluster map, or why it is unknown
 
 
 class Revoked(NamedTuple):
-    """What has become of a revocation. The file `revoked` on this machine has it in any case."""
+    """The result of a revocation. The local file `revoked` has it in any case."""
 
     before: dict[str, int]
     """For each name, the Unix time in seconds before which its certificates are refused."""
     confirmed: list[str]
-    """The nodes that have said that their cluster map has all of it."""
+    """The nodes that have confirmed that their cluster map has the whole revocation."""
     unconfirmed: list[str]
     """The other nodes, except those whose own certificate it revokes."""
     problem: str | None
-    """None if the cluster has committed it. Otherwise this says why not, and you must copy the file to the nodes."""
+    """None if the cluster has committed it. Otherwise the reason, and you must copy the file to the nodes."""
 
 
 async def revoke_certificates(cluster: Cluster, names: Iterable[str], *, progress: Progress = silent) -> Revoked:
-    """Refuse the certificates that these people, programs or nodes have now. Later ones count.
+    """Revoke the current certificates of these people, programs or nodes. Certificates issued later are valid.
 
-    This adds lines to the file `revoked`, and then commits them to the cluster. **Look at `problem` of the result**,
-    because it raises nothing if only the second step fails.
+    This adds lines to the file `revoked`, and then commits them to the cluster. **Check the result's `problem`**,
+    because nothing is raised if only the second step fails.
     """
     config = cluster.config
     names = _listed(names)
     for name in names:
-        certs.client_uri(config.cluster, name, certs.READ)  # This raises TransportError if nobody can have that name.
+        certs.client_uri(config.cluster, name, certs.READ)  # This raises TransportError if the name is invalid.
     in_file = certs.read_revoked(config.ca_path)
     if any(in_file.get(name) == int(time.time()) for name in names):
-        await asyncio.sleep(1)  # A certificate that was made since then begins in this very second, and must go too.
+        await asyncio.sleep(
+            1
+        )  # A certificate issued since then is valid from this very second, and must be revoked too.
     now_s = int(time.time())
     certs.add_revoked(config.ca_path, names, datetime.fromtimestamp(now_s, UTC))
     return await _share(cluster, dict.fromkeys(names, now_s), progress)
 
 
 async def share_revocations(cluster: Cluster, names: Iterable[str] = (), *, progress: Progress = silent) -> Revoked:
-    """Commit the lines of the file `revoked` to the cluster, with the times that they have there.
+    """Commit the lines of the file `revoked` to the cluster, keeping their times.
 
-    So certificates that were made since stay valid. Without `names` this takes all lines whose time has come. A line
-    without a time stays a matter of the file, because no new certificate could undo it. Raises ProcedureError if the
-    file has an unclear line, or no such line for one of `names`.
+    Certificates issued since then therefore stay valid. Without `names`, this commits every line whose time has passed.
+    A line without a time stays in the file only, because no new certificate could override it. Raises ProcedureError if
+    the file has an invalid line, or no suitable line for one of `names`.
     """
     names = _listed(names)
     ca_path = cluster.config.ca_path
     found = read_revocations(ca_path)
     if found.problems:
-        raise ProcedureError(f"{found.problems[0]}. Mend that first.")
+        raise ProcedureError(f"{found.problems[0]}. Fix that first.")
     now_s = time.time()
     dated = {name: math.ceil(before) for name, before in found.before.items() if 0 < before <= now_s}
     chosen = names or sorted(dated)
     lacking = [name for name in chosen if name not in dated]
     if lacking or not chosen:
-        whom = ", ".join(lacking) or "anybody"
-        raise ProcedureError(f"{certs.revoked_path(ca_path)} does not revoke {whom} with a time that has come.")
+        whom = ", ".join(lacking) or "anyone"
+        raise ProcedureError(f"{certs.revoked_path(ca_path)} does not revoke {whom} with a time in the past.")
     if left_out := [name for name in found.before if name not in dated]:
-        progress(f"Only the file refuses {', '.join(left_out)}, because the time is missing or has not come.")
+        progress(f"Only the file refuses {', '.join(left_out)}, because the time is missing or in the future.")
     return await _share(cluster, {name: dated[name] for name in chosen}, progress)
 
 
 async def forget_revocations(cluster: Cluster, names: Iterable[str], *, progress: Progress = silent) -> None:
-    """Take names off the cluster's list. Their old certificates count again, unless a file `revoked` names them.
+    """Remove names from the cluster's list. Their old certificates become valid, unless a `revoked` file lists them.
 
-    Do this when those certificates have expired, or their CA is gone. With the sticky strategy it asks each node.
+    Do this once those certificates have expired or their CA is retired. With the sticky strategy, it asks each node.
     """
     forgotten = set(_listed(names))
 
@@ -111,10 +113,10 @@ async def forget_revocations(cluster: Cluster, names: Iterable[str], *, progress
 
 
 async def revoked_for_issuing(cluster: Cluster, names: Iterable[str]) -> dict[str, int]:
-    """Return from when new certificates of these names must be valid, as far as any node that answers knows.
+    """Return the earliest start time for new certificates with these names, according to the nodes that answer.
 
-    They are usually valid from the past on. A revocation that was typed on another machine would refuse them then. A
-    node that lies can only make a certificate begin a little later.
+    Certificates are usually backdated, so a revocation made on another machine would apply to them. A lying node can
+    only delay the start of a certificate slightly.
     """
     now_s = int(time.time())
     earliest = dict.fromkeys(names, 0)
@@ -122,13 +124,13 @@ async def revoked_for_issuing(cluster: Cluster, names: Iterable[str]) -> dict[st
         for name, known in earliest.items():
             if isinstance(answer, ClusterMap):
                 earliest[name] = max(known, min(answer.revoked.get(name, 0), now_s + REVOKED_AHEAD_MAX_S))
-            elif isinstance(answer, Forbidden):  # The caller is revoked, and so it cannot learn who else is.
+            elif isinstance(answer, Forbidden):  # The caller is revoked, so it cannot learn who else is.
                 earliest[name] = max(known, now_s)
     return earliest
 
 
 def _listed(names: Iterable[str]) -> list[str]:
-    """A text is one name. It is not split like a list, because "Alice Smith" must not revoke two other people."""
+    """A string is one name. It is not split like a list, because "Alice Smith" must not revoke two other people."""
     listed = [names] if isinstance(names, str) else list(dict.fromkeys(names))
     for name in listed:
         refuse_empty(names=name)
@@ -137,7 +139,7 @@ def _listed(names: Iterable[str]) -> list[str]:
 
 async def _share(cluster: Cluster, before: dict[str, int], progress: Progress) -> Revoked:
     """Commit the revocations, and find out which nodes have them."""
-    cluster = cluster.at(None)  # It concerns all nodes.
+    cluster = cluster.at(None)  # This concerns all nodes.
     config = cluster.config
     caller = _caller_locked_out(cluster, before)
     wanted = {name: moment for name, moment in before.items() if name != caller}
@@ -150,13 +152,15 @@ async def _share(cluster: Cluster, before: dict[str, int], progress: Progress) -
         problem = await _why_not_committed(cluster, answers, wanted, progress)
     if problem is None and caller is not None:
         problem = (
-            f"{caller} is the certificate with which you ask, and without ca.key you could not make another one; let "
-            "another operator revoke it, or type this where ca.key is"
+            f"{caller} is the certificate that you are using, and without ca.key you could not issue a new one; let "
+            "another operator revoke it, or run this on the machine with ca.key"
         )
 
     def has_it(node_id: str) -> bool:
         answer = answers.get(node_id)
-        if isinstance(answer, Forbidden):  # The caller has just shut itself out, in one entry with the other names.
+        if isinstance(
+            answer, Forbidden
+        ):  # The caller has just locked itself out, in the same entry as the other names.
             return problem is None and node_id in answering and _caller(cluster) in wanted
         return isinstance(answer, ClusterMap) and not beyond(before, answer.revoked)
 
@@ -176,9 +180,9 @@ async def _share(cluster: Cluster, before: dict[str, int], progress: Progress) -
 async def _commit_at_each(
     cluster: Cluster, answers: Answers, wanted: Mapping[str, int], progress: Progress
 ) -> str | None:
-    """Commit the revocations at each sticky node, which is a cluster of its own. Returns why some have not."""
+    """Commit the revocations on each sticky node, which is a separate cluster. Returns why any of them failed."""
     problems = [
-        f"{node_id} is sticky, so it hears nothing from the others, and {problem}"
+        f"{node_id} is sticky, so it receives nothing from the others, and {problem}"
         for node_id, answer in answers.items()
         if (problem := await _why_not_committed(cluster, {node_id: answer}, wanted, progress))
     ]
@@ -186,7 +190,7 @@ async def _commit_at_each(
 
 
 def _reasons(answers: Answers) -> str:
-    """Say why these nodes have not answered. A reason that several share, such as a missing file here, stands once."""
+    """Explain why these nodes did not answer. A shared reason, such as a missing local file, appears once."""
     alike: dict[str, list[str]] = {}
     for node_id, answer in answers.items():
         alike.setdefault(str(getattr(answer, "detail", "") or answer), []).append(node_id)
@@ -196,11 +200,11 @@ def _reasons(answers: Answers) -> str:
 async def _why_not_committed(
     cluster: Cluster, answers: Answers, wanted: Mapping[str, int], progress: Progress
 ) -> str | None:
-    """Commit the revocations through one of the nodes that have answered. Returns why that has failed, or None."""
+    """Commit the revocations through one of the nodes that answered. Returns why that failed, or None."""
     known = {node_id: answer for node_id, answer in answers.items() if isinstance(answer, ClusterMap)}
     if not known:
         return f"no node can be asked: {_reasons(answers)}"
-    # A node that is revoked may be cut off before it hears of the commit.
+    # A revoked node may be disconnected before it learns of the commit.
     order = sorted(known, key=lambda node_id: (node_id in wanted, -known[node_id].version))
     deadline = time.monotonic() + REVOKE_RETRY_MAX_S
     while True:
@@ -210,7 +214,7 @@ async def _why_not_committed(
             except _FinalRefusalError as refusal:
                 return str(refusal)
             except ChangeUnknown:
-                return f"{node_id} has not heard in time whether a majority has stored it"
+                return f"{node_id} did not learn in time whether a majority has stored it"
             except RaftstoreError as failure:
                 problem = f"{node_id} says: {getattr(failure, 'detail', '') or failure}"
             else:
@@ -225,7 +229,7 @@ class _FinalRefusalError(RefusedError):
 
 
 async def _commit(cluster: Cluster, wanted: Mapping[str, int], progress: Progress) -> None:
-    based_on = 0  # the version of the map from which the change was made
+    based_on = 0  # the map version that the change is based on
 
     def edit(now: ClusterMap) -> ClusterMap | None:
         nonlocal based_on
@@ -269,7 +273,7 @@ async def _ask(cluster: Cluster, nodes: Collection[NodeConfig]) -> Answers:
 
 
 def _members(cluster: Cluster, answers: Answers) -> list[str]:
-    """Return the nodes that should have a revocation. cluster.conf here may lack one that was added elsewhere."""
+    """Return the nodes that should have a revocation. The local cluster.conf may lack one that was added elsewhere."""
     maps = [answer for answer in answers.values() if isinstance(answer, ClusterMap)]
     if cluster.config.is_sticky or not maps:
         return list(cluster.config.node_ids)
@@ -277,7 +281,7 @@ def _members(cluster: Cluster, answers: Answers) -> list[str]:
 
 
 def _caller(cluster: Cluster) -> str | None:
-    """Return the name in the certificate with which this machine asks, or None if it needs or has none."""
+    """Return the name in this machine's client certificate, or None if it does not need or have one."""
     if all(node.api.kind != "tcp" for node in cluster.nodes):
         return None
     with suppress(RaftstoreError):
@@ -288,9 +292,9 @@ def _caller(cluster: Cluster) -> str | None:
 
 
 def _caller_locked_out(cluster: Cluster, before: Mapping[str, int]) -> str | None:
-    """Return the caller's name if this would shut the caller out, who cannot make a new certificate here.
+    """Return the caller's name if this would lock out a caller who cannot issue a new certificate here.
 
-    So whoever revokes either stays an operator or has the key of the CA, and the last operator is never lost.
+    Whoever revokes therefore either remains an operator or has the CA's key, so the last operator is never lost.
     """
     caller = _caller(cluster)
     if caller is None or caller not in before or cluster.config.ca_path.with_suffix(".key").exists():

@@ -1,10 +1,10 @@
 """Replaces the cluster's certificate authority (CA) in three steps, between which the operator copies files.
 
-Somebody may interrupt any step. So what the files hold says which one comes now:
+Any step may be interrupted, so the contents of the files determine which one is next:
 
-1. `ca.pem` lacks the CA of `ca-new.pem`, which is made if it is missing. It is added.
+1. `ca.pem` lacks the CA in `ca-new.pem`, which is created if it is missing. That CA is added.
 2. `ca.pem` has it. It issues new certificates, its key becomes `ca.key`, and the other CAs go into `ca-former.pem`.
-3. There is no `ca-new.pem`, and `ca.pem` still has former CAs. They are taken out.
+3. There is no `ca-new.pem`, and `ca.pem` still has previous CAs. They are removed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raftstore.store.transport.tls import short
 
 
 def rotate(cluster: Cluster) -> str:
-    """Take the next step, and return what the operator has to do then. Raises ProcedureError if a node lags behind."""
+    """Take the next step, and return what the operator must do next. Raises ProcedureError if a node is not ready."""
     return _Rotation(cluster).next_step()
 
 
@@ -57,9 +57,9 @@ class _Rotation:
         return self._change_over(new) if new.certificates[0] in self._trusted else self._add(new)
 
     def _replaced(self) -> list[x509.Certificate]:
-        """Return the CAs that step 2 has replaced. Others may be there for good, such as the root of the signer.
+        """Return the CAs that step 2 replaced. Others may be permanent, such as the signer's root.
 
-        Earlier releases wrote no `ca-former.pem`. But two CAs that raftstore has made are always an old and a new one.
+        Earlier releases wrote no `ca-former.pem`, but two CAs created by raftstore are always an old and a new one.
         """
         if self._signer in self._previous:
             return []
@@ -67,19 +67,19 @@ class _Rotation:
         return [ca for ca in self._trusted[1:] if ca in self._previous or (is_ours and has_name_of_our_ca(ca))]
 
     def _add(self, new: Issued) -> str:
-        issue_node(new, self._cluster.config.cluster, "trial")  # This raises TransportError if it is no CA.
+        issue_node(new, self._cluster.config.cluster, "trial")  # Raises TransportError if it is not a CA.
         write_certificates(self._ca_pem, [*self._trusted, *new.certificates])
         whose = "a new CA"
         if has_name_of_our_ca(new.certificates[0]) and not has_name_of_our_ca(self._signer):
-            whose = "a new CA, which raftstore has made and which is not below your own authority,"
+            whose = "a new CA, which raftstore created and which is not signed by your own CA,"
         return (
-            f"Step 1 of 3: {self._ca_pem} has {whose} beside the old one. Copy it to all nodes, and to everybody "
-            "who uses the API. Then type this command again."
+            f"Step 1 of 3: {self._ca_pem} has {whose} alongside the old one. Copy it to all nodes, and to everyone "
+            "who uses the API. Then run this command again."
         )
 
     def _change_over(self, new: Issued) -> str:
         config = self._cluster.config
-        if self._signer != new.certificates[0]:  # Otherwise this step has got past the check before.
+        if self._signer != new.certificates[0]:  # Otherwise an earlier attempt has already passed the check.
             self._check_nodes(new.certificates[0], "authorities", f"Copy {self._ca_pem} there first")
         names = (*config.node_ids, OPERATOR)
         issuer = after_revocations(new, asyncio.run(revoked_for_issuing(self._cluster, names)))
@@ -93,7 +93,7 @@ class _Rotation:
         self._new_key.unlink()
         return (
             "Step 2 of 3: there are new certificates for all nodes and for operators. Copy the two files of each node "
-            "to it. Make new ones for everybody else with `raftstore cert client`. Then type this command again."
+            "to it. Issue new ones for everyone else with `raftstore cert client`. Then run this command again."
         )
 
     def _drop(self, replaced: list[x509.Certificate]) -> str:
@@ -102,14 +102,14 @@ class _Rotation:
         write_certificates(self._ca_pem, [ca for ca in self._trusted if ca not in replaced])
         return (
             f"Step 3 of 3: the old CA is gone from {self._ca_pem}. Copy it to all nodes. Then you are done. "
-            f"For signed heads from before, `raftstore audit verify` needs --ca {self._previous_pem}."
+            f"For heads signed earlier, `raftstore audit verify` needs --ca {self._previous_pem}."
         )
 
     def _check_nodes(self, ca: x509.Certificate, key: Literal["authority", "authorities"], remedy: str) -> None:
         """Raise ProcedureError unless the status of each node has this CA under `key`."""
         if self._signer.not_valid_after_utc < datetime.now(UTC):
             return  # No node can answer until it has the new certificates.
-        again = "and type this command again."
+        again = "and run this command again."
         for node_id, status in asyncio.run(self._cluster.ask_all()).items():
             if status == Unanswered(NOT_IN_FILE):
                 raise ProcedureError(f"{node_id} belongs to the cluster, but {NOT_IN_FILE}. Add one, {again}")

@@ -1,4 +1,4 @@
-"""Keeps the files on the operator's machine in step with the cluster when a node's addresses or weight change."""
+"""Keeps the operator's files in sync with the cluster when a node's addresses or weight change."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Keys = dict[str, str | int | None]  # new values for the [[node]] table of one n
 class TableChange(NamedTuple):
     """What has to change in the [[node]] table of a node."""
 
-    node: NodeConfig  # as it is afterwards
+    node: NodeConfig  # after the change
     keys: Keys
 
 
@@ -28,8 +28,8 @@ def plan_change(
 ) -> TableChange | None:
     """Return what has to change in the node's table, or None if it has none. An empty `public_address` removes it.
 
-    Raises ConfigError if cluster.conf would be wrong then. No node could start with such a file, so ask this before the
-    cluster takes the change.
+    Raises ConfigError if the change would make cluster.conf invalid. No node could start with such a file, so call this
+    before the cluster commits the change.
     """
     if node_id not in cluster.config.node_ids:
         return None
@@ -47,7 +47,7 @@ def plan_change(
 
 
 def write_change(cluster: Cluster, change: TableChange | None) -> str:
-    """Write the values into the node's table, and say that, or what is left to do about it."""
+    """Write the values into the node's table, and report that, or what remains to be done."""
     from raftstore.manage.bundles.writing import refresh_bundles  # This needs a large library.
 
     if change is None or not change.keys:
@@ -56,16 +56,16 @@ def write_change(cluster: Cluster, change: TableChange | None) -> str:
     lines = ", ".join(
         f"no {key}" if value is None else f"{key} = {json.dumps(value)}" for key, value in change.keys.items()
     )
-    with suppress(ConfigError, OSError):  # Somebody else may look after the file.
+    with suppress(ConfigError, OSError):  # The file may be managed by someone else.
         found = ConfigFile.read(file)
         if changed := found.with_node_keys(change.node.id, change.keys):
             found.saved.overwrite(expanded(file), changed)
-            return f"{file} says so too: {lines}. {refresh_bundles(file)}".rstrip()
+            return f"{file} is updated too: {lines}. {refresh_bundles(file)}".rstrip()
     return f"Write this into its [[node]] table in {file}: {lines}."
 
 
 def steps_to_move(cluster: Cluster, node_id: str, peer: Address, change: TableChange | None) -> str:
-    """Return what the operator has to do until the node runs at its new address."""
+    """Return the steps that the operator must take to run the node at its new address."""
     # These need a large library.
     from raftstore.manage.bundles.writing import bundle_path
     from raftstore.manage.certificates.issuing import missing_hosts
@@ -76,7 +76,7 @@ def steps_to_move(cluster: Cluster, node_id: str, peer: Address, change: TableCh
         steps.append(f"Change peer and api of {node_id} in a {files} that names it.")
     if change is None or missing_hosts(change.node):
         renewal = shell_command("raftstore cert renew", node_id)
-        steps.append(f"Make a certificate that names the new address, where ca.key is: {renewal}")
+        steps.append(f"On the machine with ca.key, issue a certificate for the new address: {renewal}")
         files += f", {node_id}.pem and {node_id}.key"
     if not peer.is_loopback():
         bundle = bundle_path(cluster.config, node_id)
@@ -87,7 +87,7 @@ def steps_to_move(cluster: Cluster, node_id: str, peer: Address, change: TableCh
 
 
 def _address_keys(node: NodeConfig, peer: Address, *, has_bind: bool) -> Keys:
-    """Return the new `peer`, and `bind` and `api` as far as they have followed the old one."""
+    """Return the new `peer`, and also `bind` and `api` where they matched the old one."""
     old = node.peer
     if peer == old:
         return {}

@@ -1,7 +1,7 @@
-"""Bootstraps a cluster, and adds, removes and replaces its members while it serves.
+"""Bootstraps a cluster, and adds, removes and replaces its members without downtime.
 
-Each procedure reads the present cluster map, and asks for one that differs in one thing. One that needs several steps
-looks at the map before each of them. So after an interruption, the same call goes on where the map stands.
+Each procedure reads the current cluster map and requests one that differs in a single respect. A procedure with several
+steps reads the map before each, so after an interruption the same call resumes where it left off.
 """
 
 import asyncio
@@ -37,58 +37,58 @@ POLL_S = 0.2
 
 
 class Bootstrapped(NamedTuple):
-    """What `bootstrap` has found or made."""
+    """The result of `bootstrap`."""
 
     cluster_map: ClusterMap
-    """The map that is in force."""
+    """The current map."""
     is_new: bool
-    """False if the cluster was bootstrapped before, so that nothing was changed."""
+    """False if the cluster was already bootstrapped, so nothing was changed."""
 
 
 class MemberList(NamedTuple):
-    """What `list_members` has found."""
+    """The result of `list_members`."""
 
     cluster_map: ClusterMap
-    """The map, which has the members."""
+    """The map, which lists the members."""
     lags: dict[str, int | None]
     """How many log entries each node lacks. Only a leader knows that."""
 
 
 class Added(NamedTuple):
-    """What `add_member` has done."""
+    """The result of `add_member`."""
 
     cluster_map: ClusterMap
-    """The map that is in force now."""
+    """The map after the change."""
     next_steps: str
-    """What the operator has to do to start the new node, for people."""
+    """Instructions for starting the new node."""
 
 
 class Updated(NamedTuple):
-    """What `update_member` has done."""
+    """The result of `update_member`."""
 
     cluster_map: ClusterMap
-    """The map that is in force now."""
+    """The map after the change."""
     file_note: str
-    """What became of the node's table in cluster.conf, for people. It is empty if nothing had to change."""
+    """A message about the node's table in cluster.conf. It is empty if nothing had to change."""
     next_steps: str
-    """What the operator has to do until the node runs at its new address, for people. It is empty without one."""
+    """Instructions for moving the node to its new address. It is empty if the address was not given."""
 
 
 class Removed(NamedTuple):
-    """What `remove_member` or `replace_member` has done."""
+    """The result of `remove_member` or `replace_member`."""
 
     cluster_map: ClusterMap
-    """The map that is in force now."""
+    """The map after the change."""
     file_note: str
-    """What became of the node's table in cluster.conf, for people. It is empty if there was none."""
+    """A message about the node's table in cluster.conf. It is empty if there was no table."""
     sessions_left: int
     """How many sessions a lost node still owns. They wait for `fail_over`."""
 
 
 async def bootstrap(cluster: Cluster, *, progress: Progress = silent) -> Bootstrapped:
-    """Bootstrap a new cluster from the nodes of cluster.conf. All of them must run, with empty data directories.
+    """Bootstrap a new cluster from the nodes in cluster.conf. All must be running, with empty data directories.
 
-    A second call changes nothing, so a deployment script may always make it.
+    The call is idempotent, so a deployment script can always make it.
     """
     async with cluster.connect() as client:
         before = await client.cluster_map()
@@ -123,12 +123,12 @@ async def add_member(
 ) -> Added:
     """Add a node, which the others reach at `address`, such as "10.0.0.4:7400". Start it afterwards.
 
-    The role is "voter", "learner" or "witness", and the weight is the node's share of new sessions. A new voter gets
-    its vote when it has caught up. This also appends the node's table to cluster.conf, and issues its certificate if
-    the CA's key is on this machine.
+    The role is "voter", "learner" or "witness", and the weight is the node's share of new sessions. A new voter starts
+    voting once it has caught up. This also appends the node's table to cluster.conf, and issues its certificate if the
+    CA's key is on this machine.
 
-    `public_address` is where the clients of the VPN reach the node. It needs protocol level 3. Without it, the one in
-    the node's table counts, if cluster.conf has that table already.
+    `public_address` is where VPN clients reach the node, and needs protocol level 3. It defaults to the address in the
+    node's table, if cluster.conf already has that table.
     """
     refuse_empty(public_address=public_address)
     public_address = _checked_public_address(public_address)
@@ -145,9 +145,9 @@ async def remove_member(
 ) -> Removed:
     """Drain a node, move the leadership off it, and remove it from the cluster and from cluster.conf.
 
-    Say with `lost` that it is gone for good. Then its sessions wait for `fail_over`. Raises RefusedError if `lost` is
-    not true to the facts, if sessions cannot be moved, or if the rest of the cluster would have no majority. A working
-    gateway raises Unavailable if no other one can serve its clients, unless you `force` it.
+    Pass `lost` if the node is permanently gone. Its sessions then wait for `fail_over`. Raises RefusedError if `lost`
+    contradicts what the cluster sees, if sessions cannot be moved, or if the remaining nodes would have no majority. A
+    working gateway raises Unavailable if no other gateway can serve its clients, unless you pass `force`.
     """
     async with _connect(cluster, avoid=node_id) as client:
         now = await take_out(cluster, client, node_id, lost=lost, force=force, progress=progress)
@@ -164,16 +164,16 @@ async def replace_member(
     progress: Progress = silent,
     force: bool = False,
 ) -> Removed:
-    """Put a new node in the place of `old`, with the same role and weight. Start the new node while this waits.
+    """Replace `old` with a new node that has the same role and weight. Start the new node while this waits.
 
-    `progress` gets the steps for that. If `old` still runs, it leaves when the new node has its vote. If it is `lost`,
-    it leaves at once, because its vote is missing in any case. Raises RefusedError as `remove_member` does, and if the
-    new node has not caught up after ten minutes. `force` is as for `remove_member`.
+    `progress` receives the instructions for that. If `old` is still running, it leaves once the new node votes. If it
+    is `lost`, it is removed immediately, because its vote is missing anyway. Raises RefusedError as `remove_member`
+    does, and if the new node has not caught up after ten minutes. `force` is as for `remove_member`.
     """
     if old == node_id:
         update = shell_command("raftstore member update", old, options=f"--address {quoted(address)}")
         raise RefusedError(
-            f"{old} cannot take its own place. If only its disk was replaced, start it with an empty data directory. "
+            f"{old} cannot replace itself. If only its disk was replaced, start it with an empty data directory. "
             f"If its address has changed, use `{update}`."
         )
     wanted = _new_member(cluster, Member(node_id, address))
@@ -188,7 +188,7 @@ async def promote_member(cluster: Cluster, node_id: str, *, progress: Progress =
     def edit(now: ClusterMap) -> ClusterMap | None:
         found = member_in(now, node_id)
         if found.role not in (LEARNER, VOTER):
-            raise RefusedError(f"{node_id} is a {found.role}, which has a vote already.")
+            raise RefusedError(f"{node_id} is a {found.role}, which already has a vote.")
         return None if found.role == VOTER else now.with_member(found._replace(role=VOTER))
 
     async with _connect(cluster) as client:
@@ -204,10 +204,10 @@ async def update_member(
     progress: Progress = silent,
     public_address: str | None = None,
 ) -> Updated:
-    """Change the addresses or the weight of a member, in the cluster and in cluster.conf. What is None stays as it is.
+    """Change a member's addresses or weight, in the cluster and in cluster.conf. None leaves a value unchanged.
 
-    In the node's table, `api` and `bind` follow `address` if they had the same host. `public_address` is where the
-    clients of the VPN reach the node, and needs protocol level 3. The empty text removes it.
+    In the node's table, `api` and `bind` follow `address` if they had the same host. `public_address` is where VPN
+    clients reach the node, and needs protocol level 3. An empty string removes it.
     """
     peer = None if address is None else _checked_address(address)
     public_address = _checked_public_address(public_address)
@@ -233,7 +233,7 @@ async def update_member(
 def _connect(cluster: Cluster, avoid: str | None = None) -> AbstractAsyncContextManager[Client]:
     """Connect to a cluster whose members can change."""
     if cluster.config.is_sticky:
-        alone = "each sticky node is a cluster of its own, which bootstraps itself when the node runs"
+        alone = "each sticky node is a separate cluster, which bootstraps itself when the node starts"
         raise RefusedError(f"{alone}. To add or remove one, edit cluster.conf on all nodes.")
     return cluster.connect(avoid)
 
@@ -244,23 +244,23 @@ def _checked_address(text: str) -> Address:
 
 
 def _checked_public_address(text: str | None) -> str | None:
-    """Return the address in its usual form. None and the empty text stay as they are."""
+    """Return the address in canonical form. None and the empty string are returned unchanged."""
     with reading("public_address"):
         return text and str(read_public_address(text))
 
 
 def _with_public_address(wanted: ClusterMap, node_id: str, address: str | None) -> ClusterMap:
-    """Return the map with this public address of a node. None changes nothing, and the empty text removes it."""
+    """Return the map with this public address for a node. None changes nothing, and an empty string removes it."""
     if address is None:
         return wanted
     if address and (too_low := why_no_public_addresses(wanted)):
-        raise too_low  # A node of an earlier release would ignore the address, and answer that all went well.
+        raise too_low  # A node of an earlier release would ignore the address and report success.
     addresses = {**wanted.public_addresses, node_id: address}
     return addressed(wanted, {other: public for other, public in addresses.items() if public})
 
 
 def _new_member(cluster: Cluster, wanted: Member, public_address: str | None = None) -> Member:
-    """Return the member with its address in the usual form, if cluster.conf can take it."""
+    """Return the member with its address in canonical form, provided that cluster.conf would stay valid."""
     wanted = wanted._replace(address=str(_checked_address(wanted.address)))
     node_files.check_new(cluster, wanted, public_address)
     return wanted
@@ -279,10 +279,10 @@ def _adding(cluster: Cluster, wanted: Member, public_address: str | None = None)
         found = now.member(wanted.node_id)
         has_address = public_address in (None, now.public_address(wanted.node_id))
         if found is not None and found._replace(store_id=0) == wanted and has_address:
-            return None  # An earlier try has added it already.
+            return None  # An earlier attempt already added it.
         if found is not None:
             raise RefusedError(
-                f"{found.node_id} belongs to the cluster already, as {found.role} at {found.address} with weight "
+                f"{found.node_id} already belongs to the cluster, as {found.role} at {found.address} with weight "
                 f"{found.weight}. To change that, use `raftstore member update`."
             )
         added = now.with_member(wanted)
@@ -297,11 +297,11 @@ async def _replace(
 ) -> ClusterMap:
     now = await current_map(client, progress)
     outgoing = now.member(old)
-    if outgoing is None:  # An earlier try has removed it already, or there never was such a node.
+    if outgoing is None:  # An earlier attempt already removed it, or it never existed.
         successor = now.member(wanted.node_id)
         if successor is None or successor.address != wanted.address:
             member_in(now, old)
-        progress(f"{old} is no member, and {wanted.node_id} is one already.")
+        progress(f"{old} is not a member, and {wanted.node_id} already is.")
         return await _wait_for_vote(client, wanted.node_id, progress)
     await probe(cluster, await client.status(), old, lost=lost)
     wanted = wanted._replace(role=outgoing.role, weight=outgoing.weight)
@@ -321,12 +321,12 @@ async def _replace(
 
 
 async def _wait_for_vote(client: Client, node_id: str, progress: Progress) -> ClusterMap:
-    """Wait until the node has its vote. A learner gets none, so for that this only waits until it is connected."""
+    """Wait until the node has its vote. A learner gets none, so only wait until it is connected."""
     async with reporting(progress, f"{node_id} has not started, or not caught up yet"):
         for _ in range(round(SEAT_WAIT_S / POLL_S)):
-            now = await local_map(client)  # The node was up to date a moment ago, and an election must not end this.
+            now = await local_map(client)  # The node was up to date a moment ago, and an election must not abort this.
             found = member_in(now, node_id)
             if found.store_id or (not found.votes and node_id in connected_to(await client.status())):
                 return now
             await asyncio.sleep(POLL_S)
-    raise RefusedError(f"{node_id} has not caught up after {SEAT_WAIT_S:g} s. Look at its log. Then run this again.")
+    raise RefusedError(f"{node_id} has not caught up after {SEAT_WAIT_S:g} s. Check its log, and run this again.")

@@ -1,8 +1,8 @@
-"""Keeps the files on the operator's machine in step with the cluster when a node comes or goes.
+"""Keeps the operator's files in sync with the cluster when a node is added or removed.
 
 A new node gets a [[node]] table in cluster.conf, a certificate and a bundle, which the operator installs on its
-machine. The table of a removed node goes. It would do harm if somebody restored a backup later, because a restored
-cluster begins with the nodes of cluster.conf and waits for all of them.
+machine. A removed node's table is deleted. Otherwise it would block a later restore, because a restored cluster starts
+with the nodes in cluster.conf and waits for all of them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftstore.system.text_files import expanded
 
 
 def node_table(node_id: str, peer: Address, api: ApiEndpoint, role: str = VOTER, weight: int = 1) -> list[str]:
-    """Return the lines of a [[node]] table. The defaults are left out."""
+    """Return the lines of a [[node]] table, omitting default values."""
     lines = ["[[node]]", f'id = "{node_id}"', f'peer = "{peer}"']
     if api.path is None:
         lines.append(f'api = "{api}"')
@@ -36,9 +36,9 @@ def node_table(node_id: str, peer: Address, api: ApiEndpoint, role: str = VOTER,
 
 
 def check_new(cluster: Cluster, wanted: Member, public_address: str | None = None) -> None:
-    """Raise ConfigError if cluster.conf would be wrong with the table of this new member.
+    """Raise ConfigError if this new member's table would make cluster.conf invalid.
 
-    No node could start with such a file, so ask this before the cluster takes the member.
+    No node could start with such a file, so call this before the cluster accepts the member.
     """
     if wanted.node_id not in cluster.config.node_ids:
         values = ConfigFile.read(cluster.config_path).values
@@ -60,12 +60,12 @@ def prepare(
     progress: Progress = silent,
     public_address: str | None = None,
 ) -> str:
-    """Write the files of a new member that are missing, and return what the operator has to do next.
+    """Write a new member's missing files, and return what the operator must do next.
 
-    A second call returns the same. What cannot be written here becomes a step for the operator. `revoked` is that of
-    the cluster map, because the name may have been used before.
+    A second call returns the same. Anything that cannot be written here becomes a step for the operator. `revoked`
+    comes from the cluster map, because the name may have been used before.
     """
-    # These need a large library, and other procedures do not.
+    # These import a large library that other procedures do not need.
     from raftstore.manage.bundles.writing import offer_bundle, refresh_bundles
     from raftstore.manage.certificates.issuing import after_revocations, certify, read_ca
     from raftstore.store.transport.certs import revoked_path
@@ -87,30 +87,32 @@ def prepare(
             certify(after_revocations(read_ca(config, progress=progress), revoked), config, node_id)
         except (RaftstoreError, OSError):
             renewal = shell_command("raftstore cert renew", node_id)
-            steps.append(f"Make its certificate, where ca.key is: {renewal}")
+            steps.append(f"On the machine with ca.key, issue its certificate: {renewal}")
     command = offer_bundle(file, node_id)
-    refresh_bundles(file)  # They hold cluster.conf. The others need not install them, because the map tells them.
+    refresh_bundles(file)  # They contain cluster.conf. Other nodes need not reinstall, because the map informs them.
     if command is not None:
         steps.append(f"Install its bundle on its machine: {command}")
     elif peer.is_loopback():
-        steps.append(f"Type: raftstore run --node {node_id}")
+        steps.append(f"Run: raftstore run --node {node_id}")
     else:
         listed = revoked_path(config.ca_path)
         also = f" {listed.name}," if listed.exists() else ""
         steps.append(f"Copy {file.name}, ca.pem,{also} {node_id}.pem and {node_id}.key from here to its machine.")
-        steps.append(f"Type there: raftstore run --node {node_id}")
+        steps.append(f"On that machine, run: raftstore run --node {node_id}")
     return "\n".join(["Start it with an empty data directory:", *(f"  {n}. {step}" for n, step in enumerate(steps, 1))])
 
 
 def _append(file: Path, lines: list[str]) -> None:
     saved = ConfigFile.read(file).saved
     changed = saved.with_lines(["", *lines])
-    ConfigFile(changed, str(file))  # This fails if the file has its nodes in one list, to which no table can add.
+    ConfigFile(
+        changed, str(file)
+    )  # This fails if the file lists its nodes in an inline array, which cannot be extended.
     saved.overwrite(expanded(file), changed)
 
 
 def forget(cluster: Cluster, node_id: str) -> str:
-    """Delete the [[node]] table of a removed member, and say what is left to do about it."""
+    """Delete a removed member's [[node]] table, and report what remains to be done."""
     from raftstore.manage.bundles.writing import refresh_bundles  # This needs a large library.
 
     file = cluster.config_path
@@ -121,12 +123,12 @@ def forget(cluster: Cluster, node_id: str) -> str:
         if changed := found.without_node(node_id):
             found.saved.overwrite(expanded(file), changed)
             kept = " Its table is commented out, to keep your comments." if found.has_comments_on(node_id) else ""
-            return f"{file} does not name {node_id} any more.{kept} {refresh_bundles(file)}".rstrip()
+            return f"{file} no longer lists {node_id}.{kept} {refresh_bundles(file)}".rstrip()
     return f"Delete its [[node]] table in {file}."
 
 
 def _api_like_the_others(config: ClusterConfig, peer: Address) -> ApiEndpoint:
-    """Where the API of the new node is: on a TCP port if the others have one, and otherwise on a Unix socket."""
+    """The new node's API endpoint: a TCP port if the others use one, and otherwise a Unix socket."""
     first = config.nodes[0]
     if first.api.address is None:
         return first.api

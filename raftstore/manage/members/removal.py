@@ -1,4 +1,4 @@
-"""Takes a member out of the cluster map, without losing the majority and without dropping its sessions."""
+"""Removes a member from the cluster map, without losing the majority or dropping its sessions."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def take_out(
     """Drain the member unless it is lost, remove it from the cluster map, and return the map."""
     now = await current_map(client, progress)
     if await was_removed(cluster, client, now, node_id):
-        progress(f"{node_id} is no member, so its removal is done already.")
+        progress(f"{node_id} is not a member, so it has already been removed.")
         return now
     member = member_in(now, node_id)
     status = await client.status()
@@ -39,15 +39,15 @@ async def take_out(
 async def probe(cluster: Cluster, status: Status, node_id: str, *, lost: bool) -> bool:
     """Return whether the API of the node can be reached from here.
 
-    Check that somebody who says that the node is lost is right, and that nobody waits for a dead one.
+    Also check that a node declared lost really is, and that the command will not wait for a dead one.
     """
     known = [node for node in cluster.config.nodes if node.id == node_id]
     answers = bool(known) and not isinstance(await cluster.status_of(known[0]), Unanswered)
     is_there = answers or node_id in connected_to(status)
     if is_there and lost:
-        raise RefusedError(f"{node_id} still runs, so it is not lost. Run this again without --lost.")
+        raise RefusedError(f"{node_id} is still running, so it is not lost. Run this again without --lost.")
     if not is_there and not lost:
-        raise RefusedError(f"{node_id} does not answer. Start it, or say with --lost that it is gone for good.")
+        raise RefusedError(f"{node_id} does not answer. Start it, or pass --lost if it is permanently gone.")
     return answers
 
 
@@ -57,7 +57,7 @@ def connected_to(status: Status) -> set[str]:
 
 
 def _check_majority(now: ClusterMap, node_id: str, connected: set[str]) -> None:
-    """Refuse before the node gives anything away. The leader checks the same again when it gets the change."""
+    """Refuse before the node gives anything up. The leader repeats this check when it receives the change."""
     if len(now.members) == 1:
         raise RefusedError(f"{node_id} is the only member of the cluster. Add another one first.")
     left = now.seats.keys() - {node_id}
@@ -72,19 +72,19 @@ def _check_majority(now: ClusterMap, node_id: str, connected: set[str]) -> None:
 
 
 def _check_drained(status: Status, node_id: str) -> None:
-    """Check that somebody has drained a node whose API cannot be reached from here."""
+    """Check that a node whose API is unreachable from here has already been drained."""
     lease = lease_of(status, node_id)
     is_drained = lease is None or not lease["live"] or (lease["draining"] and not lease["sessions"])
     if status["leader"] == node_id or not is_drained:
         raise RefusedError(
-            f"{node_id} runs, but its API cannot be reached from this machine. Type these commands on the machine of "
+            f"{node_id} is running, but its API is unreachable from this machine. Run these commands on the machine of "
             f"{node_id}: `raftstore drain --node {node_id}`, and if it leads, `raftstore leader transfer`. Then run "
             "this one again."
         )
 
 
 async def _hand_over(cluster: Cluster, member: Member, force: bool, progress: Progress) -> None:
-    """Let a node that runs give away its sessions and the leadership."""
+    """Have a running node hand over its sessions and its leadership."""
     if member.owns:
         done = await drain_node(cluster, member.node_id, progress=progress, force=force)
         if done.get("failed"):

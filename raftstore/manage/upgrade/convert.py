@@ -1,15 +1,15 @@
-"""The steps of `raftstore upgrade`: read and check all data directories of this machine, and only then convert them.
+"""The steps of `raftstore upgrade`: read and check all data directories on this machine, and only then convert them.
 
-A sticky node is converted alone. Of a shared cluster, one node becomes the *founder*. It begins a new cluster with the
-state at the end of its log. The others begin empty, and get that state from it.
+A sticky node is converted on its own. In a shared cluster, one node becomes the *founder*: it bootstraps a new cluster
+with the state at the end of its log. The others start empty and get that state from it.
 
-**Nothing acknowledged is lost.** The founder has the newest log of a majority (`log_ends.py`). The operator may name a
-log end that is outdated, because that node has run again since. But then that node refuses to be converted. And the
-founder leads only when all other nodes have connected with empty directories, as after `raftstore snapshot restore`.
+**Nothing acknowledged is lost.** The founder has the newest log of a majority (`log_ends.py`). The operator may give an
+outdated log end, if that node has run again since, but then that node refuses to be converted. And the founder leads
+only once all other nodes have connected with empty directories, as after `raftstore snapshot restore`.
 
-**No session gets two owners.** For the same reason no former majority is left when the founder begins to lead, and two
-founders never lead at all. The state has every lease that the former cluster granted, and each that had not ended runs
-in full once more. So the machine fences the former processes as it does after any stop of all nodes.
+**No session gets two owners.** For the same reason, no old majority is left when the founder starts to lead, and two
+founders never lead at all. The state includes every lease that the old cluster granted, and each unexpired one runs for
+its full length again. So the machine fences the old processes as it does after any restart of all nodes.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ _DISK = OsDisk()
 
 
 class UpgradeOutcome(NamedTuple):
-    """What became of the data directory of one node."""
+    """The result for one node's data directory."""
 
     node_id: str
-    has_changed: bool  # False if it had the present format before
+    has_changed: bool  # False if it already had the current format
     conversion: Conversion | None  # None if it never had another format
 
 
@@ -54,8 +54,8 @@ class _Directory:
     node: NodeConfig
     is_current_format: bool
     conversion: Conversion | None = None  # set if its new files are complete
-    old: OldDirectory | None = None  # set unless its data is left out, or its new files are complete
-    replayed: Replayed | None = None  # set if all entries of its log count
+    old: OldDirectory | None = None  # set unless its data is excluded, or its new files are complete
+    replayed: Replayed | None = None  # set if all entries of its log are kept
     weights: dict[str, int] = field(default_factory=dict)
 
     @property
@@ -68,8 +68,8 @@ def upgrade(
 ) -> list[UpgradeOutcome]:
     """Convert the data directories of these nodes, or of all that are on this machine. The nodes must be stopped.
 
-    `log_ends` says where the logs on other machines end. Raises LogEndsMissing if some are needed, and StorageError for
-    data that cannot be converted exactly. Nothing has been changed then. After an interruption, call this again.
+    `log_ends` says where the logs on other machines end. Raises LogEndsMissing if more are needed, and StorageError for
+    data that cannot be converted exactly. In both cases nothing is changed. After an interruption, call this again.
     """
     given = _by_node(config, log_ends)
     with ExitStack() as locks:
@@ -96,9 +96,9 @@ def _by_node(config: ClusterConfig, log_ends: Iterable[LogEnd]) -> dict[str, Log
     given: dict[str, LogEnd] = {}
     for end in log_ends:
         if config.is_sticky:
-            raise InvalidArgument("log_end", "must be left out, because each sticky node is converted alone")
+            raise InvalidArgument("log_end", "must be omitted, because each sticky node is converted separately")
         if end.last is not None:
-            config.node(end.node_id)  # The newest log must belong to a node that can begin the cluster.
+            config.node(end.node_id)  # The newest log must belong to a node that can bootstrap the cluster.
         if given.setdefault(end.node_id, end) != end:
             raise InvalidArgument("log_end", f"names {end.node_id} twice, as {given[end.node_id]} and as {end}")
     return given
@@ -123,7 +123,7 @@ def _open_all(
             directories.append(_Directory(node, True, read_conversion(disk, str(node.data_dir))))
     if not directories:
         places = ", ".join(str(node.data_dir) for node in nodes)
-        raise StorageError(f"there is no data directory in {places}; type this on the machine of a node")
+        raise StorageError(f"there is no data directory in {places}; run this on a node's machine")
     return directories
 
 
@@ -132,7 +132,7 @@ def _lock(disk: Disk, node: NodeConfig) -> Callable[[], None]:
         return disk.lock(f"{node.data_dir}/lock")
     except BlockingIOError as error:
         problem = f"{node.data_dir}: the directory is in use ({error.strerror})"
-        raise StorageError(f"{problem}; stop {node.id}, and type this again") from None
+        raise StorageError(f"{problem}; stop {node.id}, and run this again") from None
 
 
 def _open_old(disk: Disk, config: ClusterConfig, node: NodeConfig, *, is_left_out: bool) -> _Directory:
@@ -152,7 +152,7 @@ def _log_end(directory: _Directory) -> LogEnd:
 
 
 def _check_shared(disk: Disk, config: ClusterConfig, directories: list[_Directory], given: dict[str, LogEnd]) -> str:
-    """Choose the founder and return its id. Replay each log here that is the founder's, or a beginning of it."""
+    """Choose the founder and return its id. Replay each local log that is the founder's, or a prefix of it."""
     if not given and not any(directory.needs_new_files for directory in directories):
         return ""
     ends = _all_log_ends(config, directories, given)
@@ -164,14 +164,14 @@ def _check_shared(disk: Disk, config: ClusterConfig, directories: list[_Director
         if directory.conversion is not None and directory.conversion.founder != founder.node_id:
             raise StorageError(
                 f"{node.data_dir} was converted for the log of {directory.conversion.founder}, but by these log ends "
-                f"that of {founder.node_id} is the newest. Nothing was changed. Put the files in {exchange.KEPT} back "
-                "on every converted node, as the page Upgrading says under Go back, and begin again."
+                f"{founder.node_id} has the newest log. Nothing was changed. Put the files in {exchange.KEPT} back "
+                "on every converted node, as described under Upgrading in the manual, and start over."
             )
         if old is not None and node.id == founder.node_id:
             directory.replayed = _replay_founder(disk, old)
-            choose_founder(ends, directory.replayed.state.machine.nodes)  # cluster.conf may lack former members.
+            choose_founder(ends, directory.replayed.state.machine.nodes)  # cluster.conf may lack old members.
         elif old is not None and old.last[0] == founder.last[0] and old.last <= founder.last:
-            # One leader has written the last entries of both logs, so the founder's log holds all of this one. Only
+            # The same leader wrote the last entries of both logs, so the founder's log contains all of this one. Only
             # the audit files depend on this replay. If it fails, they get a gap, which the founder's files fill.
             with suppress(InexactError):
                 directory.replayed = replay(disk, old)
@@ -179,11 +179,11 @@ def _check_shared(disk: Disk, config: ClusterConfig, directories: list[_Director
 
 
 def _replay_founder(disk: Disk, old: OldDirectory) -> Replayed:
-    """Replay a log that must have every committed entry. The audit files know only such entries, so they can tell."""
+    """Replay a log that must have every committed entry. The audit files hold only such entries, so they can check."""
     replayed = replay(disk, old)
     if replayed.is_behind_audit:
         raise InexactError(
-            f"{old.node.audit_dir}: the audit files go on behind event {replayed.state.machine.event_seq}, with "
+            f"{old.node.audit_dir}: the audit files continue past event {replayed.state.machine.event_seq}, with "
             f"which the log of {old.node.id} ends. So that log is an older copy, or the files belong to another "
             "one. Nothing was changed. Put the right data directory back, or move these audit files away."
         )
@@ -194,7 +194,7 @@ def _all_log_ends(config: ClusterConfig, directories: list[_Directory], given: d
     ends = dict(given)
     for directory in directories:
         if directory.is_current_format and directory.conversion is None:
-            continue  # Its former data is not here, and only the operator can say that it is lost.
+            continue  # Its old data is not here, and only the operator can declare it lost.
         end = _log_end(directory)
         if ends.setdefault(end.node_id, end) != end:
             raise StorageError(
@@ -209,7 +209,7 @@ def _all_log_ends(config: ClusterConfig, directories: list[_Directory], given: d
 
 
 def _check_sticky(disk: Disk, directory: _Directory) -> None:
-    """Replay the log of a sticky node, and refuse if a session is on its way from one node to another."""
+    """Replay a sticky node's log, and refuse if a session is in transit between nodes."""
     if directory.old is None:
         return
     directory.replayed = _replay_founder(disk, directory.old)
@@ -219,11 +219,11 @@ def _check_sticky(disk: Disk, directory: _Directory) -> None:
     if not state.is_settled or _holds_sessions_of_others(node.id, state, mapping):
         raise InexactError(
             f"{node.data_dir}: sessions are still moving to the nodes of mapping {state.mapping_epoch}, and this "
-            "release cannot move them. Nothing was changed. Start all nodes with the former release, wait until its "
-            "`raftstore mapping wait` returns, stop them, and type `raftstore upgrade` again."
+            "release cannot move them. Nothing was changed. Start all nodes with the old release, wait until its "
+            "`raftstore mapping wait` returns, stop them, and run `raftstore upgrade` again."
         )
     directory.weights = state.weights
-    # An id that has left this node may begin here again if its next node was lost. Its versions must not go back.
+    # An id that left this node may be recreated here if its next node was lost. Its versions must not go backwards.
     versions = (version for session_id, version in state.departed.items() if mapping.node_of(session_id) == node.id)
     state.machine.floor = max(versions, default=0)
 

@@ -1,11 +1,11 @@
-"""Puts the new files of a data directory in the place of the former ones, so that it may be interrupted at any point.
+"""Replaces a data directory's old files with the new ones, in a way that may be interrupted at any point.
 
-    DATA/upgrading/     The new files are made here.
-    DATA/format-1/      The former files are kept here.
+    DATA/upgrading/     The new files are created here.
+    DATA/format-1/      The old files are kept here.
 
-All this happens inside the data directory, because that may be a mount point. The file `identity` is replaced last. So
-until everything else is in place, this release refuses to start and names `raftstore upgrade`. The former log is moved
-first. From then on the former release refuses to start too, so the new files cannot become outdated.
+Everything happens inside the data directory, because it may be a mount point. The file `identity` is replaced last, so
+until everything else is in place, this release refuses to start and points to `raftstore upgrade`. The old log is moved
+first. From then on the old release also refuses to start, so the new files cannot become outdated.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _REPLACED = ("wal", "snapshots", "hard_state", converted.FILE_NAME)  # in this o
 
 
 def has_begun(disk: Disk, directory: Path) -> bool:
-    """Return whether the new files were complete and the former log has been moved, so that `exchange` must go on."""
+    """Return whether the new files are complete and the old log has been moved, so that `exchange` must continue."""
     return disk.exists(f"{directory}/{KEPT}/wal") and disk.exists(f"{directory}/{STAGE}/identity")
 
 
@@ -36,14 +36,14 @@ def where_converted(disk: Disk, directory: Path) -> str:
 
 
 def check_room(disk: Disk, directory: Path) -> None:
-    """Raise StorageError if the files that an earlier conversion has kept are in the way."""
+    """Raise StorageError if files kept by an earlier conversion are in the way."""
     kept = f"{directory}/{KEPT}"
     if any(disk.exists(f"{kept}/{name}") for name in _REPLACED):
-        raise StorageError(f"{kept}: the former files would go here, but there are some already; move them away")
+        raise StorageError(f"{kept}: the old files would go here, but there are some already; move them away")
 
 
 def empty_stage(directory: Path) -> str:
-    """Remove what an interrupted attempt has made, and return where to make the new files."""
+    """Remove what an interrupted attempt left behind, and return where to create the new files."""
     stage = directory / STAGE
     if stage.exists():
         shutil.rmtree(stage)
@@ -51,7 +51,7 @@ def empty_stage(directory: Path) -> str:
 
 
 def exchange(disk: Disk, directory: Path) -> None:
-    """Make the complete and durable files of the stage those of the node. After an interruption, call this again."""
+    """Move the complete, synced files from the stage into place. After an interruption, call this again."""
     stage = f"{directory}/{STAGE}"
     kept = f"{directory}/{KEPT}"
     disk.makedirs(kept)
@@ -73,7 +73,7 @@ def _move(disk: Disk, name: str, source: str, target: str) -> None:
 
 
 def give_to_owner(directory: Path, *paths: Path) -> None:
-    """If root converts the data of a node that runs as another user, let the new files belong to that user."""
+    """If root converts the data of a node that runs as another user, give the new files to that user."""
     owner = (directory / "identity").stat()
     if os.geteuid() == 0 and owner.st_uid != 0:
         for path in paths:

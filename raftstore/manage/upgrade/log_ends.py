@@ -1,7 +1,7 @@
-"""Chooses the node whose log becomes the state of a converted cluster, from where the logs of all nodes end.
+"""Chooses the node whose log becomes the converted cluster's state, based on where each node's log ends.
 
-A committed entry is on the disks of a majority. So among any majority of the nodes, the newest log has every committed
-entry (Raft paper, section 5.4.1). This is an election, and the operator carries its messages between the machines.
+A committed entry is on disk on a majority, so within any majority the newest log has every committed entry (Raft paper,
+section 5.4.1). This is an election in which the operator carries the messages between machines.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _TEXT = re.compile(r"(?P<node>[^\s:]+):(?:none|(?P<term>[0-9]{1,19}):(?P<index>[
 class LogEnd(NamedTuple):
     """Where the log of a node ends. `last` is the term and the index of its last entry.
 
-    `last` is None if the node does not count for a majority, because it has lost its data or has not caught up since.
+    `last` is None if the node does not count toward a majority, because it lost its data and has not caught up.
     """
 
     node_id: str
@@ -26,10 +26,10 @@ class LogEnd(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> LogEnd:
-        """Read the form that `str` gives. Raises InvalidArgument."""
+        """Parse the format that `str` produces. Raises InvalidArgument."""
         found = _TEXT.fullmatch(text.strip())
         if found is None:
-            forms = "NODE:TERM:INDEX as `raftstore upgrade` has printed it, or NODE:none for a node without data"
+            forms = "NODE:TERM:INDEX as printed by `raftstore upgrade`, or NODE:none for a node without data"
             raise InvalidArgument("log_end", f"must be {forms}, but is {text!r}")
         return cls(found["node"], None if found["term"] is None else (int(found["term"]), int(found["index"])))
 
@@ -45,22 +45,22 @@ class LogEndsMissing(StorageError):  # noqa: N818 - says what is the case
         self.missing = tuple(missing)
         options = " ".join(f"--log-end {end}" for end in known)
         super().__init__(
-            f"nothing was changed yet, because only the newest log of all nodes may count, and there is none of "
+            f"nothing was changed yet, because the newest log of all nodes must be used, and there is no log of "
             f"{' and '.join(missing)} here. Known so far: {options} "
-            f"Stop all nodes, and type `raftstore upgrade` on each machine to learn the rest. For a node whose data is "
-            f"lost, take --log-end {self.missing[0]}:none. Then type the command on each machine again, with the "
+            f"Stop all nodes, and run `raftstore upgrade` on each machine to learn the rest. For a node whose data is "
+            f"lost, use --log-end {self.missing[0]}:none. Then run the command on each machine again, with the "
             "options of all nodes."
         )
 
 
 def choose_founder(ends: Mapping[str, LogEnd], members: Collection[str]) -> LogEnd:
-    """Return the newest of the logs. Raises StorageError unless they belong to a majority of the former members."""
+    """Return the newest log. Raises StorageError unless the logs belong to a majority of the old members."""
     counting = sorted((end for end in ends.values() if end.last is not None), key=lambda end: end.node_id)
     all_nodes = {*members, *ends}
     if 2 * len(counting) <= len(all_nodes):
         raise StorageError(
-            f"only {len(counting)} of the nodes {', '.join(sorted(all_nodes))} have a log that counts. That is no "
+            f"only {len(counting)} of the nodes {', '.join(sorted(all_nodes))} have a usable log. That is not a "
             "majority, so acknowledged changes could be missing, and nothing was changed. Name the other logs with "
-            "--log-end, or let the former release run until the nodes have caught up."
+            "--log-end, or let the old release run until the nodes have caught up."
         )
-    return max(counting, key=lambda end: end.last or (0, 0))  # Of equal logs, every machine takes the first.
+    return max(counting, key=lambda end: end.last or (0, 0))  # Among equal logs, every machine picks the first.

@@ -1,4 +1,4 @@
-"""Makes the files with which a converted node begins."""
+"""Creates the files that a converted node starts with."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftstore.system.disk import Disk
 
 
 def make_follower(disk: Disk, place: str, config: ClusterConfig, node: NodeConfig, wall_ms: int) -> int:
-    """Make an empty data directory, whose node gets the state from the founder. Returns its store id."""
+    """Create an empty data directory, whose node gets the state from the founder. Returns its store id."""
     with open_new_store(disk, place, config, node.id, wall_ms) as (store, store_id):
         store.set_hard_state(HardState(0, None))
     return store_id
@@ -27,7 +27,7 @@ def make_follower(disk: Disk, place: str, config: ClusterConfig, node: NodeConfi
 def make_founder(
     disk: Disk, place: str, config: ClusterConfig, old: OldDirectory, state: StateMachine, who: str, wall_ms: int
 ) -> int:
-    """Make the data directory of the node that begins the converted cluster with `state`. Returns its store id."""
+    """Create the data directory of the node that bootstraps the cluster with `state`. Returns its store id."""
     members = (old.node.id,) if config.is_sticky else config.node_ids
     machine = StateMachine()
     machine.cluster_map = config.first_map(as_converted(os.urandom(16).hex()), LEVEL_MIN, dict.fromkeys(members, 0))
@@ -44,7 +44,7 @@ def make_founder(
 
 
 def _carry_time_and_nodes(state: StateMachine, machine: StateMachine, wall_ms: int) -> None:
-    """Let cluster time go on as after any stop of all nodes, and let every lease that had not ended run in full."""
+    """Resume cluster time as after any restart of all nodes, and let every unexpired lease run in full again."""
     stopped_ms = max(0, wall_ms - state.last_wall_ms) if state.last_wall_ms else 0
     machine.clock_ms = state.clock_ms + min(stopped_ms, int(state.params["clock_resume_max_ms"]))
     machine.nodes.update(state.nodes)
@@ -56,10 +56,10 @@ def _carry_time_and_nodes(state: StateMachine, machine: StateMachine, wall_ms: i
 def _carry_sessions(state: StateMachine, machine: StateMachine) -> None:
     forget_at_ms = machine.clock_ms + int(machine.params["tombstone_keep_ms"])
     for record in state.sessions.values():
-        if record.state == TERMINATED:  # Data format 1 kept it for ever. Now its time as a tombstone begins.
+        if record.state == TERMINATED:  # Data format 1 kept it forever. Its time as a tombstone starts now.
             fence_until_ms = acts_until_ms(machine.nodes.get(record.owner))
             record = record._replace(expires_at_ms=forget_at_ms, fence_until_ms=fence_until_ms)
-        elif record.reason == MOVE_REFUSED:  # Only today's machine gives a thawed session a reason.
+        elif record.reason == MOVE_REFUSED:  # Only the current machine gives a thawed session a reason.
             record = record._replace(reason=None)
         machine.sessions.add((record,))
         machine.tally.add(record, 1)

@@ -1,6 +1,6 @@
-"""Reads a data directory of data format 1. Nothing in it is changed.
+"""Reads a data directory in data format 1, without changing it.
 
-The files of the log and the frame of a snapshot are the same as today, so today's readers read them.
+The log files and the snapshot framing are unchanged since then, so the current readers handle them.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ class OldDirectory(NamedTuple):
 
     node: NodeConfig
     snapshot: str | None  # the path of the newest one
-    entries: list[Entry]  # all behind that snapshot
+    entries: list[Entry]  # all entries after that snapshot
     last: tuple[int, int]  # the term and the index of the last entry
-    is_voter: bool  # A node was none from the loss of its disk until it had caught up.
+    is_voter: bool  # A node that had lost its disk did not vote until it had caught up.
 
     @property
     def log_end(self) -> LogEnd:
@@ -50,7 +50,7 @@ class OldDirectory(NamedTuple):
 
 
 def check_identity(disk: Disk, config: ClusterConfig, node: NodeConfig) -> None:
-    """Raise StorageError unless the directory is that of this node. The caller has checked its format."""
+    """Raise StorageError unless the directory belongs to this node. The caller has checked its format."""
     fields = json.loads(read_file(disk, f"{node.data_dir}/identity").partition(b"\n")[2])
     cluster = fields["cluster"]
     node_id = fields["node_id"]
@@ -58,7 +58,7 @@ def check_identity(disk: Disk, config: ClusterConfig, node: NodeConfig) -> None:
     if (cluster, node_id, strategy) != (config.cluster, node.id, config.strategy):
         raise StorageError(
             f"{node.data_dir}: this directory belongs to node {node_id!r} of cluster {cluster!r} with strategy "
-            f"{strategy!r}, and {config.source} says something else; use the file with which the node ran"
+            f"{strategy!r}, and {config.source} says something else; use the file that the node ran with"
         )
 
 
@@ -67,7 +67,7 @@ def read_old_directory(disk: Disk, config: ClusterConfig, node: NodeConfig) -> O
     try:
         return _read(disk, config, node)
     except (CorruptionError, FileNotFoundError) as damage:
-        advice = "nothing was changed; start the node with the former release, which repairs what can be repaired"
+        advice = "nothing was changed; start the node with the old release, which repairs what it can"
         if not config.is_sticky:
             advice += f", or leave its data out with --log-end {node.id}:none"
         raise CorruptionError(f"{str(damage).removesuffix(f'; {REMEDY}')}; {advice}") from None
@@ -85,8 +85,8 @@ def _read(disk: Disk, config: ClusterConfig, node: NodeConfig) -> OldDirectory:
             raise CorruptionError(f"{snapshot}: the header names another entry or another cluster")
     log = read_log(disk, f"{directory}/wal", owner, keep_after=index)
     if not log.segments or log.runs.base_index > index:
-        raise CorruptionError(f"{directory}/wal: the log lacks the entries behind entry {index}")
-    # A log that does not lead to the snapshot is left from before the node received that snapshot.
+        raise CorruptionError(f"{directory}/wal: the log lacks the entries after entry {index}")
+    # A log that does not lead up to the snapshot is left over from before the node received that snapshot.
     entries = log.entries if index == 0 or log.runs.holds(index, term) else []
     if entries:
         _, index, term = entries[-1]
@@ -95,7 +95,7 @@ def _read(disk: Disk, config: ClusterConfig, node: NodeConfig) -> OldDirectory:
 
 
 def _is_voter(disk: Disk, path: str) -> bool:
-    """Read the flag that data format 1 kept beside term and vote. The first copy is never older than the second."""
+    """Read the flag that data format 1 kept with the term and vote. The first copy is never older than the second."""
     if not disk.exists(path):
         return False
     data = read_file(disk, path).ljust(2 * _COPY_BYTES, b"\0")

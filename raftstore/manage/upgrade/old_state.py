@@ -1,4 +1,4 @@
-"""The state of a node of data format 1, loaded from its snapshot into today's ownership machine."""
+"""A node's state in data format 1, loaded from its snapshot into the current ownership machine."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ HEADER, SESSIONS, RESULTS, TRAILER, PLACEMENT, DEPARTED = range(6)  # the kinds 
 
 @dataclass
 class OldState:
-    """The machine, and what a sticky node knew besides.
+    """The machine, and the additional state of a sticky node.
 
-    The *mapping* sent each session id to one node. It was *settled* when all other nodes had adopted it, and had handed
-    over all sessions that it sends to this node.
+    The *mapping* assigned each session id to one node. It was *settled* once all other nodes had adopted it and handed
+    over all the sessions that it assigns to this node.
     """
 
     machine: StateMachine = field(default_factory=StateMachine)
     mapping_epoch: int = 0
-    weights: dict[str, int] = field(default_factory=dict)  # of the mapping. A node that was draining has 0.
+    weights: dict[str, int] = field(default_factory=dict)  # of the mapping; a draining node has 0
     is_settled: bool = True
     departed: dict[str, int] = field(default_factory=dict)  # the last version of each session that went elsewhere
 
     def adopt(self, epoch: int, nodes: Iterable[tuple[str, int, bool]]) -> None:
-        """Go by a new mapping, which is not settled yet."""
+        """Adopt a new mapping, which is not settled yet."""
         self.mapping_epoch = epoch
         self.weights = {node_id: 0 if is_draining else weight for node_id, weight, is_draining in nodes}
         self.is_settled = False
 
 
 def load_state(path: str | None, chunks: Iterable[bytes]) -> OldState:
-    """Return the state in the pieces of the snapshot `path`, whose checksums are right. Without any, it is empty."""
+    """Return the state in the verified chunks of the snapshot `path`. With no chunks, the state is empty."""
     state = OldState()
     for chunk in chunks:
         kind, *fields = msgpack.unpackb(chunk)
@@ -77,14 +77,14 @@ def _header(path: str, machine: StateMachine, fields: list[Any]) -> None:
 
 
 def _sessions(machine: StateMachine, rows: list[list[Any]]) -> None:
-    records = [SessionRecord(*row) for row in rows]  # Today's records have more fields, with defaults.
+    records = [SessionRecord(*row) for row in rows]  # Current records have more fields, with defaults.
     machine.sessions.add(records)
     for record in records:
         machine.tally.add(record, 1)
 
 
 def _results(machine: StateMachine, node_id: str, results: list[list[Any]]) -> None:
-    """Load the remembered answers. Without them an operation that stands in the log twice would take effect twice."""
+    """Load the remembered results. Without them, an operation that is in the log twice would take effect twice."""
     for seq, (code, row) in results:
         machine.remembered[node_id].results[seq] = (REASONS[code], None if row is None else SessionRecord(*row))
 

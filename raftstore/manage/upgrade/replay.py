@@ -1,15 +1,15 @@
-"""Applies the log of data format 1 behind its snapshot, and proves that this has the effect that it had then.
+"""Applies a format 1 log on top of its snapshot, and proves that this has the same effect as it originally had.
 
-Today's machine decides about sessions as the former one did, so it applies the entries after a small translation:
+The current machine decides about sessions as the old one did, so it applies the entries after a small translation:
 
 - `failover` gets its last field, which says that it was not automatic.
 - `create_mapped` of a sticky node becomes `create`.
 - `configure` and the operations on the mapping changed no session. The audit files say whether they succeeded.
 - An operation that moved a sticky session has no successor, and the conversion refuses it.
 
-The audit files say what the former machine made of each entry. The events and the chain head after each entry must be
-the same here. After a crash the files lack the last entries. Those count only if their translation cannot be in doubt,
-and their events are made in the former layout, so that the chain goes on as it would have.
+The audit files record what the old machine did with each entry. The events and the chain head after each entry must be
+the same here. After a crash, the files lack the last entries. Those are accepted only if their translation is
+unambiguous, and their events are written in the old layout, so that the chain continues as it would have.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ STICKY_MOVES = (ops.freeze.number, ops.transfer.number, ADMIT, FORGET, RECLAIM)
 
 _OP_AT = DATA_FORMAT_1.fields.index("op")
 _SNAPSHOT_FIRST = (
-    "Nothing was changed. Set snapshot_every_entries = 100 below [storage], let the former release run until it has "
-    "written a new file to the directory snapshots, stop it gracefully, and type `raftstore upgrade` again."
+    "Nothing was changed. Set snapshot_every_entries = 100 under [storage], let the old release run until it has "
+    "written a new file to the directory snapshots, stop it gracefully, and run `raftstore upgrade` again."
 )
 
 
 class InexactError(StorageError):
-    """The conversion cannot prove that it would give the state that the former release has in this directory."""
+    """The conversion cannot prove that it would produce the state that the old release has in this directory."""
 
 
 class Replayed(NamedTuple):
@@ -61,11 +61,11 @@ class Replayed(NamedTuple):
 
     state: OldState
     unaudited: list[Stretch]
-    is_behind_audit: bool  # whether the audit files know events to which this log does not lead
+    is_behind_audit: bool  # whether the audit files have events beyond the end of this log
 
 
 def replay(disk: Disk, old: OldDirectory) -> Replayed:
-    """Return what the former release would have after it had applied its whole log. Raises InexactError."""
+    """Return the state that the old release would have after applying its whole log. Raises InexactError."""
     state = load_state(old.snapshot, old.snapshot_chunks(disk))
     machine = state.machine
     audit_dir = old.node.audit_dir
@@ -93,9 +93,9 @@ def _compare(events: list[Event], head: bytes, audit_lines: list[Line] | None) -
     if audit_lines is None:
         return
     if events != [DATA_FORMAT_1.event_of(line) for line in audit_lines]:
-        raise InexactError("has another effect today than the audit files say")
+        raise InexactError("has a different effect now than the audit files record")
     if audit_lines and audit_lines[-1]["head"] != head.hex():
-        raise InexactError("leads to another chain head than the audit files have")
+        raise InexactError("leads to a different chain head than the audit files have")
 
 
 class _Audited:
@@ -106,13 +106,13 @@ class _Audited:
         self._next = next(lines, None)
 
     def reaches(self, number: int) -> bool:
-        """Go on to the event with this number, and return whether the files reach so far."""
+        """Advance to the event with this number, and return whether the files extend that far."""
         while self._next is not None and self._next["number"] < number:
             self._next = next(self._lines, None)
         return self._next is not None
 
     def lines_of(self, index: int, first: int) -> list[Line] | None:
-        """Return the events of the entry `index`, which begin with the number `first`. None if the files lack them."""
+        """Return the events of the entry `index`, starting at number `first`, or None if the files lack them."""
         if not self.reaches(first):
             return None
         found: list[Line] = []
@@ -127,7 +127,7 @@ class _Audited:
 
 
 class _Entry:
-    """Applies one entry. `audit_lines` is what the audit files say about it, if they do."""
+    """Applies one entry. `audit_lines` are its events in the audit files, if they have them."""
 
     def __init__(self, state: OldState, index: int, term: int, audit_lines: list[Line] | None) -> None:
         self._state = state
@@ -138,13 +138,13 @@ class _Entry:
         self._events: list[Event] = []
 
     def apply(self, data: bytes) -> list[Event]:
-        """Change the state, and return the events in the former layout. The caller sets the chain head."""
+        """Change the state, and return the events in the old layout. The caller sets the chain head."""
         batch = decode_batch(data)
         if batch is None:
             raise InexactError("cannot be read")
         stamp_ms, wall_ms, jump_ms, groups = batch
-        # Each operation must see what those before it did, also those that today's machine does not know. So the
-        # machine gets the entry in pieces, which have the same index and the same time.
+        # Each operation must see the effects of earlier ones, including those that the current machine does not know.
+        # So the machine gets the entry in pieces, all with the same index and time.
         self._apply_piece([stamp_ms, wall_ms, jump_ms, []])
         for node_id, incarnation, low_seq, group in groups:
             sender = [node_id, incarnation, low_seq]
@@ -165,7 +165,7 @@ class _Entry:
         self._machine.index = self._index - 1
         step = self._machine.apply(self._index, self._term, msgpack.packb([BATCH_FORMAT, *batch]))
         if self._machine.clock_ms < batch[0]:
-            raise InexactError("has a time that today's machine refuses")
+            raise InexactError("has a time that the current machine rejects")
         for event in step.events:
             fields = list(event[: len(DATA_FORMAT_1.fields)])
             if self._state.mapping_epoch and fields[_OP_AT] == ops.create.number:
@@ -173,7 +173,7 @@ class _Entry:
             self._events.append(tuple(fields))
 
     def _translate(self, op: Op, waiting: int) -> Op:
-        """Return today's form of an operation. `waiting` operations before it have not been applied yet."""
+        """Return the current form of an operation. `waiting` earlier operations have not been applied yet."""
         state = self._state
         if state.mapping_epoch and op[NUMBER_AT] in STICKY_MOVES:
             raise InexactError("moves a sticky session, which this release cannot do")
@@ -183,7 +183,7 @@ class _Entry:
             at_epoch = op[-1] if op[NUMBER_AT] == CREATE_MAPPED else 0
             if at_epoch != state.mapping_epoch or op[SESSION_ID_AT] in state.departed:
                 raise InexactError("creates a sticky session while the mapping changes")
-            # The former machine counted sessions that had departed too, and had another order of its refusals.
+            # The old machine also counted departed sessions, and checked its refusals in a different order.
             sessions = len(self._machine.sessions) + len(state.departed) + waiting
             if sessions >= int(self._machine.params["sessions_max"]) and self._audit_lines is None:
                 raise InexactError("creates a session at the limit sessions_max, and the audit files lack the entry")
@@ -203,7 +203,7 @@ class _Entry:
             f"{incarnation:016x}",
             op[SEQ_AT],
         ):
-            return  # The operation was a repetition, which has no event and no effect.
+            return  # The operation was a duplicate, which has no event and no effect.
         self._events.append(event)
         self._machine.event_seq += 1
         if line["event"] == "Configured":

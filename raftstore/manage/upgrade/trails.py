@@ -1,7 +1,7 @@
 """Completes the audit trail of a node before it is converted.
 
-Only the founder has a log afterwards. The others get a snapshot, so their trails have a gap where the founder's goes
-further. If the founder's files are on the same machine, the missing events are copied from there.
+Only the founder has a log afterwards. The others get a snapshot, so their trails have a gap where the founder's extends
+further. If the founder's files are on the same machine, the missing events are copied from them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ COPIED_EVENTS_MAX = 100_000  # A node that is further behind keeps a gap for the
 def complete_audit(
     disk: Disk, config: ClusterConfig, node: NodeConfig, unaudited: list[Stretch], founder_files: Path | None = None
 ) -> None:
-    """Append the events that a crash has kept from the audit files, and then those that only the founder has."""
+    """Append the events that a crash kept out of the audit files, and then those that only the founder has."""
     bounds = replace(config.audit, files_max=NUMBER_MAX)  # The conversion deletes no file.
     names = {"cluster": config.cluster, "node_id": node.id}
     files = AuditFileWriter(node.audit_dir, bounds=bounds, disk=disk, layout=DATA_FORMAT_1, **names)
@@ -46,7 +46,7 @@ def complete_audit(
 
 
 def _own_stretches(unaudited: list[Stretch], number: int) -> list[Stretch]:
-    """Return what the former release would have appended at its start to files that end with this event."""
+    """Return what the old release would have appended at startup to files that end with this event."""
     stretches = [_with_lines(stretch) for stretch in unaudited if stretch.first > number]
     if stretches and stretches[0].first > number + 1:  # Then the first batch becomes the end of a gap.
         _, last, index, head_after, _, _ = stretches[0]
