@@ -127,6 +127,6 @@ def test_a_new_prometheus_does_not_page_for_old_events(tmp_path, is_earlier_rele
 
 def test_every_page_names_a_command_or_a_part_of_the_manual():
     pages = [rule for rule in RULES.read_text().split("- alert: ") if "labels: { severity: page" in rule]
-    remedy = re.compile(r"description: .*(`raftstore \w+|of the manual)")
+    remedy = re.compile(r"description: .*(`raftstore \w+|in the manual)")
     assert len(pages) > 10
     assert [rule.split()[0] for rule in pages if not remedy.search(rule)] == []

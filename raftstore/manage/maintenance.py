@@ -115,7 +115,7 @@ async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent
             # The cluster forgets a removed node once nothing of it is left, and then no longer knows its id.
             if not await was_removed(cluster, client, await current_map(client, progress), owner):
                 raise
-        progress(f"{owner} is not a member and has no sessions left, so there is nothing to take over.")
+        progress(f"{owner} is not a member, and any sessions that it had were already taken over.")
         return {"outcome": "taken over", "taken": {}, "refused": 0, "last_problem": None}
 
 

@@ -63,7 +63,7 @@ def test_between_two_owners_the_answer_says_so(config: Path) -> None:
     """During a move, and between the death of an owner and the failover, perhaps nobody could act for the session."""
     write(config.parent / "data/vpn-1/audit")
     assert owner(config, "21:11").endswith(" It was being moved at that moment, so no node could act for it.")
-    dead = "vpn-3 took it over at 2025-12-17 21:30:00 CET, because vpn-2 had stopped at some moment before."
+    dead = "vpn-3 took it over at 2025-12-17 21:30:00 CET, because vpn-2 had stopped some time earlier."
     assert owner(config, "21:25").endswith(dead)
     ended = "Nobody owned alice at 2025-12-17 21:55:00 CET, since 2025-12-17 21:50:00 CET, because it had ended"
     assert owner(config, "21:55").startswith(f"{ended} (REATTACH_WINDOW) (event 9, chain head")
@@ -80,7 +80,7 @@ def test_what_the_files_do_not_hold_is_named(config: Path) -> None:
     """Such are times before the first event and after the last one, and a file that is lost."""
     directory = config.parent / "data/vpn-1/audit"
     write(directory)
-    assert owner(config, "21:55").endswith(" The files end with event 9, of 2025-12-17 21:50:00 CET.")
+    assert owner(config, "21:55").endswith(" The files end with event 9, at 2025-12-17 21:50:00 CET.")
     result = cli("audit", "owner", "alice", "--at", "2025-12-17 20:30", "-c", str(config), "-o", "json")
     assert (result.exit_code, json.loads(result.stdout)["last"]) == (1, None)
     assert "These files do not say who owned alice at 2025-12-17 20:30:00 CET" in result.stderr
@@ -92,11 +92,11 @@ def test_what_the_files_do_not_hold_is_named(config: Path) -> None:
     files = sorted(directory.iterdir())
     with files[-1].open("a") as newest:
         newest.write("[10,8,0,17660")  # as a crash leaves it
-    assert owner(config, "21:55").endswith(" The files end with event 9, of 2025-12-17 21:50:00 CET.")
+    assert owner(config, "21:55").endswith(" The files end with event 9, at 2025-12-17 21:50:00 CET.")
     lost = next(path for path in files if b"FAILOVER" in path.read_bytes())
     lost.rename(config.parent / "lost")
     assert "vpn-2 owned alice" in owner(config, "21:35")
-    assert "Events 7 to 7 are missing here, and may tell something else." in owner(config, "21:35")
+    assert "Events 7 to 7 are missing here, and could change the answer." in owner(config, "21:35")
     assert "missing" not in owner(config, "21:15"), "the gap came later"
     assert (
         "vpn-3 owned alice at 2025-12-17 21:45:00 CET, since 2025-12-17 21:40:00 CET, because of an event that"
@@ -202,7 +202,7 @@ def test_another_archive_must_be_written_down(config: Path) -> None:
     write(config.parent / "data/vpn-1/audit")
     place = config.parent / "elsewhere"
     line = f'archive = "{place}"'
-    assert f"has the line {line} below [audit]" in cli("audit", "archive", str(place), "-c", str(config)).stdout
+    assert f"set {line} under [audit]" in cli("audit", "archive", str(place), "-c", str(config)).stdout
     config.write_text(f"{CONFIG}[audit]\n{line}\n")
     assert owner(config, "21:05").startswith("vpn-1 owned alice")
 
@@ -302,7 +302,7 @@ def test_a_signed_head_proves_that_history_was_not_rewritten(signed: tuple[Path,
     config, heads = signed
     against = ("-c", str(config), "--against", str(heads))
     result = cli("audit", "verify", *against)
-    assert (result.exit_code, "Nobody has rewritten the history" in result.stdout) == (0, True), result.output
+    assert (result.exit_code, "has not been rewritten" in result.stdout) == (0, True), result.output
     for node in ("vpn-1", "vpn-2"):
         shutil.rmtree(config.parent / f"data/{node}/audit")
         write(config.parent / f"data/{node}/audit", node=node, history=FORGED)

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 NODES = ("vpn-1", "vpn-2", "vpn-3")
 OWNER = ("owner", "alice", "--at", "2025-12-17 20:15Z")
-AGREE = "tell the same about all events that they share."
+AGREE = "agree on all events that they share."
 MOVED_ELSEWHERE = (*HISTORY[:2], [HISTORY[2][0] | {"owner": "vpn-3"}, *HISTORY[2][1:]], *HISTORY[3:])
 
 
@@ -90,7 +90,7 @@ def test_all_nodes_agree_although_one_has_archived_and_one_has_a_gap(desk, monke
     result = desk.audit(*OWNER)
     local = desk.cluster.run("audit", *OWNER).stdout
     assert local.startswith("vpn-2 owned alice")
-    assert (result.exit_code, result.stdout) == (0, f"{local}vpn-1, vpn-2, vpn-3 tell the same.\n")
+    assert (result.exit_code, result.stdout) == (0, f"{local}vpn-1, vpn-2, vpn-3 agree.\n")
 
 
 def test_files_on_this_machine_count_unless_a_flag_says_otherwise(desk):
@@ -108,13 +108,13 @@ def test_a_node_that_is_behind_does_not_differ(desk):
     assert (result.exit_code, f"vpn-1, vpn-2, vpn-3 {AGREE}" in result.stdout) == (0, True)
     result = desk.audit(*OWNER)
     assert (result.exit_code, result.stdout.startswith("vpn-2 owned alice")) == (0, True)
-    assert "vpn-1, vpn-2 tell the same.\nvpn-3 cannot confirm this" in result.stdout
+    assert "vpn-1, vpn-2 agree.\nvpn-3 cannot confirm this" in result.stdout
     result = desk.audit("head")
     assert (result.exit_code, [json.loads(line)["number"] for line in result.stdout.splitlines()]) == (0, [9, 9, 2])
 
     desk.rewrite("vpn-2", history=HISTORY[:2])
     result = desk.audit(*OWNER)
-    assert (result.exit_code, "Only vpn-1 tells this." in result.stdout) == (6, True)
+    assert (result.exit_code, "Only vpn-1 confirms this." in result.stdout) == (6, True)
 
 
 def test_trails_that_share_nothing_do_not_agree(desk):
@@ -133,7 +133,7 @@ def test_a_node_that_is_down_is_named(desk, command):
     desk.cluster.stop("vpn-2")
     result = desk.audit(*command)
     assert (result.exit_code, "vpn-2 could not be asked" in result.output) == (6, True)
-    assert "vpn-1, vpn-3 tell the same" in result.output
+    assert "vpn-1, vpn-3 agree" in result.output
     assert desk.audit(*command, "--node", "vpn-1").exit_code == 0
 
 
@@ -203,11 +203,11 @@ def test_heads_from_the_nodes_prove_that_history_was_not_rewritten(desk):
     with desk.files("vpn-1")[-1].open("a") as newest:
         newest.write("[10,8,0,17660")  # as a running writer leaves it
     result = desk.audit("head")
-    assert (result.exit_code, result.stderr) == (0, "vpn-1, vpn-2, vpn-3 tell the same.\n")
+    assert (result.exit_code, result.stderr) == (0, "vpn-1, vpn-2, vpn-3 agree.\n")
     heads = desk.path.with_name("heads")
     heads.write_text(result.stdout)
     result = desk.audit("verify", "--against", str(heads))
-    assert (result.exit_code, "Nobody has rewritten" in result.stdout) == (0, True)
+    assert (result.exit_code, "has not been rewritten" in result.stdout) == (0, True)
     for name in NODES:
         desk.rewrite(name, history=FORGED)
     assert desk.audit("verify").exit_code == 0

@@ -116,7 +116,7 @@ OTHER_KINDS = {
 def test_another_kind_of_file_is_named(kind):
     for refused in (inspect(OTHER_KINDS[kind]), piped(OTHER_KINDS[kind], "inspect", "-", "-o", "json")):
         assert (refused.exit_code, json.loads(refused.stdout)) == (1, {"whole": False})
-        assert kind in refused.stderr and "damaged" not in refused.stderr and "not whole" not in refused.stderr
+        assert kind in refused.stderr and "damaged" not in refused.stderr and "not intact" not in refused.stderr
 
 
 DAMAGED = {
@@ -133,7 +133,7 @@ DAMAGED = {
 @pytest.mark.parametrize("damage", DAMAGED)
 def test_damage_is_still_damage(damage):
     for refused in (inspect(DAMAGED[damage]), piped(DAMAGED[damage], "inspect", "-")):
-        assert refused.exit_code == 1 and "not whole" in refused.stderr
+        assert refused.exit_code == 1 and "not intact" in refused.stderr
 
 
 def test_a_backup_whose_beginning_was_overwritten_with_text_is_damaged():
@@ -153,7 +153,7 @@ def test_what_is_unpacked_has_a_limit(monkeypatch):
     monkeypatch.setattr(LIMIT, 10_000)
     for refused in (inspect(gzip.compress(BACKUP + bytes(10_000))), piped(BACKUP + bytes(10_000), "inspect", "-")):
         assert refused.exit_code == 1 and "more than 10,000 bytes" in refused.stderr
-    assert "not whole" in cli("snapshot", "inspect", "/dev/zero").stderr
+    assert "not intact" in cli("snapshot", "inspect", "/dev/zero").stderr
 
 
 def test_a_backup_is_read_from_a_fifo():
@@ -192,7 +192,7 @@ def test_only_a_verified_backup_goes_to_standard_output(cluster, monkeypatch, ou
     for wrong in (BACKUP[:-1], gzip.compress(BACKUP)):
         serve(monkeypatch, wrong)
         failed = cluster.run("snapshot", "save", "-", "-o", output)
-        assert (failed.exit_code, failed.stdout_bytes) == (1, b"") and "not whole" in failed.stderr
+        assert (failed.exit_code, failed.stdout_bytes) == (1, b"") and "not intact" in failed.stderr
     assert not Path("-").exists()
 
 

@@ -156,7 +156,7 @@ def test_what_cannot_be_issued_is_said_in_one_line(cluster: Path, tmp_path: Path
     (tmp_path / "ca.key").unlink()
     missing = cli("cert", "renew", "-c", str(cluster), "vpn-1")
     assert missing.exit_code == 1
-    assert "ca.key: there is no such file. Type this on the machine that keeps it" in missing.stderr
+    assert "ca.key: there is no such file. Run this on the machine that has it" in missing.stderr
 
 
 def test_whoever_renews_a_client_is_led_to_the_command_for_that(cluster: Path, tmp_path: Path) -> None:

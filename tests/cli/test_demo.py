@@ -22,7 +22,7 @@ NODES = ("vpn-1", "vpn-2", "vpn-3")
 # --- the command -----------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     ("other", "problem"),
-    [(("--policy", "terminate"), "no meaning with --strategy sticky"), (("--wireguard",), "a demo of its own")],
+    [(("--policy", "terminate"), "no meaning with --strategy sticky"), (("--wireguard",), "a separate demo")],
 )
 def test_options_without_meaning(other: tuple[str, ...], problem: str) -> None:
     """If one option makes another one useless, the demo refuses to start."""
@@ -66,7 +66,7 @@ def test_help_teaches() -> None:
     """The help names every form of the demo and explains the exit status."""
     result = CliRunner().invoke(main, ["demo", "--help"])
     assert result.exit_code == 0
-    for words in ("--policy terminate", "--strategy sticky", "Exit status 0", "[shared|sticky]", "--wireguard"):
+    for words in ("--policy terminate", "--strategy sticky", "status 0", "[shared|sticky]", "--wireguard"):
         assert words in result.output
 
 

@@ -77,7 +77,7 @@ def test_status_says_that_the_nodes_wait(cluster: FakeCluster) -> None:
         node.leader, node.extra_status = None, {"role": "new"}
     result = cluster.run("status")
     assert result.exit_code == 3
-    assert result.stdout.endswith("type this once when all of them run: raftstore bootstrap\n")
+    assert result.stdout.endswith("run this once all of them are running: raftstore bootstrap\n")
     assert "If they had one, do not bootstrap" in result.stdout
     assert "No node has a majority" not in result.stdout
 
@@ -141,7 +141,7 @@ def test_a_removed_member_leaves_cluster_conf(tmp_path: Path) -> None:
     file = tmp_path / "cluster.conf"
     tables = [f'# about {i}\n[[node]]\nid = "vpn-{i}"\n# its host\npeer = "h{i}:1"\n\n' for i in (1, 2, 3)]
     file.write_text("".join(['cluster = "c"\n\n', *tables, "[timing]\nlease_ttl_ms = 2000\n"]))
-    assert "does not name vpn-2 any more" in forget(Target(file), "vpn-2")
+    assert "no longer lists vpn-2" in forget(Target(file), "vpn-2")
     kept = [tables[0], '# about 2\n# [[node]]\n# id = "vpn-2"\n# # its host\n# peer = "h2:1"\n\n', tables[2]]
     assert file.read_text() == "".join(['cluster = "c"\n\n', *kept, "[timing]\nlease_ttl_ms = 2000\n"])
     inline = 'cluster = "c"\nnode = [{id = "vpn-1", peer = "a:1"}, {id = "vpn-2", peer = "b:1"}]\n'
@@ -185,7 +185,7 @@ def test_a_file_that_cannot_be_written_becomes_a_step(tmp_path: Path) -> None:
 def test_a_member_that_cannot_be_added_is_refused(begun: FakeCluster) -> None:
     """The reason names the member that is in the way, or says how an id and an address look."""
     there = said(begun, "member", "add", "vpn-1", NEW)
-    assert "vpn-1 belongs to the cluster already, as voter at 127.0.0.1:7401" in there
+    assert "vpn-1 already belongs to the cluster, as voter at 127.0.0.1:7401" in there
     assert "Write HOST:PORT" in said(begun, "member", "add", "vpn-4", "127.0.0.1", status=2)
     assert f"it is a URL. Write {NEW}, if" in said(begun, "member", "add", "vpn-4", f"https://{NEW}/", status=2)
     assert "'VPN 4' is not allowed. Use 1 to 32 of" in said(begun, "member", "add", "VPN 4", NEW, status=2)
@@ -240,10 +240,10 @@ def test_a_member_that_leaves_gives_everything_away_first(begun: FakeCluster) ->
 
 def test_a_dead_member_is_removed_only_if_somebody_says_that_it_is_lost(begun: FakeCluster) -> None:
     """And a member that answers is not lost."""
-    assert "vpn-3 still runs, so it is not lost" in said(begun, "member", "remove", "vpn-3", "--lost")
+    assert "vpn-3 is still running, so it is not lost" in said(begun, "member", "remove", "vpn-3", "--lost")
     begun.stop("vpn-3")
     begun.gone.add("vpn-3")
-    assert "vpn-3 does not answer. Start it, or say with --lost" in said(begun, "member", "remove", "vpn-3")
+    assert "vpn-3 does not answer. Start it, or pass --lost" in said(begun, "member", "remove", "vpn-3")
     assert begun.run("member", "remove", "vpn-3", "--lost").exit_code == 0
     assert now(begun).node_ids == ("vpn-1", "vpn-2")
 
@@ -253,7 +253,7 @@ def test_a_member_on_another_machine_must_be_emptied_there(begun: FakeCluster) -
     begun.stop("vpn-3")
     row = {"node": "vpn-3", "live": True, "draining": False, "left": False, "sessions": 7}
     begun.nodes["vpn-1"].extra_status = {"nodes": [row]}
-    assert "its API cannot be reached from this machine" in said(begun, "member", "remove", "vpn-3")
+    assert "its API is unreachable from this machine" in said(begun, "member", "remove", "vpn-3")
     assert "so it is not lost" in said(begun, "member", "remove", "vpn-3", "--lost")
     begun.nodes["vpn-1"].extra_status = {"nodes": [row | {"draining": True, "sessions": 0}]}
     assert begun.run("member", "remove", "vpn-3").exit_code == 0
@@ -276,7 +276,7 @@ def test_a_sticky_node_is_not_removed_here(begun: FakeCluster) -> None:
     """It is no member of the node that is asked, and that must not look like the end of an earlier try."""
     begun.path.write_text(CONFIG.replace('cluster = "test"', 'cluster = "test"\nstrategy = "sticky"'))
     before = begun.path.read_text()
-    assert "each sticky node is a cluster of its own" in said(begun, "member", "remove", "vpn-2")
+    assert "each sticky node is a separate cluster" in said(begun, "member", "remove", "vpn-2")
     assert begun.path.read_text() == before != CONFIG
 
 
@@ -326,9 +326,9 @@ def test_a_new_member_takes_the_place_of_an_old_one(begun: FakeCluster) -> None:
 
 def test_a_replacement_that_makes_no_sense_is_refused(begun: FakeCluster) -> None:
     """Taken literally, the first one would remove a member and add none."""
-    assert "vpn-1 cannot take its own place" in said(begun, "member", "replace", "vpn-1", "vpn-1", NEW)
+    assert "vpn-1 cannot replace itself" in said(begun, "member", "replace", "vpn-1", "vpn-1", NEW)
     assert "vpn-9 does not belong to the cluster" in said(begun, "member", "replace", "vpn-9", "vpn-8", NEW)
-    assert "vpn-2 belongs to the cluster already" in said(begun, "member", "replace", "vpn-1", "vpn-2", NEW)
+    assert "vpn-2 already belongs to the cluster" in said(begun, "member", "replace", "vpn-1", "vpn-2", NEW)
     assert "vpn-9 does not belong to the cluster" in said(begun, "member", "replace", "vpn-9", "vpn-2", NEW)
 
 
@@ -362,7 +362,7 @@ def test_an_unknown_outcome_says_where_to_look(begun: FakeCluster) -> None:
     begun.nodes["vpn-1"].failure = ChangeUnknown("nobody knows yet")
     line = said(begun, "member", "add", "vpn-4", NEW, status=5)
     assert line == (
-        "raftstore: outcome unknown: nobody knows yet. `raftstore member list` tells. You may run this again."
+        "raftstore: outcome unknown: nobody knows yet. Check `raftstore member list`, or run this again."
     )
 
 
@@ -400,7 +400,7 @@ def test_an_even_number_of_votes_is_reported(begun: FakeCluster) -> None:
     begun.stop("vpn-3")
     begun.gone.add("vpn-3")
     assert "survive no more failures" not in begun.run("member", "list").stderr
-    report = "2 nodes with a vote survive no more failures than 1 would. Add another one, or remove one.\n"
+    report = "2 voters survive no more failures than 1 would. Add another one, or remove one.\n"
     assert begun.run("member", "remove", "vpn-3", "--lost").stderr == begun.run("member", "list").stderr == report
 
 
@@ -424,7 +424,7 @@ def test_settings_change_together(begun: FakeCluster) -> None:
     assert begun.json("config", "show")["settings"].items() >= pairs.items()
     assert now(begun).version == 2
     checked = begun.run("config", "check")
-    assert "timing.election_timeout_min_ms is 1000, and not 300. The cluster map counts." in checked.stderr
+    assert "timing.election_timeout_min_ms is 1000, and not 300. The cluster map takes precedence." in checked.stderr
 
 
 def test_a_setting_in_milliseconds_takes_a_duration(begun: FakeCluster) -> None:
@@ -451,7 +451,7 @@ def test_the_level_rises_when_all_nodes_run_a_newer_release(begun: FakeCluster) 
             assert "config set level" not in begun.run("status").stdout
             node.extra_status = {"level": 1, "level_max": level_max}
         shown = " ".join(begun.run("status").stdout.split())
-        assert ("type `raftstore config set level 2`" in shown) == says_so
+        assert ("run `raftstore config set level 2`" in shown) == says_so
     begun.stop("vpn-3")
     assert "config set level" not in begun.run("status").stdout
 

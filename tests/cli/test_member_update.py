@@ -64,7 +64,7 @@ def test_only_the_values_change_in_the_file(tmp_path, encoding, newline):
     after = newline.join(lines).format("10.0.0.9:7409", "10.0.0.9", "0.0.0.0:7409")
     file = tmp_path / "cluster.conf"
     file.write_bytes(before.encode(encoding))
-    assert "says so too" in changed(file, weight=3)
+    assert "is updated too" in changed(file, weight=3)
     assert file.read_bytes() == after.encode(encoding)
 
 

@@ -52,7 +52,7 @@ def test_status_says_what_to_type_for_the_sessions_of_a_dead_node(cluster: FakeC
     assert ["vpn-3", "-", "gone", "3", "0", "ms", "-"] in [line.split() for line in result.stdout.splitlines()]
     socket = ClusterConfig.load(cluster.path).node("vpn-3").api.path
     assert f"vpn-3 does not answer: No such file or directory at the socket {socket}. " in result.stdout
-    assert "A node that a program embeds answers only if it was made with api=True." in result.stdout
+    assert "An embedded node answers only if it was created with api=True." in result.stdout
     assert result.stdout.endswith("\nvpn-3 is gone; 3 sessions wait: raftstore failover --from vpn-3\n")
     rows = [row | {"sessions": 0} for row in cluster.nodes["vpn-1"].status()["nodes"]]
     cluster.nodes["vpn-1"].extra_status = {"nodes": rows}
@@ -94,7 +94,7 @@ def test_status_says_whom_each_node_refuses(cluster: FakeCluster) -> None:
     assert "Revoked" not in cluster.run("status").stdout
     cluster.nodes["vpn-1"].extra_status = {"revoked": ["alice", "bob"], "revoked_problems": ["revoked: line 2: why"]}
     told = cluster.run("status").stdout
-    assert "Revoked at vpn-1: alice, bob." in told and ": nobody." in told and "vpn-1 warns: revoked: line 2" in told
+    assert "Revoked at vpn-1: alice, bob." in told and ": none." in told and "vpn-1 warns: revoked: line 2" in told
 
 
 def test_a_revoked_operator_is_not_told_to_start_nodes(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,7 +123,7 @@ def test_status_shows_divergence_and_troubles(cluster: FakeCluster) -> None:
         "vpn-3 cannot serve now: eth1 has no link",
         "vpn-3 keeps session s, because its gateway did not release it: the device is busy",
         "vpn-3 cannot serve session d: there is no route",
-        "If vpn-2 serves nobody any more, type `raftstore failover --from vpn-2`.",
+        "If vpn-2 no longer serves any clients, run `raftstore failover --from vpn-2`.",
         "vpn-1 leader draining",
     ):
         assert note in " ".join(result.stdout.split())
@@ -151,7 +151,7 @@ def test_status_warns_long_before_there_is_no_room_for_sessions(cluster: FakeClu
     for node in cluster.nodes.values():
         node.extra_status["sessions_ended"] = 19
     text = " ".join(cluster.run("status").stdout.split())
-    assert text.count("There are 71 living sessions, and sessions.sessions_max is 100.") == 1
+    assert text.count("There are 71 live sessions, and sessions.sessions_max is 100.") == 1
 
 
 def test_status_for_programs_and_as_a_watch(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -183,7 +183,7 @@ def test_when_nobody_answers_all_are_named(cluster: FakeCluster) -> None:
     result = cluster.run("session", "list")
     assert result.exit_code == 1
     assert result.stderr.startswith("raftstore: no node answers: vpn-1 (No such file or directory at the socket /")
-    assert ".sock), vpn-2 (" in result.stderr and result.stderr.endswith("made with api=True.\n")
+    assert ".sock), vpn-2 (" in result.stderr and result.stderr.endswith("created with api=True.\n")
     assert result.stderr.count("\n") == 1
 
 
@@ -283,7 +283,7 @@ def test_failover_waits_for_the_end_of_the_lease(cluster: FakeCluster) -> None:
     calls = len(node.calls)
     tells(5, 5, 6)
     result = cluster.run("failover", "--from", "vpn-3")
-    assert (result.exit_code, "vpn-3 still runs" in result.stderr) == (1, True)
+    assert (result.exit_code, "vpn-3 is still running" in result.stderr) == (1, True)
     assert len(node.calls) == calls
 
 
@@ -449,7 +449,7 @@ def test_a_follower_learns_that_its_node_has_gone_away(cluster: FakeCluster) -> 
     result = cluster.run("audit", "tail", "--follow")
     leaving.result()
     assert result.exit_code == 1
-    assert result.stderr == "raftstore: vpn-1 does not answer any more. Type this again with --after 1.\n"
+    assert result.stderr == "raftstore: vpn-1 stopped answering. Resume with --after 1.\n"
 
 
 def test_nobody_takes_over_from_a_sticky_node(cluster: FakeCluster) -> None:
@@ -458,5 +458,5 @@ def test_nobody_takes_over_from_a_sticky_node(cluster: FakeCluster) -> None:
     for node in cluster.nodes.values():
         node.extra_status = {"strategy": "sticky"}
     cluster.stop("vpn-3")
-    assert "the sessions of a sticky node stay there" in cluster.run("failover", "--from", "vpn-3").stderr
-    assert cluster.run("status").stdout.endswith("type this on its machine: raftstore run --node vpn-3\n")
+    assert "a sticky node's sessions cannot move" in cluster.run("failover", "--from", "vpn-3").stderr
+    assert cluster.run("status").stdout.endswith("run this on its machine: raftstore run --node vpn-3\n")

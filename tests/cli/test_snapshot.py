@@ -215,7 +215,7 @@ def test_a_backup_of_another_release_is_not_called_damaged(conf, saved, version,
     assert json.loads(seen.stdout) == {"whole": None, "format_version": version}
     for result in (seen, cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf))):
         assert result.exit_code == 1 and f"{saved}: the snapshot has data format {version}" in result.stderr
-        assert advice in result.stderr and "not whole" not in result.stderr
+        assert advice in result.stderr and "not intact" not in result.stderr
     assert sorted(conf.parent.iterdir()) == [conf, saved]
 
 
@@ -253,7 +253,7 @@ def test_no_command_skips_an_entry_of_an_unknown_format(conf):
     for command in (("wal", "verify", str(directory)), ("recover", *node), ("run", *node, "--log-level", "error")):
         result = cli(*command)
         assert result.exit_code == 1 and "entry 2 has entry format 3, which this raftstore" in result.output, command
-    assert "entry format 3, which another release has written" in cli("wal", "dump", str(directory)).stdout
+    assert "entry format 3, written by another release" in cli("wal", "dump", str(directory)).stdout
 
 
 def test_a_program_restores_and_recovers_without_the_command_line(conf, saved, capsys):

@@ -94,7 +94,7 @@ def test_the_backup_is_saved_with_a_warning(cluster, serve, file, later):
     assert result.exit_code == 0, result.stderr
     assert file.read_bytes() == LATER_FILES[later]
     assert "checksums are correct" in result.stderr and "sessions, nodes and settings were not checked" in result.stderr
-    assert "not whole" not in result.stderr and "raftstore snapshot inspect" in result.stderr
+    assert "not intact" not in result.stderr and "raftstore snapshot inspect" in result.stderr
 
 
 def test_the_json_keeps_its_keys(cluster, serve, file):
@@ -121,7 +121,7 @@ def test_a_damaged_download_fails_and_leaves_no_file(cluster, serve, file, later
 def test_invalid_content_fails_at_a_level_that_this_release_speaks(cluster, serve, file, level_max):
     serve(WITH_UNKNOWN_FIELD, level=LEVEL_MAX, level_max=level_max)
     result = cluster.run("snapshot", "save", str(file))
-    assert result.exit_code == 1 and "not whole" in result.stderr
+    assert result.exit_code == 1 and "not intact" in result.stderr
     assert not file.exists()
 
 

@@ -22,7 +22,7 @@ def test_a_change_of_the_map_is_made_once(begun, command):
     assert "already" not in begun.run(*command.split()).stderr
     again = begun.run(*command.split())
     assert (again.exit_code, len(begun.maps)) == (0, 2)
-    assert "The cluster map says so already" in again.stderr
+    assert "The cluster map is already up to date" in again.stderr
 
 
 @pytest.mark.parametrize("sign", ["event", "certificate"])

@@ -113,7 +113,7 @@ def test_bench_runs_the_benchmark_and_prints_the_old_keys(tmp_path, monkeypatch)
 def test_bench_fails_if_the_benchmark_does():
     result = cli("bench", "--callers", "5000")
     assert (result.exit_code, result.stdout) == (1, "")
-    assert "`jepsen_like bench` has ended with the status 254" in result.stderr
+    assert "`jepsen_like bench` exited with status 254" in result.stderr
 
 
 def test_the_wheel_has_the_program_jepsen_like_and_its_extra():

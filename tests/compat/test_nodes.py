@@ -20,7 +20,7 @@ from raftstore.testing.child import dies_with_parent
 from raftstore.testing.files import free_ports, loopback_nodes, write_cluster, write_config
 from tests.support.fake_cluster import cli
 
-REFUSAL = "cannot be changed any more, so steer new sessions with the weights .* `raftstore drain`"
+REFUSAL = "can no longer be changed, so steer new sessions with the weights .* `raftstore drain`"
 WAIT_S = 60
 DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -166,9 +166,9 @@ def test_a_client_steers_sessions_over_plain_tcp_with_positional_arguments(share
 @plain_client
 def test_plain_tcp_gives_no_power_over_members_table_and_backups(shared):
     now = shared.node.cluster_map()
-    with pytest.raises(Forbidden, match="knows its callers"):
+    with pytest.raises(Forbidden, match="authenticates its callers"):
         shared.ask(lambda client: client.change_map(now.with_settings({"timing.lease_ttl_ms": 9_000})))
-    with pytest.raises(Forbidden, match="knows its callers"):
+    with pytest.raises(Forbidden, match="authenticates its callers"):
         shared.ask(lambda client: client.change_table(0, {"a": b"1"}))
     assert shared.http("/v1/snapshot")[0] == 403
     assert (shared.node.cluster_map(), shared.node.table().version) == (now, 0)

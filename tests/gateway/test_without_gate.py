@@ -87,7 +87,7 @@ async def test_nobody_advises_the_order_without_saying_that_the_vpn_must_stop_fi
         assert [lease["node"] for lease in status["nodes"] if lease["is_ungated"]] == [lost]
         told = verdict({other.node_id: status, lost: Unanswered("timed out")})
         assert str(told) == (
-            f"{lost} is gone; 2 sessions wait. It has no gate, so stop its VPN first, and then type: "
+            f"{lost} is gone; 2 sessions wait. It has no gate, so stop its VPN first, and then run: "
             f"raftstore failover --from {lost}"
         )
         assert "stop that VPN, and then type" in other.explain("alice")["detail"]

@@ -152,7 +152,7 @@ def test_commands_keep_the_bundles_in_step(desk):
     assert holds("vpn-1", "revoked", "revoked")
     assert "vpn-3.bundle" in run("cert", "rotate-ca").stdout and holds("vpn-3", "ca.pem", "ca.pem")
     desk.add("# edited")
-    assert "vpn-1.bundle does not hold the files as they are now" in run("config", "check").stderr
+    assert "vpn-1.bundle is out of date" in run("config", "check").stderr
     forget(Cluster(desk.path), "vpn-3")
     assert holds("vpn-1", "cluster.conf", "cluster.conf") and not (desk.directory / "vpn-3.bundle").exists()
     assert "bundle" not in run("config", "check").stderr

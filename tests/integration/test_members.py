@@ -87,7 +87,7 @@ def test_a_dead_node_is_replaced_by_a_new_one(own):
         own.kill("vpn-3")
         address = own.add_table("vpn-4")
         refused = await own.cli("member", "replace", "vpn-3", "vpn-4", address)
-        assert refused.returncode == 1 and "say with --lost that it is gone for good" in refused.stderr
+        assert refused.returncode == 1 and "pass --lost if it is permanently gone" in refused.stderr
         own.start("vpn-4")
         assert "vpn-4 has taken the place of vpn-3" in await typed(
             own, "member", "replace", "vpn-3", "vpn-4", address, "--lost"

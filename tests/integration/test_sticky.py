@@ -114,7 +114,7 @@ async def test_a_killed_node_stops_nobody_else_and_comes_back_with_its_sessions(
             found = await reattached_as_soon_as_possible(nodes[back], made[back])
             assert (found.owner, found.epoch) == (back, 1)
     verified = await asyncio.to_thread(cli, cluster, "audit", "verify")
-    assert verified.exit_code == 0 and "each node has a trail of its own" in verified.stdout, verified.output
+    assert verified.exit_code == 0 and "each node has its own trail" in verified.stdout, verified.output
     assert (await asyncio.to_thread(cli, cluster, "status")).exit_code == 0
 
 

@@ -59,7 +59,7 @@ async def test_a_lost_member_is_replaced(nodes):
 
 async def test_a_refusal_is_an_error_of_raftstore_and_changes_nothing(nodes):
     cluster = manage.Cluster(nodes.path)
-    with pytest.raises(manage.RefusedError, match="vpn-2 still runs") as raised:
+    with pytest.raises(manage.RefusedError, match="vpn-2 is still running") as raised:
         await manage.remove_member(cluster, "vpn-2", lost=True)
     assert isinstance(raised.value, RaftstoreError)
     with pytest.raises(InvalidArgument, match="Write HOST:PORT"):

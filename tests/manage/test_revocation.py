@@ -227,7 +227,7 @@ async def test_at_level_1_only_the_file_is_written(running, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("lines", "problem"), [("", "does not revoke anybody"), ("alice 2999-01-01", "has come"), ("a b", "Mend that")]
+    ("lines", "problem"), [("", "does not revoke anyone"), ("alice 2999-01-01", "in the past"), ("a b", "Fix that")]
 )
 async def test_only_clear_lines_whose_time_has_come_are_committed(tmp_path, lines, problem):
     site = Site(tmp_path, 1, {}, {})

@@ -155,8 +155,8 @@ def test_a_session_is_explained_by_every_gateway(cluster: FakeCluster, address: 
     assert found["session"]["owner"] == "vpn-1"
     assert [node["accepts"] for node in found["nodes"]] == [True, False, None]
     assert found["nodes"][1]["why"] == "SESSION_NOT_FOUND"
-    assert found["history"] == [[T0, f"begins at vpn-1, from {ENDPOINT}"]]
-    assert "This is no id" in ask(address, "session?id=a%20b")["nodes"][0]["why"]
+    assert found["history"] == [[T0, f"is created at vpn-1, from {ENDPOINT}"]]
+    assert "This is not a valid id" in ask(address, "session?id=a%20b")["nodes"][0]["why"]
 
 
 def test_the_command_prints_the_address_and_ends_with_ctrl_c(cluster: FakeCluster) -> None:
@@ -366,7 +366,7 @@ def test_the_page_admits_that_it_may_be_stale(cluster: FakeCluster, address: str
     assert page.ask("document.getElementById('sentence').textContent").startswith("No node has a majority")
     assert page.problems == []
     page.ask("globalThis.fetch = () => Promise.reject(new Error())")
-    until(page, "document.getElementById('sentence').textContent.startsWith('Nobody answers this page')")
+    until(page, "document.getElementById('sentence').textContent.startsWith('The connection is lost')")
     assert not page.ask("document.getElementById('stale').hidden")
 
 

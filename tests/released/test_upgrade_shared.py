@@ -209,8 +209,8 @@ def test_events_that_the_kill_kept_from_the_audit_files_are_written_as_they_woul
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (lambda content: content.replace(b'"FAILOVER"', b'"TRANSFER"'), "has another effect today"),
-        (lambda content: re.sub(rb'Z","[0-9a-f]{8}', b'Z","00000000', content), "leads to another chain head"),
+        (lambda content: content.replace(b'"FAILOVER"', b'"TRANSFER"'), "has a different effect now"),
+        (lambda content: re.sub(rb'Z","[0-9a-f]{8}', b'Z","00000000', content), "leads to a different chain head"),
         (lambda content: content[: content.index(b'"Configured"')], "the audit files lack the entry"),
     ],
     ids=["event", "chain head", "settings"],

@@ -95,7 +95,7 @@ def installed(tmp_path_factory):
             assert f"{machine.name} of the cluster vpn is installed.\n" in printed
             assert "where you ran `raftstore init`:\n  raftstore bootstrap" in printed
         assert "raftstore bootstrap" in machine.attempt("raftstore status").stdout
-        assert "Type this where you ran `raftstore init`" in machine.attempt("raftstore bootstrap").stdout
+        assert "Run this where you ran `raftstore init`" in machine.attempt("raftstore bootstrap").stdout
         site.desk.type("raftstore bootstrap")
         for machine in site.gateways:
             machine.wait_state("active")

@@ -20,7 +20,7 @@ async def take_out(
     """Drain the member unless it is lost, remove it from the cluster map, and return the map."""
     now = await current_map(client, progress)
     if await was_removed(cluster, client, now, node_id):
-        progress(f"{node_id} is not a member, so it has already been removed.")
+        progress(f"{node_id} was already removed, so there is nothing to do.")
         return now
     member = member_in(now, node_id)
     status = await client.status()
