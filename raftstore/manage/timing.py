@@ -24,7 +24,7 @@ def remarks_on_timing(statuses: Statuses) -> Iterator[str]:
 
 def _about_closures(node_id: str, closures: GateClosures) -> str:
     return (
-        f"In the last hour the gate of {node_id} was shut {counted(closures['count'], 'time')} while it had clients: "
+        f"In the last hour the gate of {node_id} closed {counted(closures['count'], 'time')} while it had clients: "
         f"{format_duration(closures['total_ms'])} in total, {format_duration(closures['longest_ms'])} at the longest, "
         f"and last {format_duration(closures['last_ago_ms'])} ago."
     )

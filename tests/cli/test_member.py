@@ -361,9 +361,7 @@ def test_an_unknown_outcome_says_where_to_look(begun: FakeCluster) -> None:
     """The exit status is 5, as for operations on sessions."""
     begun.nodes["vpn-1"].failure = ChangeUnknown("nobody knows yet")
     line = said(begun, "member", "add", "vpn-4", NEW, status=5)
-    assert line == (
-        "raftstore: outcome unknown: nobody knows yet. Check `raftstore member list`, or run this again."
-    )
+    assert line == ("raftstore: outcome unknown: nobody knows yet. Check `raftstore member list`, or run this again.")
 
 
 def test_a_command_that_waits_says_for_what(begun: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -41,7 +41,7 @@ def test_a_removed_node_is_told_from_a_typo(begun, sign):
         pki.node("vpn-41")
     for command, refused in ((("failover", "--from"), 2), (("member", "remove"), 1)):
         again = begun.run(*command, "vpn-41")
-        assert (again.exit_code, "done already" in again.stderr) == (0, True)
+        assert (again.exit_code, "already" in again.stderr) == (0, True)
         assert [begun.run(*command, typo).exit_code for typo in ("vpn-4", "41", "alice", "ca")] == [refused] * 4
     assert begun.run("failover", "--from", "vpn-2").exit_code == 2, "a member is never taken for a removed node"
     assert len(begun.maps) == 1

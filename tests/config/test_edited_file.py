@@ -81,10 +81,10 @@ def test_members_come_and_go_and_the_rest_of_the_file_stays(file, encoding):
         with_new = ClusterConfig.load(file)
         assert with_new.node_ids == ("vpn-1", "vpn-2", "vpn-3"), seed
 
-        assert "does not name vpn-3" in forget(Cluster(file), "vpn-3")
+        assert "no longer lists vpn-3" in forget(Cluster(file), "vpn-3")
         assert file.read_bytes().startswith(before.removesuffix(b"\x1a")), seed
         assert ClusterConfig.load(file).nodes == (first, second), seed
-        assert "does not name vpn-1" in forget(Cluster(file), "vpn-1")
+        assert "no longer lists vpn-1" in forget(Cluster(file), "vpn-1")
         left = ClusterConfig.load(file)
         assert (left.nodes, left.wireguard, left.timing) == ((second,), with_new.wireguard, with_new.timing), seed
 

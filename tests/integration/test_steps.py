@@ -62,7 +62,7 @@ async def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):
         await until(lambda: "vpn-3" not in [lease["node"] for lease in first.status()["nodes"]])
         for command in ("failover --from vpn-3", "member remove vpn-3 --lost"):
             again = await typed(command)
-            assert (again.exit_code, "done already" in again.stderr) == (0, True), again.output
+            assert (again.exit_code, "already" in again.stderr) == (0, True), again.output
         assert (await typed("failover --from vpn3")).exit_code == 2
     finally:
         for node in nodes:

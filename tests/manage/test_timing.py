@@ -81,7 +81,7 @@ def link(round_trip_ms, node="witness"):
 
 def test_closures_are_told_with_the_next_slower_timing():
     assert remarks_of(DEDICATED, gate_closures=CLOSURES) == [
-        "In the last hour the gate of vpn-1 was shut 16 times while it had clients: 22 s in total, 2100 ms at the "
+        "In the last hour the gate of vpn-1 closed 16 times while it had clients: 22 s in total, 2100 ms at the "
         "longest, and last 6 min ago. If its machine or its network only paused, choose a slower timing: raftstore "
         "config set timing busy"
     ]
