@@ -85,7 +85,7 @@ def wireguard_jobs(
         yield inspect("routes", inspection.check_routes, f"handshake initiations can leave from {settings.address}")
     if not settings.masquerade:
         in_network = f"the clients' ranges are in the network of {settings.inner}"
-        yield inspect("routes", inspection.check_client_ranges, in_network)
+        yield inspect("routes", inspection.check_client_ranges, in_network, shown_by="the gateway's return path check")
 
 
 def hook_jobs(node_ids: Sequence[str], devices: Sequence[str]) -> Iterator[Job]:

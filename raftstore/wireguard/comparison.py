@@ -75,7 +75,8 @@ class Comparison:
         whose = f"{counted(self._expected.total() - served, 'client')} of {self._expected.total()}"
         problem = (
             f"{self._settings.key} is not the key expected by {whose}; install the bundle or copy the file "
-            "from where they were added or the key was rotated, and restart this gateway"
+            "from where they were added or the key was rotated, and restart this gateway; to change the key, "
+            "then run `raftstore wireguard rotate-key`"
         )
         return Fault(problem, Fitness.DOUBTFUL if served else Fitness.UNABLE)
 

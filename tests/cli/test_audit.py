@@ -87,7 +87,7 @@ def test_what_the_files_do_not_hold_is_named(config: Path) -> None:
 
     assert cli("audit", "owner", "ghost", "-c", str(config)).exit_code == 1, "a refusal makes no owner"
     result = cli("audit", "owner", "alice", "--at", "999999d", "-c", str(config))
-    assert (result.exit_code, "'999999d' is not a time" in result.stderr) == (2, True), "no calendar has it"
+    assert (result.exit_code, "'999999d' is not a valid date" in result.stderr) == (2, True), "no calendar has it"
 
     files = sorted(directory.iterdir())
     with files[-1].open("a") as newest:

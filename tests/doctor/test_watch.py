@@ -23,6 +23,7 @@ SHOWN_BY = {
     "the gateway that answers for the virtual IP": "tests/wireguard/kernel/test_rivals.py",
     "the gateway's firewall check": "tests/wireguard/kernel/test_firewalls.py",
     "the stalls of the node's loop": "tests/manage/test_remarks.py",
+    "the gateway's return path check": "tests/wireguard/test_restoring.py",
     OWN_PORT: "tests/wireguard/test_health_port.py",
     OTHER_PORT: "tests/doctor/test_watch.py",
 }
@@ -104,7 +105,7 @@ def test_a_running_gateway_starts_programs_only_after_a_change(host, config, mon
     assert at_rest() == well
     source = Path(config.source)
     source.write_text(source.read_text().replace("10.20.128.0/24", "10.30.0.0/24"))
-    assert "10.30.0.0/24 is not part of the network" in objections()
+    assert objections() == well and started, "a range outside the LAN may have a route, so only lost replies count"
 
 
 async def test_an_objection_counts_from_the_second_look_until_it_is_mended(monkeypatch):
