@@ -317,8 +317,9 @@ class Node(SessionOps):
     def lease_until_ns(self) -> int:
         """The time on CLOCK_BOOTTIME from which on this node may not act for any session. It is 0 without a lease.
 
-        The node moves it on about once a second, so read it again and again. Give it to whatever carries packets
-        without asking `owns`, so that this ends even if your program hangs or is killed. Any thread may read it.
+        It advances with each renewal, about ten times a second with the shortest lease, so keep polling it. Give it to
+        whatever carries packets without asking `owns`, so that this ends even if your program hangs or is killed. Any
+        thread may read it.
         """
         runtime = self._runtime
         return runtime.owned.lease_until_ns if runtime.is_open else 0
