@@ -127,7 +127,7 @@ def init(
 ) -> None:
     """Write the configuration and certificates of a new cluster into DIR.
 
-    This writes cluster.conf, a private certificate authority (CA), a certificate for each node and one for operators.
+    The files are cluster.conf, a private certificate authority (CA), a certificate for each node and one for operators.
     Each node with its own host also gets a bundle for `raftstore install`. No file is ever overwritten.
 
     If all nodes are on one machine, the cluster bootstraps itself once they are all running. On several machines, run

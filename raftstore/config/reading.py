@@ -62,7 +62,7 @@ class NodeConfig:
     audit_dir: Path
     cert: Path
     key: Path
-    weight: int  # how many new sessions should begin here, compared with the other nodes
+    weight: int  # how many new sessions should start here, compared with the other nodes
     role: str  # what the node is in a new cluster, see raftstore/members/__init__.py
     public_address: Address | None = None  # where the clients of the VPN reach the node
 
@@ -267,7 +267,7 @@ class ConfigReader:
         self._check_fit("timing.op_timeout_ms", t.op_timeout_ms, "op_timeout_max_ms", t.op_timeout_max_ms)
 
     def check_bounds(self, sessions: SessionsTable, limits: LimitsTable, storage: StorageTable) -> None:
-        """Check that what must fit into something else does.
+        """Check the limits that depend on each other.
 
         A log entry must fit twice into the queue for a peer and into one file of the log. Otherwise a large entry could
         never be sent or stored.

@@ -45,7 +45,7 @@ class Statement(NamedTuple):
 
     @property
     def is_heading(self) -> bool:
-        """Whether a table begins here."""
+        """Whether this is a table header."""
         return self.text.startswith("[")
 
 

@@ -144,7 +144,7 @@ def _find_own_nodes(config: ClusterConfig, names: ResolvedNames) -> tuple[tuple[
     by_key = tuple(node for node in config.nodes if os.path.exists(node.key))
     if len(by_key) == 1:
         return by_key, _found(by_key, "the only key on it")
-    detail = f"no node of {config.source} has an address or the name of this machine, so little else is checked"
+    detail = f"no node of {config.source} has an address or the name of this machine, so most checks are skipped"
     return (), Check("node", Verdict.PROBLEM, detail, "Use --node to specify this machine's node.")
 
 

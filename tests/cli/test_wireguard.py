@@ -8,6 +8,7 @@ import stat
 import time
 from collections.abc import Mapping
 from functools import partial
+from ipaddress import ip_interface
 from itertools import repeat
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -30,6 +31,7 @@ from raftstore.types import Binding, Reason, Session, SessionState
 from raftstore.wireguard.clients import keys
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry
 from raftstore.wireguard.clients.keys import PresharedKeySeal, check_key, new_key, new_preshared_key, public_key
+from raftstore.wireguard.kernel import state as kernel
 from tests.cli.wireguard_rig import OTHER_KEY, SERVER, SERVER_KEY, edit_table, entries, use_level
 from tests.support.fake_cluster import cli
 
@@ -538,6 +540,15 @@ def test_the_key_is_printed_if_its_file_cannot_be_written(gateways, tmp_path, mo
     result = gateways.run("wireguard", "add", "alice", "--file", str(tmp_path / "alice.conf"))
     assert (result.exit_code, "No space left" in result.stderr, (tmp_path / "alice.conf").exists()) == (1, True, False)
     assert entries(gateways)["alice"].key == public_key(re.findall("PrivateKey = (.*)", result.stdout)[0])
+
+
+@pytest.mark.parametrize(("own", "words"), [("198.51.100.2/24", "dev ens3"), ("192.0.2.2/24", 'Replace "auto"')])
+def test_an_export_fills_in_the_interface_or_asks_for_it(gateways, monkeypatch, own, words):
+    link = kernel.Link("ens3", 2, "", "", 1500, True, True, False, (ip_interface(own),))
+    monkeypatch.setattr(kernel, "links", lambda: {"ens3": link})
+    edit_table(gateways, 'inner = "auto"')
+    gateways.run("wireguard", "add", "alice")
+    assert words in gateways.run("wireguard", "export").stdout
 
 
 def move_address(gateways, monkeypatch, reports):

@@ -6,9 +6,12 @@ from ipaddress import ip_interface
 import pytest
 
 from raftstore.config import ClusterConfig, WireguardTable
+from raftstore.doctor import Verdict, examine
 from raftstore.install import InstallError, read_bundle
 from raftstore.manage.bundles import write_bundle
+from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.state import Link
+from tests.install.scratch_machine import Desk
 from tests.support.fake_cluster import cli
 
 HOSTS = ("--host", "10.0.0.1", "--host", "10.0.0.2", "--witness", "10.0.0.9")  # Nothing here sends to them.
@@ -128,3 +131,17 @@ def test_a_witness_needs_no_interface(tmp_path, bundle, host):
     with pytest.raises(InstallError, match="applies only to a gateway"):
         host.install(witness, interface="eth0")
     assert host.install(witness).steps
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("address", "verdict", "words"),
+    [("192.0.2.2/24", Verdict.OK, "uses missing7 as outer and inner"), ("", Verdict.PROBLEM, "cannot detect")],
+)
+def test_doctor_reports_what_install_would_choose(tmp_path, host, monkeypatch, address, verdict, words):
+    table = {"address": "192.0.2.5", "clients": ["10.8.0.0/24"], "outer": "auto", "inner": "auto", "mode": "balanced"}
+    desk = Desk(tmp_path / "desk", wireguard=table)
+    plug_in(host, missing7=address)
+    monkeypatch.setattr(kernel, "links", host.machine.links)
+    checks = examine(ClusterConfig.load(desk.path), "vpn-1", has_gate=False).checks
+    assert [check.verdict for check in checks if words in check.detail] == [verdict]

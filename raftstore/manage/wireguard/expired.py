@@ -26,8 +26,8 @@ async def remove_expired_wireguard_clients(cluster: Cluster, *, progress: Progre
     """Remove the clients that have expired, and return their names. After an interruption, call this again.
 
     A client is removed only if its gateway has expired it and its date has also passed on this machine, so a single
-    wrong clock removes no client. `progress` is told how many are kept for that reason. A client that an operator
-    disabled is kept too.
+    wrong clock removes no client. `progress` is notified of how many are kept for that reason. A client that an
+    operator disabled is kept too.
     """
     gateways_of(cluster)
     early: list[str] = []
