@@ -30,7 +30,7 @@ autodoc_preserve_defaults = True
 # Python's own types have no page here. Every type of raftstore that a signature names must have one.
 nitpick_ignore_regex = [("py:.*", r"(asyncio|collections|pathlib|ssl|typing)\..*")]
 nitpick_ignore = [
-    ("py:class", "ClientState"),  # It is no class, but the words that its field lists.
+    ("py:class", "ClientState"),  # A Literal type, whose values its field documents.
     ("py:class", "raftstore.gate.Passage"),  # Only private arguments have this type.
 ]
 

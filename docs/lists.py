@@ -28,7 +28,7 @@ class Constant(NamedTuple):
 
 
 def constants() -> Iterator[Constant]:
-    """Yield the limits and times that the modules of the product define, and explain in a comment."""
+    """Yield the limits and timeouts that the product's modules define and explain in a comment."""
     for path in sorted([*(ROOT / "raftstore").rglob("*.py"), *(ROOT / "jepsen_like" / "check").rglob("*.py")]):
         file = path.relative_to(ROOT)
         if {"compat", "demo", "testing"} & set(file.parts):
@@ -43,7 +43,7 @@ def constants() -> Iterator[Constant]:
 
 
 def commented_names(source: str) -> Iterator[tuple[str, str]]:
-    """Yield each name that a module assigns, with the comments directly above that line and beside it."""
+    """Yield each name that a module assigns, with the comments directly above or on that line."""
     above, beside = {}, {}
     for token in tokenize.generate_tokens(io.StringIO(source).readline):
         if token.type == tokenize.COMMENT:

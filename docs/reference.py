@@ -74,7 +74,7 @@ class MetricsReference(Generated):
 
 
 class StatusReference(Generated):
-    """A table for each type in `raftstore.status`, with the comment that stands beside each key."""
+    """A table for each type in `raftstore.status`, with the comment next to each key."""
 
     def lines(self) -> Iterator[str]:
         comments = ModuleAnalyzer.for_module(status.__name__).find_attr_docs()
@@ -91,7 +91,7 @@ class StatusReference(Generated):
 
 
 def plain(text: str) -> str:
-    """Return a text of the code so that only its backticks are markup, and `--flag` gets no typographic dash."""
+    """Escape text from the code so that only its backticks are markup, and `--flag` gets no typographic dash."""
     parts = re.split(r"(`[^`]*`)", text)
     return "".join(part if part.startswith("`") else re.sub(r"([-*|_.\"\\])", r"\\\1", part) for part in parts)
 
@@ -110,7 +110,7 @@ class DefectReference(Generated):
                 elif mode := mode_of(name):
                     checks += f", in the mode `{mode}`"
                 rows.append((f"`{name}`", plain(defect.what_is_wrong), checks))
-            yield from table(("defect", "what is wrong", "the check that notices it"), rows)
+            yield from table(("defect", "what is wrong", "the check that detects it"), rows)
 
 
 class ConstantReference(Generated):
@@ -152,7 +152,7 @@ def heading(title: str, line: str) -> Iterator[str]:
 
 
 def type_of(schema: Json) -> str:
-    """Return in a few words what a schema allows, with links to the named types."""
+    """Summarize what a schema allows, with links to the named types."""
     if "$ref" in schema:
         name = schema["$ref"].rpartition("/")[2]
         return f":ref:`{name} <http-{name}>`"
@@ -172,7 +172,7 @@ def type_of(schema: Json) -> str:
 
 
 def bounds_of(schema: Json) -> Iterator[str]:
-    """Yield what else a schema says about a value."""
+    """Yield a schema's remaining constraints on a value."""
     for (low, high), unit in BOUNDS.items():
         if high in schema:
             yield f"{schema.get(low, 0)} to {schema[high]:,}{unit}".replace(f"{2**53 - 1:,}", "2^53 - 1")
@@ -197,7 +197,7 @@ def rows_of(schema: Json, *, if_required: str = "", otherwise: str = "") -> list
 
 
 def answer_row(status: str, answer: Json) -> tuple[str, str, str]:
-    """Return the row of an answer."""
+    """Return the row for a response."""
     bodies = []
     for media_type, content in answer["content"].items():
         lines = f" with lines of {type_of(content['x-line-schema'])}" if "x-line-schema" in content else ""
@@ -207,10 +207,10 @@ def answer_row(status: str, answer: Json) -> tuple[str, str, str]:
 
 
 class HttpReference(Generated):
-    """All that the OpenAPI document says: the rules, the errors, the requests and the types."""
+    """The contents of the OpenAPI document: the rules, the errors, the requests and the types."""
 
     def run(self) -> list[nodes.Node]:
-        """Tell Sphinx the labels too, because MyST passes on none that stand inside a section."""
+        """Register the labels with Sphinx, because MyST drops those inside a section."""
         sections = super().run()
         for section in sections:
             for target in section.findall(nodes.target):
@@ -226,7 +226,7 @@ class HttpReference(Generated):
         yield from heading("Callers, roles and rules", "-")
         yield from (*api["info"]["description"].splitlines(), "")
         yield from heading("Errors", "-")
-        yield from ("Each request below names those of these that it can get.", "")
+        yield from ("Each request below lists which of these errors it can return.", "")
         errors = sorted(api["components"]["responses"].items())
         yield from table(("status", "body", "meaning"), (answer_row(name[-3:], error) for name, error in errors))
         yield from heading("Requests", "-")
@@ -270,7 +270,7 @@ class HttpReference(Generated):
 
 
 def write_openapi(app: Sphinx, failure: Exception | None) -> None:
-    """Put the OpenAPI document beside the pages, so that readers can download it."""
+    """Put the OpenAPI document next to the pages, so that readers can download it."""
     if failure is None:
         (app.outdir / "openapi.json").write_text(json.dumps(document(), indent=2) + "\n")
 

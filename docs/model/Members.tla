@@ -1,16 +1,16 @@
 -------------------------------- MODULE Members --------------------------------
-(* Can the members of a cluster change while it serves? And can its timeouts and leases get another length?
+(* Can the members of a cluster change while it serves? And can its timeouts and leases change length?
 
-   Both are written in the map of the cluster, and the map is part of the Raft log. A server goes by the newest map in
+   Both are stored in the cluster map, which is part of the Raft log. A server uses the newest map in
    its own log, whether that is committed or not.
 
-   The model contains Raft itself, except for single messages: a server hears a leader, votes, or copies a leader's log
+   The model contains Raft itself, except for individual messages: a server hears a leader, votes, or copies a leader's log
    in one step. A late message could only make a lease shorter.
 
    A server is a data directory. If a node loses its disk, that server has crashed for good, and the node comes back as
    another server. So no server ever forgets anything.
 
-   All clocks run alike here, because Ownership.tla covers clocks that drift.
+   All clocks run at the same rate here, because Ownership.tla covers clocks that drift.
 
    Keeps("x") marks the place where the design keeps rule "x". With LeftOut = "x" the model breaks that rule, and then
    TLC must find a violation. *)
@@ -35,7 +35,7 @@ VARIABLES log,          \* for each server its log; each entry holds the whole s
           term,         \* the term of each server
           leads,        \* whether each server believes that it leads
           silence,      \* how long ago each server heard a leader
-          readLease,    \* how long each leader may still answer reads without asking anybody
+          readLease,    \* how long each leader may still answer reads without asking a majority
           changes       \* how often the map has changed
 
 vars == <<log, commit, term, leads, silence, readLease, changes>>
@@ -65,18 +65,18 @@ IsMajority(some, all) == 2 * Cardinality(some \cap all) > Cardinality(all)
 IsSmallestMajority(some, all) == some \subseteq all /\ Cardinality(some) = (Cardinality(all) \div 2) + 1
 
 HasSameMap(a, b) == a.voters = b.voters /\ a.timeout = b.timeout
-(* The place of the entry that brought the server's newest map. *)
+(* The index of the entry that brought the server's newest map. *)
 MapIndex(s) == CHOOSE i \in 1..Len(log[s]) :
                  /\ \A j \in i..Len(log[s]) : HasSameMap(log[s][j], Last(s))
                  /\ i = 1 \/ ~HasSameMap(log[s][i - 1], Last(s))
-(* The place of the first entry that the leader made in its own term. *)
+(* The index of the first entry that the leader created in its own term. *)
 FirstOwn(l) == CHOOSE i \in 1..Len(log[l]) : log[l][i].term = term[l] /\ (i = 1 \/ log[l][i - 1].term < term[l])
 HasCopied(s, l, i) == Len(log[s]) >= i /\ \A j \in 1..i : log[s][j] = log[l][j]
-(* An entry of the leader's own term is committed. So the leader knows all that earlier leaders have committed. *)
+(* An entry of the leader's own term is committed, so the leader has everything that earlier leaders have committed. *)
 IsReady(l) == leads[l] /\ commit[l] <= Len(log[l]) /\ log[l][commit[l]].term = term[l]
 
 ---------------------------------------------------------------------------------
-(* What must hold. *)
+(* Invariants. *)
 
 (* No committed entry is ever lost, and all servers agree on each. *)
 Kept(s) == commit[s] <= Len(log[s])
@@ -107,9 +107,9 @@ Tick == /\ silence' = [s \in Servers |-> Min(Longest, silence[s] + 1)]
 
 IsUpToDate(c, s) == \/ Last(c).term > Last(s).term
                     \/ Last(c).term = Last(s).term /\ Len(log[c]) >= Len(log[s])
-(* A server that has heard a leader within its election timeout votes for nobody. A leader that votes has given up. *)
+(* A server that has heard a leader within its election timeout grants no votes. A leader that votes has stepped down. *)
 MayVote(s) == leads[s] \/ silence[s] >= Last(s).timeout \/ ~Keeps("sticky")
-(* A server that installs a snapshot may keep newer entries behind it. So it must not go by the map of the snapshot. *)
+(* A server that installs a snapshot may keep newer entries after it, so it must not use the snapshot's map. *)
 MapInForce(c) == IF Keeps("newest-map") THEN Last(c) ELSE log[c][commit[c]]
 
 Elect(c, some) ==
@@ -125,7 +125,7 @@ Elect(c, some) ==
   /\ log' = [log EXCEPT ![c] = Append(@, [Last(c) EXCEPT !.term = new, !.voters = voters])]
   /\ UNCHANGED <<commit, silence, changes>>
 
-(* A server that restarts may have answered a leader just before. So it waits for a whole election timeout. *)
+(* A server that restarts may have answered a leader just before, so it waits for a whole election timeout. *)
 Restart(s) == /\ silence' = [silence EXCEPT ![s] = IF Keeps("restart") THEN 0 ELSE Longest]
               /\ leads' = [leads EXCEPT ![s] = FALSE]
               /\ readLease' = [readLease EXCEPT ![s] = 0]
@@ -182,7 +182,7 @@ ChangeMap(l, voters, timeout) ==
   /\ AddEntry(l, [Last(l) EXCEPT !.voters = voters, !.timeout = timeout])
   /\ readLease' = [readLease EXCEPT ![l] = IF Keeps("new-lease") THEN 0 ELSE @]
 
-(* The owner renews its lease, or another server takes the session over when that lease has ended. A server that is
+(* The owner renews its lease, or another server takes over the session when that lease has expired. A server that is
    removed keeps the session until then. *)
 Own(l, n) ==
   LET old == Last(l) IN

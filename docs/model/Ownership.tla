@@ -3,12 +3,12 @@
 
    The model follows one session through moves, failovers and restarts, while messages are late and clocks drift.
 
-   Raft is taken for granted. There is one log, a committed entry stays in it, and a new leader has applied the whole
+   Raft is assumed to be correct. There is one log, a committed entry stays in it, and a new leader has applied the whole
    log before it adds an entry. An entry that gets lost changes nothing, so the model leaves such entries out. Every
    other entry is in the log from the moment at which the leader writes the time into it. Each process applies the entry
    at any time after that.
 
-   With each tick every clock moves on by 1 or by 2, and each clock chooses anew. So a clock may be slower or faster
+   With each tick every clock advances by 1 or 2, chosen independently each time. So a clock may be slower or faster
    than true time by a third. The holder of a lease subtracts that third and the cluster adds it. So the cluster's lease
    is twice as long as the holder's.
 
@@ -34,13 +34,13 @@ VARIABLES machine,    \* the ownership machine after the last entry of the log. 
           log,        \* the entries that some process has not applied yet, the oldest first
           leader,
           \* For each process:
-          life,       \* "none" before it starts, "runs", "left" if it has said that it stops, "dead"
+          life,       \* "none" before it starts, "runs", "left" if it has announced its shutdown, "dead"
           behind,     \* how many entries it has not applied
           seen,       \* the session after the last entry that it has applied
           held,       \* the epoch under which the session is on its list, or 0 if it is not there
           giving,     \* how many of its own requests to give the session away have an unknown outcome
           lease,      \* what is left of its lease, by its own clock
-          waits,      \* how long ago it sent the renewal that is on its way, or -1 if there is none
+          waits,      \* how long ago it sent the renewal that is in flight, or -1 if there is none
           estimate,   \* how much cluster time has passed since the last entry, as this process estimates it
           anchored    \* whether it knows cluster time, from an entry that was made in its own lifetime
 
@@ -50,18 +50,18 @@ Keeps(rule) == rule # LeftOut
 HolderLease == IF Keeps("shorten") THEN Lease ELSE (3 * Lease) \div 2
 ClusterLease == IF Keeps("lengthen") THEN 2 * Lease ELSE (3 * Lease) \div 2
 Processes == (Nodes \X {1}) \cup (Restarts \X {2})
-TooFar == Window + 1   \* A process that is so far behind needs a snapshot.
+TooFar == Window + 1   \* A process that is this far behind needs a snapshot.
 Max(a, b) == IF a > b THEN a ELSE b
 Min(a, b) == IF a < b THEN a ELSE b
 First == CHOOSE n \in Nodes : TRUE
 New == [owner |-> First, process |-> 1, state |-> "attached", version |-> 1, epoch |-> 1, target |-> First]
 
 ---------------------------------------------------------------------------------
-(* What must hold. *)
+(* Invariants. *)
 
 Owns(p) == life[p] = "runs" /\ held[p] > 0 /\ lease[p] > 0
 NeverTwo == Cardinality({p \in Processes : Owns(p)}) <= 1
-(* A receiver of fencing tokens relies on this: nobody holds a higher epoch than the present owner. *)
+(* A receiver of fencing tokens relies on this: no process holds a higher epoch than the current owner. *)
 OwnerHasHighestEpoch ==
   \A p \in Processes : /\ held[p] <= machine.session.epoch
                        /\ held[p] = machine.session.epoch => p[1] = machine.session.owner
@@ -94,7 +94,7 @@ Tick ==
        /\ waits' = [p \in Processes |->
             IF waits[p] < 0 THEN -1
             ELSE IF waits[p] + passed(p) < HolderLease THEN waits[p] + passed(p)
-            ELSE IF Keeps("send") THEN -1 ELSE HolderLease]   \* An answer that comes so late gives no lease.
+            ELSE IF Keeps("send") THEN -1 ELSE HolderLease]   \* An answer that arrives this late grants no lease.
        /\ estimate' = [p \in Processes |->
             IF anchored[p] THEN Min(ClusterLease, estimate[p] + passed(p)) ELSE estimate[p]]
   /\ UNCHANGED <<machine, log, leader, life, behind, seen, held, giving, anchored>>
@@ -137,7 +137,7 @@ IsUnanswered(p) == \E i \in 1..Len(log) : /\ i > Len(log) - behind[p]
 
 SendRenewal(p) ==
   /\ ~SentLate /\ life[p] = "runs" /\ waits[p] = -1 /\ behind[p] # TooFar
-  /\ ~IsUnanswered(p) \/ ~Keeps("match")   \* Otherwise the answer to the former renewal would count for this one.
+  /\ ~IsUnanswered(p) \/ ~Keeps("match")   \* Otherwise the answer to the previous renewal would count for this one.
   /\ waits' = [waits EXCEPT ![p] = 0]
   /\ UNCHANGED <<machine, log, leader, life, behind, seen, held, giving, lease, estimate, anchored>>
 
@@ -156,7 +156,7 @@ GetLease(p) ==
                        [machine.newest EXCEPT ![n] = p[2]])
   /\ UNCHANGED <<held, giving>>
 
-(* A process says that it has stopped acting, so that nobody needs to wait for the end of its lease. *)
+(* A process announces that it has stopped acting, so that others need not wait for its lease to expire. *)
 Leave(p) ==
   /\ MayAppend /\ anchored[leader] /\ machine.newest[p[1]] = p[2] /\ machine.lease[p[1]] > 0
   /\ life[p] = "left" \/ (life[p] = "runs" /\ ~Keeps("leave"))
@@ -214,7 +214,7 @@ Thaw ==
                  Leases, Fences, machine.newest)
   /\ UNCHANGED <<held, giving>>
 
-(* A leader that does not know cluster time lets it go on from any point. So every lease that had not ended starts
+(* A leader that does not know cluster time resumes it from any point. So every lease that had not ended starts
    again in full. *)
 ResumeClock ==
   /\ MayAppend /\ ~anchored[leader]
@@ -283,7 +283,7 @@ Confirm(p) ==
   /\ held' = [held EXCEPT ![p] = seen[p].epoch]
   /\ UNCHANGED <<machine, log, leader, life, behind, seen, giving, lease, waits, estimate, anchored>>
 
-(* This happens only if the rule "commit" is left out. A process hears that its lease was renewed before a majority has
+(* This happens only if the rule "commit" is left out. A process learns that its lease was renewed before a majority has
    the entry, and then the entry gets lost. *)
 HearTooEarly(p) ==
   /\ ~Keeps("commit") /\ waits[p] >= 0 /\ machine.newest[p[1]] = p[2]
@@ -292,7 +292,7 @@ HearTooEarly(p) ==
   /\ UNCHANGED <<machine, log, leader, life, behind, seen, held, giving, estimate, anchored>>
 
 ---------------------------------------------------------------------------------
-(* A process crashes ("dead"), or stops in good order ("left"). A newer process of its node can start at any time. *)
+(* A process crashes ("dead"), or shuts down gracefully ("left"). A newer process of its node can start at any time. *)
 
 End(p, how) ==
   /\ life[p] = "runs"

@@ -4,14 +4,14 @@
    The model follows one holder and the voters that grant its short lease, while messages are late, clocks drift, voters
    restart, and the seats and the length of the short lease change.
 
-   Raft is taken for granted, as in Ownership.tla, and so is what that model shows: the holder stops at the end of each
+   Raft is assumed to be correct, as in Ownership.tla, and so is what that model shows: the holder stops at the end of each
    logged lease before the machine regards that lease as ended. So logged leases have no clock here. They run out at any
    time, the older ones first. A lease is named by the index of its entry.
 
    A server is a data directory, as in Members.tla. No voter needs a lease of its own for anything, so each of them may
    be a witness. A holder without a seat is a learner. The holder's own server also stands for a newer process there.
 
-   With each tick every clock moves on by 1 or by 2. So a voter's promise is twice as long as the holder's short lease.
+   With each tick every clock advances by 1 or 2, so a voter's promise is twice as long as the holder's short lease.
 
    Keeps("x") marks the place where the code keeps rule "x". With LeftOut = "x" the model breaks that rule, and then TLC
    must find two owners. *)
@@ -38,14 +38,14 @@ VARIABLES log,        \* For each entry its kind, and the state of the machine a
           \* The holder:
           applied,
           granted,    \* the logged leases that it relies on
-          asked,      \* for each voter, how long ago it sent the pulse whose answer is on its way
-          backed,     \* for each voter, how long ago it sent the last pulse that was answered
+          asked,      \* for each voter, how long ago it sent the heartbeat whose answer is in flight
+          backed,     \* for each voter, how long ago it sent the last heartbeat that was answered
           deadline,   \* for each logged lease, what is left of the time that it has given to `owns()` and the gate
           \* Each voter:
           silence,    \* how long ago it made its last promise
           refuses,    \* It makes no promise for the leases up to this one.
           disk,       \* Its disk has the log at least up to here.
-          told        \* the newest lease from which it has said that it withdraws. That message may come at any time.
+          told        \* the newest lease from which it has announced its withdrawal. That message may arrive at any time.
 
 holder == <<applied, granted, asked, backed, deadline>>
 voters == <<silence, refuses, disk, told>>
@@ -65,7 +65,7 @@ IsMajority(servers, seats) == 2 * Cardinality(servers \cap seats) > Cardinality(
 Symmetry == Permutations(Alike)
 
 ---------------------------------------------------------------------------------
-(* What must hold. A holder that has applied a later renewal has applied the takeover too, and lets the session go. *)
+(* Invariants. A holder that has applied a later renewal has applied the takeover too, and drops the session. *)
 
 NeverTwo == \A lease \in 1..taken : lease <= ranOut \/ deadline[lease] = 0
 
@@ -86,7 +86,7 @@ Tick ==
        /\ asked' = [v \in Voters |->
             IF asked[v] < 0 THEN -1
             ELSE IF asked[v] + step < LongAgo THEN asked[v] + step
-            ELSE IF Keeps("send") THEN -1 ELSE LongAgo]   \* An answer that comes so late gives nothing.
+            ELSE IF Keeps("send") THEN -1 ELSE LongAgo]   \* An answer that arrives this late grants nothing.
        /\ backed' = [v \in Voters |-> Min(LongAgo, backed[v] + step)]
        /\ deadline' = [lease \in 1..Length |->
             IF deadline[lease] = Unlimited THEN Unlimited ELSE Max(0, deadline[lease] - step)]
@@ -127,7 +127,7 @@ TakeOver ==
   /\ UNCHANGED <<log, ranOut, holder, voters>>
 
 ---------------------------------------------------------------------------------
-(* The holder. It goes by the map that it has applied. *)
+(* The holder. It uses the map that it has applied. *)
 
 Apply ==
   /\ applied < Len(log) /\ applied' = applied + 1
@@ -141,7 +141,7 @@ InstallSnapshot ==
   /\ granted' = IF Keeps("snapshot") /\ log[applied].lease > 0 THEN {} ELSE granted
   /\ UNCHANGED <<log, ranOut, taken, asked, backed, deadline, voters>>
 
-(* A pulse that is late gives the holder less time and names an older lease. So the worst one arrives at once. *)
+(* A late lease heartbeat gives the holder less time and names an older lease, so the worst case is no delay. *)
 Pulse(v) ==
   /\ v # Holder /\ log[applied].lease > 0
   /\ log[applied].lease > refuses[v] \/ ~Keeps("refuse")
@@ -155,8 +155,8 @@ HearPromise(v) ==
   /\ asked' = [asked EXCEPT ![v] = -1]
   /\ UNCHANGED <<log, ranOut, taken, applied, granted, deadline, voters>>
 
-(* The holder moves its deadline on. It never takes one back, because a gate may have it. While clients are leaving,
-   a gate goes on with an older logged lease. The oldest one is the worst case. *)
+(* The holder advances its deadline. It never moves it back, because a gate may have it. While clients are leaving,
+   a gate continues with an older logged lease. The oldest one is the worst case. *)
 Running == {lease \in granted : lease > ranOut}
 Extend ==
   /\ Running # {}
@@ -172,7 +172,7 @@ Extend ==
   /\ UNCHANGED <<log, ranOut, taken, applied, granted, asked, backed, voters>>
 
 ---------------------------------------------------------------------------------
-(* A voter. It may have applied the log up to any point, and goes by the map that it has there. *)
+(* A voter. It may have applied the log up to any point, and uses the map that it has there. *)
 
 Withdraw(v) ==
   \E seen \in 1..Len(log) :
