@@ -1,18 +1,18 @@
-"""The store: a Raft cluster that replicates who owns each session. It knows no VPN, no device and no packet.
+"""The store: a Raft cluster that replicates who owns each session. It knows nothing about VPNs, devices or packets.
 
 Programs use it through `raftstore.Node`, and gateways through `gateway_api.py`. Its parts, from the top down:
 
 | part | job |
 |---|---|
 | `admin/` | The HTTP API of a node, with its health checks and metrics. |
-| `node/` | A running node: its threads, and what takes several operations, such as a drain or a takeover. |
-| `core/` | What a node decides: leases, proposals, what it owns. It has no sockets, threads and files. |
+| `node/` | A running node: its threads, and multi-step procedures such as a drain or a takeover. |
+| `core/` | The node's logic: leases, proposals and owned sessions. It uses no sockets, threads or files. |
 | `audit/` | The audit trail: its files, and their hash chain. |
-| `raft/` | Elections, replication, reads and snapshots. Only this imports PySyncObj. |
+| `raft/` | Elections, replication, reads and snapshots. Only this package imports PySyncObj. |
 | `transport/`, `storage/` | Connections with their certificates; log, votes and snapshots on disk. |
 | `ownership/` | The state machine: states, transitions and audit events. |
 
-`codec.py` has the bytes of messages, and `formats.py` the versions of what is stored. `founding.py` begins a cluster
-with a state, and `converted.py` is what a node knows if that state was of data format 1. `table_limits.py` bounds a
-change of the shared table, and `frozen_map.py` holds its entries.
+`codec.py` defines the wire format, and `formats.py` the storage format versions. `founding.py` bootstraps a cluster
+from an existing state, and `converted.py` covers states converted from data format 1. `table_limits.py` limits the size
+of a change to the shared table, and `frozen_map.py` holds the table's entries.
 """

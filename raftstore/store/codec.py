@@ -1,36 +1,35 @@
-"""The bytes that travel between two nodes: frames, and the messages inside them. This is a pure codec, which knows no
-sockets.
+"""The wire format between two nodes: frames, and the messages inside them. This is a pure codec without any I/O.
 
     frame = length (4 bytes, big endian) | type (1 byte) | payload        The length counts the type and the payload.
 
-`FrameDecoder` cuts the stream of a connection into frames. A peer cannot make this node use much memory. The decoder
-checks the length as soon as it has the header, so it never collects the payload of a frame that is too long. Nothing is
+`FrameDecoder` splits a connection's byte stream into frames. A peer cannot make this node use much memory: the decoder
+checks the length as soon as it has the header, so it never buffers the payload of an oversized frame. Nothing is
 compressed, so a frame never grows when it is read.
 
-A new connection begins in its hello phase, because nobody knows yet who is at the other end. In this phase the decoder
-accepts only a short frame, and returns only one. `FrameDecoder.open` ends the phase.
+A new connection starts in the hello phase, because the peer is not identified yet. In this phase the decoder accepts
+only a short frame, and returns only one. `FrameDecoder.open` ends the phase.
 
-If the stream breaks these rules, the decoder sets `fault` and reads no further. It still returns the frames before the
-fault. The result does not depend on how the network cut the stream into pieces.
+If the stream violates these rules, the decoder sets `fault` and reads no further. It still returns the frames before
+the fault. The result does not depend on how the network segmented the stream.
 
-`MessageCodec` turns a message into bytes and back, and checks every field of what was received. A message is a msgpack
-array. It holds the number of its kind, and then the fields in the order of its schema. The schemas themselves belong to
-their users, `raftstore/store/raft/messages.py` and `raftstore/store/core/peer_exchange.py`. A field has the same type
-in all messages of one user.
+`MessageCodec` encodes and decodes messages, and validates every field that it receives. A message is a msgpack array:
+the number of its kind, followed by the fields in schema order. The schemas are defined by their users,
+`raftstore/store/raft/messages.py` and `raftstore/store/core/peer_exchange.py`. A field has the same type in all
+messages of one user.
 
-A message that does not fit its schema raises `MalformedMessage`, and the node drops the connection that sent it. So the
-code behind this module only ever sees fields of the right type. Nothing is unpickled, so no message can run code. The
-frame has already limited the size of a message, and a message in memory cannot grow far beyond its frame.
+A message that does not match its schema raises `MalformedMessage`, and the node drops the connection that sent it. Code
+above this module therefore only ever sees fields of the right type. Nothing is unpickled, so no message can run code.
+The frame already limits the size of a message, and a decoded message cannot be much larger than its frame.
 
-A node writes messages at the *protocol level* of the newest cluster map in its log. So as long as one node may run an
-older release, nobody sends what that release cannot read. A message that changes stands in its schema once for each
-form that it has had:
+A node encodes messages at the *protocol level* of the latest cluster map in its log. As long as any node may be running
+an older release, no node sends anything that release cannot read. A message that has changed appears in the schema once
+for each of its forms:
 
     "heartbeat": (7, "term"),
     ("heartbeat", 2): (13, "term load"),     from level 2 on
 
-Each form needs a number that was never used before. A node reads every form that its release knows, whatever the level
-is. If the form that it has received lacks a field, the message lacks it, too.
+Each form needs a number that has never been used before. A node decodes every form that its release knows, regardless
+of the level. If the received form lacks a field, so does the decoded message.
 """
 
 from __future__ import annotations
@@ -42,12 +41,12 @@ from typing import Any
 
 import msgpack
 
-# The longest payload. It is the same on every node, whatever cluster.conf says. The log may hold entries from a time
-# when limits.entry_bytes_max was greater, and such an entry must still reach a follower that lacks it. An entry has at
-# most twice limits.entry_bytes_max, which can be 16 MiB at most. The 33rd MiB is for what the message adds. A longer
-# message is not sent (UNSENDABLE), and a peer that announces one is cut off.
+# The maximum payload size. It is the same on every node, regardless of cluster.conf. The log may hold entries from a
+# time when limits.entry_bytes_max was larger, and such an entry must still reach a follower that lacks it. An entry is
+# at most twice limits.entry_bytes_max, which is at most 16 MiB. The extra MiB is for message overhead. A longer message
+# is not sent (UNSENDABLE), and a peer that announces one is disconnected.
 FRAME_BYTES_MAX = 33 << 20
-HELLO_BYTES_MAX = 4096  # the longest payload in the hello phase
+HELLO_BYTES_MAX = 4096  # the maximum payload size in the hello phase
 HEADER_BYTES = 5
 _LENGTH_BYTES = 4
 
@@ -57,25 +56,24 @@ _unpack_header = _header.unpack_from
 
 U64_MAX = (1 << 64) - 1
 Check = Callable[[object], bool]
-# By the name of a message, or by (name, the first level at which it looks like this): its number, and the names of its
-# fields with spaces between them.
+# Maps a message name, or (name, first level with this form), to its number and its space-separated field names.
 Schemas = Mapping[str | tuple[str, int], tuple[int, str]]
 
 
 class FrameType(IntEnum):
-    """What a frame contains. A number that was once in use never gets another meaning."""
+    """The type of a frame. A number is never reused with another meaning."""
 
-    HELLO = 1  # The first frame of each side. It says who the sender is.
-    REFUSE = 2  # The reason why the sender closes this connection.
+    HELLO = 1  # The first frame from each side. It identifies the sender.
+    REFUSE = 2  # Why the sender is closing this connection.
     PING = 3  # Eight bytes, which the other side sends back in a PONG.
     PONG = 4
-    MESSAGE = 5  # For the node. The links do not look into it.
+    MESSAGE = 5  # For the node. The links treat it as opaque.
 
 
 class FrameFault(Enum):
-    """Which rule the stream broke."""
+    """Which rule the stream violated."""
 
-    TOO_BIG = "the frame is longer than the bound allows"
+    TOO_BIG = "the frame exceeds the size limit"
     BAD_HEADER = "the frame has no type, or an unknown one"
 
 
@@ -91,14 +89,14 @@ def frame_header(frame_type: int, payload_bytes: int) -> bytes:
 
 
 def encode_frame(frame_type: int, payload: bytes) -> bytes:
-    """Return a complete frame. The caller must keep the payload below the limit of the link, which is not checked."""
+    """Return a complete frame. The caller must keep the payload below the link's limit; this is not checked."""
     return _pack_header(len(payload) + 1, frame_type) + payload
 
 
 class FrameDecoder:
-    """Finds the frames in what one connection receives. `fault` is None until the stream breaks a rule.
+    """Splits the data from one connection into frames. `fault` is None until the stream violates a rule.
 
-    With `hello_bytes_max` the decoder begins in the hello phase, and this is the longest payload until `open`.
+    With `hello_bytes_max`, the decoder starts in the hello phase, and payloads are limited to that size until `open`.
     """
 
     __slots__ = ("_bound", "_frame_bytes_max", "_hello_phase", "_kept", "_need", "fault")
@@ -108,14 +106,14 @@ class FrameDecoder:
         self._hello_phase = hello_bytes_max is not None
         self._bound = frame_bytes_max if hello_bytes_max is None else min(hello_bytes_max, frame_bytes_max)
         self._kept = bytearray()  # what was received but not returned yet: at most one frame and one read
-        self._need = HEADER_BYTES  # Fewer kept bytes cannot complete a frame, so they need not be parsed again.
+        self._need = HEADER_BYTES  # With fewer buffered bytes no frame is complete, so parsing is skipped.
         self.fault: FrameFault | None = None
 
     def feed(self, data: bytes) -> list[Frame]:
-        """Take the next bytes of the stream, and return the frames that are complete now.
+        """Consume the next bytes of the stream, and return the frames that are now complete.
 
-        In the hello phase this returns one frame at most. After that frame the caller must call `open` or give the
-        connection up. After a fault it returns nothing.
+        In the hello phase this returns at most one frame, after which the caller must call `open` or drop the
+        connection. After a fault it returns nothing.
         """
         if self.fault is not None:
             return []
@@ -160,15 +158,15 @@ class FrameDecoder:
         return frames
 
 
-class MalformedMessage(Exception):  # noqa: N818 - names what came
-    """A peer sent something that is no valid message. The text says what is wrong with it."""
+class MalformedMessage(Exception):  # noqa: N818 - named after what was received
+    """A peer sent an invalid message. The error text says what is wrong with it."""
 
 
 # The checks compare the exact type, because isinstance would accept True as a number.
 
 
 def is_u64(value: object) -> bool:
-    """Return whether `value` is a whole number from 0 to 2**64 - 1."""
+    """Return whether `value` is an integer from 0 to 2**64 - 1."""
     return type(value) is int and 0 <= value <= U64_MAX
 
 
@@ -183,10 +181,9 @@ def is_bytes(value: object) -> bool:
 
 
 def is_entries(value: object) -> bool:
-    """Return whether `value` is a piece of a Raft log.
+    """Return whether `value` is a slice of a Raft log.
 
-    That is a list of [bytes, index, term] in which each index follows the one before and no term is smaller than the
-    one before.
+    That is a list of [bytes, index, term] with consecutive indexes and non-decreasing terms.
     """
     if type(value) is not list:
         return False
@@ -208,7 +205,7 @@ def is_entries(value: object) -> bool:
 class MessageCodec:
     """The messages that one part of the program exchanges with its peers.
 
-    The beginning of this file explains the schemas. `checks` has the check of each field that is no number.
+    The module docstring explains the schemas. `checks` has a validator for each field that is not a number.
     """
 
     def __init__(self, schemas: Schemas, checks: Mapping[str, Check]) -> None:
@@ -226,9 +223,9 @@ class MessageCodec:
             self._by_name.setdefault(name, []).append((level, kind, fields))
 
     def encode(self, message: Mapping[str, Any], level: int) -> bytes:
-        """Return the bytes of a message, which is a dict `{"type": name, field: value, ...}`, at this protocol level.
+        """Encode a message, given as a dict `{"type": name, field: value, ...}`, at this protocol level.
 
-        They are empty if the level has no such message. Then the message must not be sent.
+        The result is empty if the message does not exist at this level. In that case it must not be sent.
         """
         for since, kind, fields in self._by_name[message["type"]]:
             if since <= level:
@@ -237,16 +234,16 @@ class MessageCodec:
         return b""
 
     def decode(self, data: bytes | memoryview) -> dict[str, Any]:
-        """Return the message that `data` holds, as a dict. Raises MalformedMessage if it fits no schema."""
+        """Decode `data` into a dict. Raises MalformedMessage if it matches no schema."""
         try:
             parts = msgpack.unpackb(data, use_list=True, strict_map_key=True, max_ext_len=0)
         except (ValueError, TypeError, msgpack.UnpackException, RecursionError) as problem:
             raise MalformedMessage(f"the message is not valid msgpack: {problem}") from None
         if type(parts) is not list or not parts or type(parts[0]) is not int:
-            raise MalformedMessage("the message does not begin with a number that says its kind")
+            raise MalformedMessage("the message does not start with the number of its kind")
         known = self._by_kind.get(parts[0])
         if known is None:
-            raise MalformedMessage(f"this release knows no message of kind {parts[0]}")
+            raise MalformedMessage(f"this release does not support messages of kind {parts[0]}")
         name, fields = known
         if len(parts) != len(fields) + 1:
             raise MalformedMessage(f"the message {name} has {len(parts) - 1} fields instead of {len(fields)}")

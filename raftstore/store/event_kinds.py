@@ -1,7 +1,7 @@
-"""The severity of each kind of event that a node reports. `raftstore status`, the page and the alerts share it.
+"""The severity of each kind of event that a node reports, shared by `raftstore status`, the web page and the alerts.
 
-A new kind needs a row here and one in docs/trouble.md. The failure of one node is only a ticket: if clients suffer from
-it, the alert for that outage pages.
+A new kind needs a row here and one in docs/trouble.md. The failure of a single node is only a ticket: if it affects
+clients, the alert for that outage pages.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ class Severity(StrEnum):
     """How urgent an event is. The values are those of the label `severity` in metrics and alerts."""
 
     PAGE = auto()
-    """A promise is in danger, so somebody should look now."""
+    """A guarantee is at risk, so someone should investigate now."""
     TICKET = auto()
     """Something needs attention, but can wait until the morning."""
     INFO = auto()
@@ -64,7 +64,8 @@ SEVERITIES: Mapping[str, Severity] = {
     "UPGRADE_NEEDED": Severity.TICKET,
 }
 
-# These kinds begin a condition that lasts until the node reports the other kind. With None it lasts until a restart.
+# Each of these kinds starts a condition that lasts until the node reports the other kind, or until a restart if that is
+# None.
 LASTS_UNTIL: Mapping[str, str | None] = {
     "AUDIT_BACKLOG": "AUDIT_BACKLOG_RECOVERED",
     "AUDIT_DISK": "AUDIT_DISK_RECOVERED",

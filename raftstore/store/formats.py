@@ -1,13 +1,14 @@
-"""What a reader says when it meets a format of another release.
+"""Data format versions, and the errors for data that another release wrote.
 
-Everything that is stored or sent has a version, and its reader checks it. Something intact of another version is not
-damage. The advice for damage is to move the data away, and here that would lose data that another release reads well.
+Everything that is stored or sent has a version, which its reader checks. Intact data in another version is not
+corruption. The advice for corruption is to move the data away, which here would discard data that another release can
+read.
 
-The *data format* is the version of a whole data directory. It stands in the file `identity` and in the content of each
-snapshot. Data format 4 differs from 3 in that sessions can have values, and nodes leases that can end early. In data
-format 5 sessions can also have spent tokens, and nodes a recorded loss. It stores the sessions packed, as memory does.
-From protocol level 4 on a node's own snapshots have format 5. Below that level, and in a backup, a snapshot has the
-lowest number that can hold its state. docs/architecture.md lists the other versions.
+The *data format* is the version of a whole data directory. It is recorded in the file `identity` and in each snapshot.
+Data format 4 adds session values and leases that can end early to format 3. Data format 5 adds spent tokens to sessions
+and a recorded loss to nodes, and stores sessions packed, as they are in memory. From protocol level 4 on, a node's own
+snapshots use format 5. Below that level, and in a backup, a snapshot uses the lowest format that can hold its state.
+docs/architecture.md lists the other versions.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ LEVEL_4_DATA_FORMAT = 5
 SNAPSHOT_FORMATS = (DATA_FORMAT, LEVEL_3_DATA_FORMAT, LEVEL_4_DATA_FORMAT)
 FIRST_DATA_FORMAT = 1  # `raftstore upgrade` converts it. No release wrote format 2.
 
-UPGRADE = "stop all nodes and type `raftstore upgrade`"
+UPGRADE = "stop all nodes and run `raftstore upgrade`"
 
 
 def other_format(path: str, what: str, version: int, known: int) -> FormatError:
@@ -37,7 +38,7 @@ def other_data_format(path: str, what: str, version: int, newest: int = DATA_FOR
 
 
 def unknown_format(path: str, what: str, name: str, number: int) -> FormatError:
-    """Return the error for `what` in the file `path`, whose format has a number that no release so far has used.
+    """Return the error for `what` in the file `path`, whose format number no release has used so far.
 
     `name` says what the number is, such as "entry format".
     """
@@ -48,7 +49,7 @@ def unknown_format(path: str, what: str, name: str, number: int) -> FormatError:
 def check_level(path: str, level: int, level_max: int) -> None:
     """Raise FormatError if the cluster whose data is at `path` uses a protocol level above `level_max`."""
     if level > level_max:
-        found = f"the cluster uses protocol level {level}, but this release knows only level {level_max}"
+        found = f"the cluster uses protocol level {level}, but this release supports only level {level_max}"
         raise FormatError(path, level, f"{found}; {_use_its_release(level, level_max)}")
 
 

@@ -1,4 +1,4 @@
-"""Writes the data directory of a new cluster that begins with a state, after a restore, a recovery or an upgrade."""
+"""Writes the data directory of a new cluster that starts from existing state: a restore, recovery or upgrade."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Entropy = Callable[[int], bytes]
 def open_new_store(
     disk: Disk, place: str, config: ClusterConfig, node_id: str, wall_ms: int, entropy: Entropy = os.urandom
 ) -> Iterator[tuple[Store, int]]:
-    """Set up a data directory, and yield it with its store id. All that was written is durable at the end."""
+    """Set up a data directory, and yield it with its store id. Everything written is durable on exit."""
     store, new = Store.open(
         disk,
         place,
@@ -53,11 +53,11 @@ def write_founder(
     leads_at_once: bool = False,
     entropy: Entropy = os.urandom,
 ) -> int:
-    """Make a data directory whose snapshot holds `machine` as of the index and term `end`. Returns its store id.
+    """Create a data directory whose snapshot holds `machine` as of the index and term `end`. Returns its store id.
 
-    The machine has a cluster map without any seat. The entry behind the snapshot gives this directory its seat, and
-    makes the machine write the audit event `Restored`. If that entry holds the first version of the map, the node has
-    to found the cluster before it may lead. With `leads_at_once` it holds the second version.
+    The machine's cluster map has no seats. The entry after the snapshot gives this directory its seat, and makes the
+    machine write the audit event `Restored`. If that entry holds the first version of the map, the node must bootstrap
+    the cluster before it may lead. With `leads_at_once` it holds the second version.
     """
     index, term = end
     seatless = machine.cluster_map

@@ -1,4 +1,4 @@
-"""A mapping that never changes, and from which a changed one is made without copying all of its entries."""
+"""An immutable mapping from which modified versions can be derived without copying all entries."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import TypeVar, overload
 T = TypeVar("T")
 Change = tuple[str, bytes | None]  # None removes the name.
 
-RECENT_CHANGES_MAX = 128  # After so many changes all entries are copied once, so a change copies few on average.
+RECENT_CHANGES_MAX = 128  # After this many changes all entries are copied once, which keeps the amortized cost low.
 
 
 class FrozenMap(Mapping[str, bytes]):
-    """It shares a dictionary with its relatives, and keeps its own recent changes beside that.
+    """Shares a base dictionary with related versions, and stores its own recent changes separately.
 
-    Its order is that of a dictionary which has gone through the same changes, because the sum of the replicated state
-    covers the order. Any thread may use it.
+    It iterates in the same order as a dictionary that went through the same changes, because the checksum of the
+    replicated state depends on the order. It is thread-safe.
     """
 
     __slots__ = ("_base", "_changes", "_length", "_recent", "_whole")
@@ -25,10 +25,10 @@ class FrozenMap(Mapping[str, bytes]):
         self._changes: tuple[Change, ...] = ()
         self._recent: dict[str, bytes | None] = {}  # the last of `_changes` for each name
         self._length = len(self._base)
-        self._whole: dict[str, bytes] | None = self._base  # made when somebody first needs all entries
+        self._whole: dict[str, bytes] | None = self._base  # built the first time all entries are needed
 
     def changed(self, changes: Iterable[Change]) -> FrozenMap:
-        """Return a mapping in which these changes are made, in their order."""
+        """Return a new mapping with these changes applied in order."""
         new = FrozenMap()
         new._whole = None
         new._length = self._length
@@ -93,7 +93,7 @@ class FrozenMap(Mapping[str, bytes]):
     def __repr__(self) -> str:
         return repr(self._as_dict())
 
-    # Programs may count on these, because the view of a dictionary has them too.
+    # Programs may rely on these, because a dictionary's read-only view has them too.
     def copy(self) -> dict[str, bytes]:
         """Return a dictionary with the same entries."""
         return self._as_dict().copy()
@@ -109,5 +109,5 @@ class FrozenMap(Mapping[str, bytes]):
 
 
 def with_changes(entries: Mapping[str, bytes], changes: Iterable[Change]) -> FrozenMap:
-    """Return these entries with the changes. They are copied only if they are no `FrozenMap`."""
+    """Return these entries with the changes applied. They are copied only if they are not a `FrozenMap`."""
     return (entries if isinstance(entries, FrozenMap) else FrozenMap(entries)).changed(changes)

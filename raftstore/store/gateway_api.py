@@ -1,18 +1,18 @@
-"""The one interface between a node and the gateway in its process.
+"""The only interface between a node and the gateway in its process.
 
-`raftstore/gateway/` and `raftstore/wireguard/` import nothing else of the store, and use no private name of it. They
-may call the public methods of `Node`. All else that they ask a node or tell it passes through `GatewayApi`:
+`raftstore/gateway/` and `raftstore/wireguard/` import nothing else from the store, and use none of its private names.
+They may call the public methods of `Node`. Everything else goes through `GatewayApi`:
 
-| a gateway | with |
+| a gateway | using |
 |---|---|
-| attaches itself, and tells what the node must heed | `attach`, `steer`, `withhold_lease` and their kin |
-| reads leases, owners and the node's condition | `leases`, `not_held`, `owner_of`, `why_drained` and their kin |
-| compares itself with other gateways | `fitter_others`, `equal_others`, `reports_of_others` and their kin |
+| attaches itself, and configures the node | `attach`, `steer`, `withhold_lease` and others |
+| reads leases, owners and the node's condition | `leases`, `not_held`, `owner_of`, `why_drained` and others |
+| compares itself with other gateways | `fitter_others`, `equal_others`, `reports_of_others` and others |
 | changes sessions | `upkeep`, `fetch`, `drain_before_stop`, and the function `take_up` |
-| tells the other nodes about itself | `report` |
+| reports its state to the other nodes | `report` |
 
-The node keeps what it is told in one `AttachedGateway`. Nothing here lets a node act for a session. That follows only
-from operations that the cluster has committed.
+The node stores these settings in one `AttachedGateway`. Nothing here allows a node to act for a session. Only
+operations that the cluster has committed can do that.
 """
 
 from __future__ import annotations
@@ -69,23 +69,23 @@ __all__ = [
     "with_changes",
 ]
 
-HEALTHY_FOR_MS = 10_000  # A gateway gets the clients of another one only after it has kept its fitness for so long.
-REPORT_TRIES = 5  # how often a gateway tries to report about itself before it does something else
-# Between the attempts to resume a session that was moved here. Together they outlast an election. Then a `Gateway` goes
-# on once a second, and elsewhere the session comes free at `freeze_by_ms`.
+HEALTHY_FOR_MS = 10_000  # A gateway receives another one's clients only after its fitness has been stable this long.
+REPORT_TRIES = 5  # how many times a gateway tries to publish its report before it moves on
+# The pauses between attempts to resume a session that was moved here. Together they outlast an election. After that a
+# `Gateway` keeps retrying once a second. Otherwise the session is unfrozen at `freeze_by_ms`.
 RESUME_PAUSES_S = (0.01, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64)
 
 
 class Lease(NamedTuple):
     """The lease of one node, as this replica knows it."""
 
-    is_live: bool  # whether its present process holds the lease
+    is_live: bool  # whether its current process holds the lease
     has_left: bool  # whether it has shut down gracefully
-    may_act_ms: int  # for how long it may still act. This counts its previous processes, too.
+    may_act_ms: int  # how long it may still act, including its previous processes
 
 
 class Leases(NamedTuple):
-    """The leases at one moment. Safety decisions read these, and never the status, which is for people."""
+    """The leases at one moment. Safety decisions use these, never the status, which is meant for people."""
 
     cluster_time_ms: int
     by_node: dict[str, Lease]
@@ -103,58 +103,62 @@ NO_PEER_INFO = DataPathInfo()
 
 
 class GatewayApi:
-    """A node as its gateway sees it. What reads the cluster's state raises Unavailable if the node does not run."""
+    """A node as its gateway sees it. Methods that read cluster state raise Unavailable if the node is not running."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
         self.report = Reporter(node)
         self._runtime = node._runtime
 
-    # --- what a gateway tells its node --------------------------------------------------------------------------------
+    # --- configuring the node -----------------------------------------------------------------------------------------
     def attach(self, *, status: Callable[[], GatewayStatus], why_not_serving: Callable[[], str | None]) -> None:
-        """Become the node's gateway, or raise InvalidArgument if it has one. The node asks both for its status.
+        """Become the node's gateway, or raise InvalidArgument if it has one. The node's status calls both functions.
 
-        From now on the node says no goodbye before `allow_goodbye`. Packets may pass already, because an earlier
-        process may have left its data path.
+        From now on the node does not announce that it is leaving until `allow_goodbye` is called. Packets may already
+        be flowing, because a previous process may have left its data path behind.
         """
         gateway = self._runtime.gateway
         if self._runtime.bindings.is_used:
-            raise InvalidArgument("node", "has a SessionHost or workers; serve all its sessions in one way")
-        if not gateway.may_say_goodbye:  # Two would share the gate, and one could open it while the other one stops.
-            raise InvalidArgument("node", "has a gateway already; serve all clients with one")
+            raise InvalidArgument("node", "has a SessionHost or workers; a node can serve its sessions in only one way")
+        if not gateway.may_say_goodbye:  # Two would share the gate, and one could open it while the other is stopping.
+            raise InvalidArgument("node", "has a gateway already; use one gateway for all clients")
         gateway.is_attached = True
         gateway.may_say_goodbye = False
         gateway.status = status
         gateway.why_not_serving = why_not_serving
-        self._runtime.comeback.is_wanted = False  # After an outage a gateway itself binds those whom it still serves.
+        # After an outage, a gateway rebinds the clients that it still serves itself.
+        self._runtime.comeback.is_wanted = False
 
     def allow_goodbye(self) -> None:
-        """Tell that no packet passes here any more, and never will. Others take over as soon as the node stops."""
+        """Declare that forwarding has stopped for good, so that others can take over as soon as the node stops."""
         self._runtime.gateway.may_say_goodbye = True
 
     def withhold_lease(self, why: str | None) -> None:
-        """Let the node ask for no lease, and tell callers why. It goes on voting. None takes that back."""
+        """Stop the node from requesting a lease, and give callers this reason. It keeps voting. None undoes this."""
         self.node._call(lambda runtime: runtime.core.lease.withhold(why))
 
     def declare_no_gate(self, *, lacks_gate: bool = True) -> None:
-        """Tell whether the gateway has no gate. If so, `Node.attach` lets clients in only while the others know."""
+        """Declare whether the gateway lacks a gate.
+
+        If so, `Node.attach` admits clients only while the others know it.
+        """
         self._runtime.gateway.lacks_gate = lacks_gate
 
     def steer(self, steering: Steering) -> None:
-        """Tell where the network brings the packets of clients."""
+        """Describe where the network delivers the clients' packets."""
         self._runtime.gateway.steering = steering
 
     def limit_releases(self, at_once: int) -> None:
-        """Let the node give up only so many sessions at once. Call this before the node starts."""
+        """Limit how many sessions the node releases concurrently. Call this before the node starts."""
         self._runtime.releases.limit(at_once)
 
     def on_lease(self, callback: Callable[[], object]) -> None:
-        """Call this on the gateway's loop whenever the node's lease has got longer."""
+        """Call `callback` on the gateway's loop whenever the node's lease is extended."""
         self._runtime.dispatcher.on_lease = callback
 
     # --- leases -------------------------------------------------------------------------------------------------------
     def now_ns(self) -> int:
-        """Return the time on the clock by which the node counts its lease."""
+        """Return the time on the clock that the node measures its lease with."""
         return self._runtime.clock.now_ns()
 
     def leases(self) -> Leases:
@@ -162,11 +166,11 @@ class GatewayApi:
         return self.node._call(_read_leases)
 
     def logged_lease(self) -> LoggedLease:
-        """Return this node's newest logged lease. The node has applied all that stands before it in the log."""
+        """Return this node's latest logged lease. The node has applied everything that precedes it in the log."""
         return self._runtime.core.lease.logged if self._runtime.is_open else LoggedLease()
 
     def until_ns_within(self, logged: LoggedLease) -> int:
-        """Return until when this node may act by that logged lease, with its short lease of now. It may be 0."""
+        """Return the time until which this node may act under that logged lease and its current short lease, or 0."""
         return self._runtime.core.lease.until_ns_within(logged) if self._runtime.is_open else 0
 
     def short_lease_ms(self) -> int:
@@ -174,26 +178,29 @@ class GatewayApi:
         return int(self._runtime.machine.params["short_lease_ms"])
 
     def lease_ttl_ms(self) -> int:
-        """Return how long a logged lease lasts. The cluster map counts and not cluster.conf, so there must be one."""
+        """Return how long a logged lease lasts.
+
+        This comes from the cluster map, not cluster.conf, so a map must exist.
+        """
         cluster_map = self.node.cluster_map()
         assert cluster_map is not None
         return int(dict(cluster_map.settings)["timing.lease_ttl_ms"])
 
     def ttl_max_ms(self) -> int:
-        """Return the longest time to live that a session may get. The cluster map counts, as soon as there is one."""
+        """Return the maximum TTL of a session. Once there is a cluster map, its value takes precedence."""
         cluster_map = self.node.cluster_map()
         if cluster_map is None:
             return self.node.config.sessions.ttl_max_ms
         return int(dict(cluster_map.settings)["sessions.ttl_max_ms"])
 
     def clock_drift_ppm(self) -> int:
-        """Return by how much a node's clock may be wrong. It is 0 without a cluster map, when nobody has a lease."""
+        """Return the maximum drift of a node's clock. It is 0 without a cluster map, when no node has a lease."""
         cluster_map = self.node.cluster_map()
         return 0 if cluster_map is None else int(dict(cluster_map.settings)["timing.max_clock_drift_ppm"])
 
     # --- the node's list of the sessions that it has bound ------------------------------------------------------------
     def held(self) -> list[str]:
-        """Return the sessions on the list, whether or not the lease still runs."""
+        """Return the sessions on the list, whether or not the lease is still valid."""
         return [session_id for session_id, _ in self._runtime.owned.held()]
 
     def holds_any(self) -> bool:
@@ -205,19 +212,19 @@ class GatewayApi:
         return len(self._runtime.owned)
 
     def is_taking_over(self) -> bool:
-        """Return whether sessions of a lost node are on their way here."""
+        """Return whether this node is taking over the sessions of a lost node."""
         return self._runtime.takeovers.taking > 0
 
     def not_held(self, session_ids: KeysView[str]) -> list[str]:
-        """Return those of the sessions that are not on the list. The node owns the others, by all that it knows."""
+        """Return those of the sessions that are not on the list. As far as the node knows, it owns the others."""
         return self._runtime.owned.lacking(session_ids)
 
     def last_loss(self) -> object:
-        """Return an object that is replaced when a session has left the list, before any later lease counts."""
+        """Return an object that is replaced whenever a session leaves the list, before any later lease takes effect."""
         return self._runtime.owned.last_loss
 
     def expiring(self, within_ms: int) -> list[str]:
-        """Return the sessions on the list whose time to live ends within so long."""
+        """Return the sessions on the list whose TTL expires within `within_ms`."""
         return self._runtime.owned.expiring(within_ms)
 
     # --- the cluster and the node's condition -------------------------------------------------------------------------
@@ -231,37 +238,40 @@ class GatewayApi:
         return None if record is None else record.state_version
 
     def names_changed(self, previous: int, later: int) -> list[str] | None:
-        """Return the names in which two versions of the shared table may differ, or None if nobody knows that."""
+        """Return the names that may differ between two versions of the shared table, or None if that is unknown."""
         return self.node._call(lambda runtime: runtime.machine.table_journal.between(previous, later))
 
     def greatest_table_change(self) -> ops.TableChanges:
-        """Return the bounds of one change of the shared table."""
+        """Return the limits for one change to the shared table."""
         return greatest_change(self.node.cluster_map())
 
     def is_member(self) -> bool:
-        """Return whether the node belongs to a cluster. It knows that before it has caught up."""
+        """Return whether the node belongs to a cluster. This is known before it has caught up."""
         return self._runtime.core.raft.cluster_id != ""
 
     def would_be_taken_over(self) -> bool:
-        """Return whether this node has sessions, which others would take by themselves at the end of its lease."""
+        """Return whether this node has sessions that others would take over automatically when its lease expires."""
         owned = self._runtime.machine.tally.owned.get(self.node.node_id, 0)
         return owned > 0 and self._runtime.core.config.takeover == "auto"
 
     def disk_problem(self) -> str | None:
-        """Return a problem while the node refuses new sessions because of its disk. It stops if that gets worse."""
+        """Describe the disk problem that makes the node refuse new sessions, if any.
+
+        The node stops if it gets worse.
+        """
         return None if self._runtime.core.why_storage_refuses() is None else "its disk is short of space, or too slow"
 
     def why_drained(self) -> str | None:
-        """Return a sentence if the node is drained, or None."""
+        """Return an explanation if the node is drained, or None."""
         record = self._runtime.machine.nodes.get(self.node.node_id)
         is_drained = record is not None and record.draining
         return "it is drained, and takes no clients until `raftstore undrain` or a restart" if is_drained else None
 
     # --- the other gateways -------------------------------------------------------------------------------------------
     def fitter_others(self, than: Fitness, *, own: Fitness) -> Placement:
-        """Return the fittest gateways above a rank that have checked themselves since this one has reported `own`.
+        """Return the fittest gateways above a rank that have checked themselves since this one reported `own`.
 
-        Before `FITNESS_LEVEL` nobody can say when it has checked itself, so each healthy report counts.
+        Below `FITNESS_LEVEL`, reports do not include the time of the check, so every healthy report counts.
         """
         if not self.report.is_asking(own):
             return Placement({})
@@ -274,7 +284,7 @@ class GatewayApi:
         return self._others(without, lambda report: report.fitness >= least)
 
     def able_others(self, *, without: Collection[str]) -> Placement:
-        """Return the fittest gateways that can begin to serve a client."""
+        """Return the fittest gateways that can start serving a client."""
         return self._others(without, lambda report: report.fitness > Fitness.UNABLE)
 
     def healthy_others(self) -> list[str]:
@@ -290,7 +300,7 @@ class GatewayApi:
         return self.node._call(find)
 
     def reports_of_others(self) -> dict[str, GatewayReport]:
-        """Return what the present processes of the other gateways have reported, if they hold their leases."""
+        """Return the reports from the current processes of the other gateways that hold a lease."""
 
         def read(runtime: Runtime) -> dict[str, GatewayReport]:
             machine = runtime.machine
@@ -301,7 +311,7 @@ class GatewayApi:
         return self.node._call(read)
 
     def newest_question(self, below: Fitness) -> int:
-        """Return when another gateway has last begun to report a trouble that ranks below this, or 0."""
+        """Return the last time that another gateway started reporting a fault with a rank below this one, or 0."""
         cluster_map = self.node.cluster_map()
         others = () if cluster_map is None else (n for n in cluster_map.node_ids if n != self.node.node_id)
         reports = (GatewayReport.read(self.node.table(), node_id) for node_id in others)
@@ -310,16 +320,16 @@ class GatewayApi:
     # --- changing sessions --------------------------------------------------------------------------------------------
     @property
     def upkeep(self) -> Node:
-        """The node for the gateway's own operations, which it takes even while it refuses callers as overloaded."""
+        """The node to use for the gateway's own operations, which it accepts even while it is overloaded."""
         return self.node._for_upkeep()
 
     async def fetch(self, session_id: str, binding: Binding) -> None:
-        """Bring a session here as `Node.attach` does, even if it has only just come to its owner."""
+        """Bring a session here as `Node.attach` does, even if it has only just arrived at its current owner."""
         timeout_ms = self.node.config.timing.op_timeout_ms
         await Attachment(self.upkeep, session_id, binding, None, is_certain=True).run(timeout_ms)
 
     async def drain_before_stop(self) -> None:
-        """Drain the node because it is about to stop. So the drain is forced, and nobody can take it back."""
+        """Drain the node because it is about to stop. This drain is forced and cannot be undone."""
         self._runtime.drain.note_stop()
         await self.node.drain()
 
@@ -338,11 +348,11 @@ def _read_leases(runtime: Runtime) -> Leases:
 
 
 async def take_up(node: Node, session: Session, binding: Binding | None) -> Session:
-    """Resume a session that was moved here. If the node refuses for the moment, try again, because a client waits.
+    """Resume a session that was moved here. Retry if the node is temporarily unavailable, because a client is waiting.
 
     A leader that is drained and then stopped causes an election just when its sessions arrive. A refused attempt has no
-    effect, and each one names the same version. So the session is resumed only if nothing has happened to it since.
-    If `attach` is under way for it here, that goes first, and this returns the session as `attach` has left it.
+    effect, and every attempt expects the same version, so the session is resumed only if it has not changed since. If
+    an `attach` for the session is in progress here, that goes first, and this returns the session as `attach` left it.
     """
     async with node._runtime.turns.take(session.session_id):
         now = await node.get(session.session_id, consistency="local")
@@ -361,17 +371,17 @@ async def _resume(node: Node, session: Session, binding: Binding | None) -> Sess
 
 
 class _Mark(NamedTuple):
-    """How far this node was at one moment."""
+    """This node's progress at one moment."""
 
     lease_until_ns: int = 0
-    steady_ms: int = 0  # the time of the last applied entry, counted as the fences of tombstones are
+    steady_ms: int = 0  # the time of the last applied entry, on the same scale as tombstone fences
 
 
 class Reporter:
-    """Tells the other nodes how fit this gateway is, and whether it has a gate. Only its event loop uses this.
+    """Reports this gateway's fitness, and whether it has a gate, to the other nodes. Use it only on its event loop.
 
-    The report is an entry of the shared table that nobody else may write. `ownership/gateway_reports.py` has its
-    fields, and `ownership/ungated.py` what the cluster concludes from it.
+    The report is an entry in the shared table that only this gateway may write. `ownership/gateway_reports.py` defines
+    its fields, and `ownership/ungated.py` what the cluster concludes from it.
     """
 
     def __init__(self, node: Node) -> None:
@@ -379,15 +389,15 @@ class Reporter:
         self._run = ""  # the incarnation of the node, as soon as this gateway has reported
         self._clients_sum = ""  # see `GatewayReport.clients`
         self._mark = _Mark()
-        self._clean_ms = 0  # No session that has ended before this time is in the data path any more.
-        self._outdated_ms = 0  # the `ill_since_ms` of a report whose answers count no more
+        self._clean_ms = 0  # No session that ended before this time is still in the data path.
+        self._outdated_ms = 0  # the `ill_since_ms` of a report whose responses are no longer valid
         self.why_unpublished = ""  # why the last report did not reach the others, to be appended to a sentence
 
     def note_clean(self, until_ns: int, clients_sum: str) -> None:
-        """Take note that a data path without a gate holds no client that was lost before the lease `until_ns` was read.
+        """Record that a data path without a gate holds no client that was lost before the lease `until_ns` was read.
 
-        If that lease is later than the one of the mark, it was read after the mark was set. So all sessions that had
-        ended by then are released. Every other tombstone has a fence that is not before the mark's time (`terminated`).
+        If that lease is later than the mark's, it was read after the mark was set, so all sessions that had ended by
+        then are released. Every other tombstone has a fence no earlier than the mark's time (`terminated`).
         """
         if until_ns > self._mark.lease_until_ns:
             self._clean_ms = max(self._clean_ms, self._mark.steady_ms)
@@ -397,18 +407,18 @@ class Reporter:
         self._clients_sum = clients_sum
 
     def published(self) -> GatewayReport:
-        """Return what the others know of this process, or an empty report."""
+        """Return this process's published report, or an empty one."""
         report = GatewayReport.read(self._node.table(), self._node.node_id)
         return report if report.run == self._run else GatewayReport()
 
     def addresses_of(self, node_id: str) -> list[str]:
-        """Return the addresses that a gateway has reported last, whether or not it still runs."""
+        """Return the addresses that a gateway last reported, whether or not it is still running."""
         return GatewayReport.read(self._node.table(), node_id).addresses.split()
 
     def is_known(self, *, has_gate: bool, fitness: Fitness | None = None) -> bool:
-        """Return whether the others know if this gateway has a gate, and with `fitness` also that.
+        """Return whether the published report matches `has_gate`, and also `fitness` if that is given.
 
-        They forget it when an operator orders a failover.
+        The report is deleted when an operator orders a failover.
         """
         report = self.published()
         if not report.run or report.has_gate != has_gate:
@@ -416,13 +426,13 @@ class Reporter:
         return fitness is None or report.fitness == self._as_reported(fitness)
 
     def is_asking(self, fitness: Fitness) -> bool:
-        """Return whether the report tells of a trouble with this rank, and so asks the others how they are."""
+        """Return whether the report shows a fault of this rank, and thereby asks the others to check their health."""
         report = self.published()
         is_new = report.ill_since_ms > self._outdated_ms or not self._has_ranks()
         return is_new and report.fitness == self._as_reported(fitness)
 
     def ask_again(self) -> None:
-        """Let the next report ask the others again how they are, although this gateway keeps its rank."""
+        """Make the next report ask the others for a new health check, even though this gateway's rank is unchanged."""
         self._outdated_ms = max(self._outdated_ms, self.published().ill_since_ms)
 
     def _has_ranks(self) -> bool:
@@ -453,7 +463,7 @@ class Reporter:
         checked_ms: int = 0,
         info: DataPathInfo = NO_PEER_INFO,
     ) -> None:
-        """Write the report, unless the others know it. A gateway that has just started is unable, but not ill."""
+        """Write the report, unless it is unchanged. A gateway that has just started is unable, but not unhealthy."""
         self._run = GatewayReport.run_of(self._node._runtime.incarnation)
         for _ in range(REPORT_TRIES):
             previous = GatewayReport.read(self._node.table(), self._node.node_id)
@@ -465,11 +475,11 @@ class Reporter:
                 return
             try:
                 await self._write(report)
-            except RaftstoreError as problem:  # Another gateway may be faster.
+            except RaftstoreError as problem:  # Another gateway may have changed the table first.
                 self.why_unpublished = f" ({problem})"
 
     def _released_ms(self, previous: GatewayReport) -> int:
-        """Return the value for the next report. It changes only when sessions have ended, so the table seldom does."""
+        """Return the value for the next report. It changes only when sessions have ended, so the table rarely does."""
         last_fence_ms = self._node._runtime.core.replica.last_fence_ms
         return max(previous.released_ms, min(self._clean_ms, last_fence_ms + 1) if last_fence_ms else 0)
 

@@ -1,4 +1,4 @@
-"""How large one change of the shared table may be, which depends on the protocol level and the size of log entries."""
+"""The size limits for one change to the shared table, which depend on the protocol level and the log entry size."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from raftstore.members import ClusterMap
 
 
 def greatest_change(cluster_map: ClusterMap | None) -> ops.TableChanges:
-    """Return the bounds of one change of the table in a cluster with this map."""
+    """Return the limits for one table change in a cluster with this map."""
     if cluster_map is None or cluster_map.level < ops.change_table_in_bulk.level:
         return ops.FEW_CHANGES
     has_room = int(dict(cluster_map.settings)["limits.entry_bytes_max"]) >= ops.BULK_ENTRY_BYTES_MIN
@@ -15,7 +15,7 @@ def greatest_change(cluster_map: ClusterMap | None) -> ops.TableChanges:
 
 
 def operation_for(changes: object, cluster_map: ClusterMap | None) -> ops.Operation:
-    """Return the operation for these changes. If there is none, that one's refusal names the bounds of the cluster."""
+    """Return the operation for these changes. If none fits, return the one whose error names the cluster's limits."""
     if ops.FEW_CHANGES.allows(changes) or greatest_change(cluster_map) is ops.FEW_CHANGES:
         return ops.change_table
     return ops.change_table_in_bulk

@@ -1,9 +1,9 @@
-"""Turns what became of a request into an HTTP answer with a status and a JSON object.
+"""Turns the outcome of a request into an HTTP response with a status code and a JSON body.
 
-`routes.py` says what each status means, and `bodies.py` has the types of the objects.
+`routes.py` explains each status code, and `bodies.py` defines the body types.
 
-Each session is shown with `preferred_owner`, the node where it had better be. If the session does not exist, the answer
-itself has that field, so that the caller learns where to begin the session.
+Each session is returned with `preferred_owner`, the node that should ideally own it. If the session does not exist,
+that field is at the top level of the response, so that the caller knows where to create the session.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.admin.answers")
 
-CALLER_GONE = 499  # the caller has left and reads no answer; the metrics count the request with this status
+CALLER_GONE = 499  # the client has disconnected; this status appears only in the metrics
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -33,15 +33,15 @@ class _AboutSession(TypedDict):
 
 
 def answer(body: Mapping[str, object], status: int = 200) -> web.Response:
-    """A JSON object as an answer of one line."""
+    """Return a response with a JSON object on a single line."""
     text = json.dumps(body, separators=(",", ":")) + "\n"
     return web.Response(text=text, status=status, content_type="application/json")
 
 
 def with_preference(body: _AboutSession, preferred_owner: str | None) -> dict[str, object]:
-    """Add the preferred owner to an answer about one session.
+    """Add the preferred owner to a response about one session.
 
-    It becomes a field of the session, or of the answer itself if there is no session.
+    It becomes a field of the session, or a top-level field if there is no session.
     """
     session = body["session"]
     if session is None:
@@ -50,19 +50,19 @@ def with_preference(body: _AboutSession, preferred_owner: str | None) -> dict[st
 
 
 def invalid(field: str, problem: str, status: int = 400) -> web.Response:
-    """The answer to a request with a mistake in `field`, which `problem` explains."""
+    """Return the response to a request whose `field` is invalid. `problem` explains why."""
     return answer(InvalidAnswer(outcome="invalid", field=field, problem=problem), status)
 
 
 def rejected(outcome: Rejected, session: SessionJson | None = None) -> web.Response:
-    """The answer to a request that the cluster has rejected. `session` may show more than the error itself does."""
+    """Return the response to a request that the cluster rejected. `session` may show more than the error does."""
     body = outcome.as_dict() if session is None else {**outcome.as_dict(), "session": session}
     return answer(body, 404 if outcome.reason is Reason.SESSION_NOT_FOUND else 409)
 
 
 @web.middleware
 async def outcomes(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Turn everything with which a handler can end into an answer."""
+    """Turn any exception from a handler into a response."""
     try:
         return await handler(request)
     except InvalidArgument as problem:
@@ -83,16 +83,16 @@ async def outcomes(request: web.Request, handler: Handler) -> web.StreamResponse
     except web.HTTPException as error:
         return _http_problem(request, error)
     except ConnectionError:
-        return web.Response(status=CALLER_GONE)  # the caller has left; its operation goes on
+        return web.Response(status=CALLER_GONE)  # the client has disconnected; its operation continues
     except Exception:
         log.exception("%s %s failed", request.method, request.path)
-        return answer(ErrorAnswer(outcome="error", problem="internal error, and the node's log says more"), 500)
+        return answer(ErrorAnswer(outcome="error", problem="internal error; see the node's log"), 500)
 
 
 def _http_problem(request: web.Request, error: web.HTTPException) -> web.Response:
     match error:
         case web.HTTPRequestEntityTooLarge():
-            return invalid("body", "is longer than limits.api_body_bytes_max of cluster.conf allows", 413)
+            return invalid("body", "exceeds limits.api_body_bytes_max in cluster.conf", 413)
         case web.HTTPMethodNotAllowed():
             response = invalid("method", f"use {', '.join(sorted(error.allowed_methods))}{_slashes(request)}", 405)
             response.headers["Allow"] = error.headers["Allow"]
@@ -104,11 +104,11 @@ def _http_problem(request: web.Request, error: web.HTTPException) -> web.Respons
 
 
 def _slashes(request: web.Request) -> str:
-    """Name the slashes that may have led a request astray. None is forgiven, because an id may end in one."""
+    """Return hints about misplaced slashes. They are never stripped, because an id may end in a slash."""
     path = request.rel_url.raw_path
     hints = []
     if path.endswith("/") and path != "/":
         hints.append("; leave out the trailing slash")
     if path.startswith("/v1/sessions/") and "/" in path.removeprefix("/v1/sessions/"):
-        hints.append("; write %2F for each '/' in the id of a session")
+        hints.append("; write %2F for each '/' in a session id")
     return "".join(hints)

@@ -1,11 +1,11 @@
-"""Serves the audit files of a node as they are on its disk, and signs the chain head at their end.
+"""Serves a node's audit files exactly as they are on disk, and signs the latest chain head.
 
-An auditor does not believe a node's verdict. So the node only hands out bytes, and the caller parses and hashes them.
-That also keeps the interpreter free for the node's event loop. One thread does the work here, a small job at a time,
-and spends most of it in system calls.
+An auditor cannot trust a node's own verdict, so the node only serves bytes, and the caller parses and hashes them. That
+also keeps the interpreter free for the node's event loop. One thread does the work here, one small job at a time, and
+spends most of its time in system calls.
 
-A request names a file, and never a directory. Only regular files with the name of an audit file are served. Links are
-not followed, because whoever can write to a shared archive could otherwise read the node's key.
+A request names a file, never a directory. Only regular files that are named like audit files are served. Symlinks are
+not followed, because anyone who can write to a shared archive could otherwise read the node's private key.
 """
 
 from __future__ import annotations
@@ -44,34 +44,34 @@ from raftstore.types import Reason
 if TYPE_CHECKING:
     from raftstore.store.node.node import Node
 
-FILES_LISTED_MAX = 20_000  # of a directory. Older ones are left out.
-FILE_JOBS_MAX = 16  # requests that wait for the disk. A further one is refused with OVERLOADED.
-FILE_JOBS_OF_ONE_MAX = 4  # the same for one certificate or local user
+FILES_LISTED_MAX = 20_000  # per directory; older files are omitted
+FILE_JOBS_MAX = 16  # requests waiting for the disk; further ones are refused with OVERLOADED
+FILE_JOBS_OF_ONE_MAX = 4  # the same limit per certificate or local user
 FILE_JOB_TIMEOUT_S = 10.0  # A request that waits longer for the disk is refused with OVERLOADED.
-JOB_PAUSE_S = 0.001  # after each job, so that callers cannot keep the event loop busy with pieces
-# So many lines at the end of a file are parsed to find a chain head. Then the file before it is tried.
+JOB_PAUSE_S = 0.001  # after each job, so that callers cannot keep the event loop busy with reads
+# How many lines at the end of a file are parsed to find a chain head before the previous file is tried.
 ENDS_TRIED_MAX = 16
 
 
 class AuditFileHandlers(Handlers):
-    """Answers the requests for the audit files of one node."""
+    """Handles requests for the audit files of one node."""
 
     def __init__(self, node: Node) -> None:
         self._config = node.config
         self._own = node.config.node(node.node_id)
         self._archive = node.config.archive_of(node.node_id)
         self._worker = DaemonExecutor("raftstore-audit-files")  # If the disk hangs, only these requests wait.
-        self._jobs: Counter[str] = Counter()  # by the names of the callers
+        self._jobs: Counter[str] = Counter()  # by caller name
 
     def close(self) -> None:
-        """Let the thread end."""
+        """Shut down the worker thread."""
         self._worker.shutdown()
 
-    @route("listAuditFiles", "GET", "/v1/audit/files", READ, ApiAnswer(200, "Their names and lengths.", AuditFilesJson))
+    @route("listAuditFiles", "GET", "/v1/audit/files", READ, ApiAnswer(200, "File names and sizes.", AuditFilesJson))
     async def files(self, request: web.Request) -> web.Response:
         """List the audit files of this node.
 
-        Archived files are listed too.
+        Archived files are included.
         """
 
         def job() -> web.Response:
@@ -85,43 +85,43 @@ class AuditFileHandlers(Handlers):
         "GET",
         "/v1/audit/files/{name}",
         READ,
-        ApiAnswer(200, f"Up to {PIECE_BYTES >> 10} KiB of the file, as it is on the disk.", media_type=BYTES),
+        ApiAnswer(200, f"Up to {PIECE_BYTES >> 10} KiB of the file, as stored on disk.", media_type=BYTES),
         in_path={
             "name": Argument(
-                values.AUDIT_FILE_PART, "As the list has it.", True, example="audit-0000000000000001.jsonl"
+                values.AUDIT_FILE_PART, "A name from the list.", True, example="audit-0000000000000001.jsonl"
             )
         },
-        takes={"offset": Argument(number_text(0), "Where in the file the piece begins.", default=0)},
-        errors=(ApiAnswer(404, "The file is not here. It may have been archived or deleted just now.", InvalidAnswer),),
+        takes={"offset": Argument(number_text(0), "The byte offset to start reading at.", default=0)},
+        errors=(ApiAnswer(404, "No such file. It may have just been archived or deleted.", InvalidAnswer),),
     )
     async def piece(self, request: web.Request, name: str, offset: int) -> web.Response:
-        """Read a piece of an audit file."""
+        """Read part of an audit file."""
         path = (self._archive if name.endswith(".gz") else self._own.audit_dir) / name
 
         def job() -> web.Response:
             try:
                 return web.Response(body=_read(path, offset), content_type=BYTES)
             except FileNotFoundError:
-                return invalid("name", f"{name} is not here; it may have been archived or deleted just now", 404)
+                return invalid("name", f"{name} was not found; it may have just been archived or deleted", 404)
 
         return await self._do(request, job)
 
     @route("getAuditHead", "GET", "/v1/audit/head", READ, ApiAnswer(200, "The signed head.", SignedHeadJson))
     async def head(self, request: web.Request) -> web.Response:
-        """Let the node sign its newest chain head.
+        """Get the node's latest chain head, with its signature.
 
-        It is the newest one in the files. The caller has no say in what is signed.
+        This is the latest head in the files. The caller cannot influence what is signed.
         """
         return await self._do(request, lambda: answer(SignedHeadJson(signed=sign_head(self._end(), self._own))))
 
     async def _do(self, request: web.Request, job: Callable[[], web.Response]) -> web.Response:
         user = caller_of(request).user.name
         if self._jobs.total() >= FILE_JOBS_MAX or self._jobs[user] >= FILE_JOBS_OF_ONE_MAX:
-            problem = f"{self._jobs[user]} requests of {user} wait for audit files, and {self._jobs.total()} in all"
-            raise Unavailable(Reason.OVERLOADED, f"{problem}, so try again later")
+            problem = f"{self._jobs[user]} audit file requests are pending for {user}, {self._jobs.total()} in total"
+            raise Unavailable(Reason.OVERLOADED, f"{problem}; try again later")
         self._jobs += Counter([user])
         running = asyncio.get_running_loop().run_in_executor(self._worker, _paced, job)
-        running.add_done_callback(lambda _: self._forget(user))  # A job keeps its place as long as the disk hangs.
+        running.add_done_callback(lambda _: self._forget(user))  # A job keeps its slot while the disk hangs.
         await asyncio.wait({running}, timeout=FILE_JOB_TIMEOUT_S)
         if not running.done():
             raise Unavailable(Reason.OVERLOADED, f"the audit files were not read within {FILE_JOB_TIMEOUT_S:g} s")
@@ -131,7 +131,7 @@ class AuditFileHandlers(Handlers):
         self._jobs -= Counter([user])
 
     def _end(self) -> VerifyReport:
-        """Where the trail ends. The newest file may have no whole batch yet, and then the one before it tells."""
+        """Find the end of the trail. If the newest file has no complete batch yet, use the previous one."""
         for name, size in islice(_sizes(self._own.audit_dir, ".jsonl").items(), 2):
             path = self._own.audit_dir / name
             layout = layout_of(path, _read(path, 0).partition(b"\n")[0] + b"\n")
@@ -145,7 +145,7 @@ class AuditFileHandlers(Handlers):
 
 
 def _paced(job: Callable[[], web.Response]) -> web.Response:
-    """Do a job and pause. Trouble with the node's files or its key becomes an answer that names it."""
+    """Run a job, then pause. A problem with the node's files or key becomes an error response."""
     try:
         return job()
     except (OSError, RaftstoreError) as problem:
@@ -155,13 +155,13 @@ def _paced(job: Callable[[], web.Response]) -> web.Response:
 
 
 def _sizes(directory: Path, ending: str) -> dict[str, int]:
-    """The audit files of a directory with their lengths, newest first."""
+    """Return the audit files in a directory with their sizes, newest first."""
 
     def found() -> Iterator[tuple[str, int]]:
         with suppress(FileNotFoundError), os.scandir(directory) as entries:
             for entry in entries:
                 if entry.name.endswith(ending) and FILE_NAME.fullmatch(entry.name):
-                    with suppress(FileNotFoundError):  # It was archived or deleted just now.
+                    with suppress(FileNotFoundError):  # It has just been archived or deleted.
                         status = entry.stat(follow_symlinks=False)
                         if stat.S_ISREG(status.st_mode):
                             yield entry.name, status.st_size
@@ -170,10 +170,10 @@ def _sizes(directory: Path, ending: str) -> dict[str, int]:
 
 
 def _read(path: Path, offset: int) -> bytes:
-    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)  # To open a pipe would block otherwise.
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)  # Opening a pipe would block otherwise.
     try:
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-            raise OSError(errno.EINVAL, "this is no regular file", str(path))
+            raise OSError(errno.EINVAL, "not a regular file", str(path))
         return os.pread(descriptor, PIECE_BYTES, offset)
     finally:
         os.close(descriptor)

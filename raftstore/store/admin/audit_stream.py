@@ -1,8 +1,8 @@
-"""`GET /v1/audit` sends audit events as JSON lines, up to the present or for as long as the caller stays.
+"""`GET /v1/audit` streams audit events as JSON lines, up to the latest event or until the caller disconnects.
 
-The server takes the next event from the node only when the caller's connection has taken the one before. So a slow
-reader costs a small write buffer and one of READERS_MAX places, but no growing memory. A reader that takes nothing for
-a while is cut off. It can come back and go on after the last number that it has.
+The server reads the next event from the node only after the connection has accepted the previous one. A slow reader
+therefore costs a small write buffer and one of READERS_MAX slots, and memory use does not grow. A reader that stalls is
+disconnected. It can reconnect and continue after the last event number that it received.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from raftstore.types import Reason
 if TYPE_CHECKING:
     from raftstore.store.node.node import Node
 
-READERS_MAX = 32  # streams at once; a further one is refused with OVERLOADED
-READERS_OF_ONE_MAX = 8  # the same for one certificate or local user
-READER_STALL_MAX_S = 30.0  # the stream ends if the caller takes nothing for so long
-QUIET_MAX_S = 5.0  # without `follow`, wait so long for events that the node has counted but not yet written to its disk
+READERS_MAX = 32  # concurrent streams; further ones are refused with OVERLOADED
+READERS_OF_ONE_MAX = 8  # the same limit per certificate or local user
+READER_STALL_MAX_S = 30.0  # the stream ends if the caller reads nothing for this long
+QUIET_MAX_S = 5.0  # without `follow`, how long to wait for events that the node has counted but not yet written
 
 
 class AuditStream(Handlers):
-    """Serves the audit streams of one node, and bounds how many there are."""
+    """Serves the audit streams of one node, and limits their number."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._readers: set[ApiConnection] = set()
 
     def stop(self) -> None:
-        """End every stream, because the server closes."""
+        """End all streams, because the server is shutting down."""
         for reader in self._readers:
             reader.left.cancel()
 
@@ -48,11 +48,11 @@ class AuditStream(Handlers):
         "GET",
         "/v1/audit",
         READ,
-        ApiAnswer(200, "A stream with one JSON object on each line.", media_type=JSON_LINES, line=bodies.AuditEvent),
-        description="A caller that stops reading is cut off. It can come back with the last `number` that it has.",
+        ApiAnswer(200, "A stream with one JSON object per line.", media_type=JSON_LINES, line=bodies.AuditEvent),
+        description="A caller that stops reading is disconnected. It can resume from the last `number` it received.",
         takes={
-            "after": Argument(number_text(0), "Only the events with a greater `number`.", default=0),
-            "follow": Argument(values.FLAG_TEXT, "Whether to wait for new events, without an end.", default=False),
+            "after": Argument(number_text(0), "Only return events with a greater `number`.", default=0),
+            "follow": Argument(values.FLAG_TEXT, "Whether to keep streaming new events.", default=False),
         },
         is_stream=True,
     )
@@ -62,8 +62,8 @@ class AuditStream(Handlers):
         user = reader.user.name
         of_one = sum(other.user.name == user for other in self._readers)
         if len(self._readers) >= READERS_MAX or of_one >= READERS_OF_ONE_MAX:
-            problem = f"{of_one} audit streams are open for {user}, and {len(self._readers)} in all"
-            raise Unavailable(Reason.OVERLOADED, f"{problem}, so try again later")
+            problem = f"{of_one} audit streams are open for {user}, and {len(self._readers)} in total"
+            raise Unavailable(Reason.OVERLOADED, f"{problem}; try again later")
         last = None if follow else self._node.audit_end()
         response = web.StreamResponse(headers={"Content-Type": JSON_LINES, "X-Accel-Buffering": "no"})
         self._readers.add(reader)
@@ -71,14 +71,14 @@ class AuditStream(Handlers):
             await response.prepare(request)
             if last is None or after < last:
                 await self._copy(reader, response, after, last)
-        except (ConnectionError, TimeoutError, Unavailable):  # The caller has left or hangs, or the node has stopped.
-            response.force_close()  # The caller knows the last number that it got.
+        except (ConnectionError, TimeoutError, Unavailable):  # The caller is gone or stalled, or the node stopped.
+            response.force_close()  # The caller knows the last number that it received.
         finally:
             self._readers.remove(reader)
         return response
 
     async def _copy(self, reader: ApiConnection, response: web.StreamResponse, after: int, last: int | None) -> None:
-        """Send events until number `last`. If that is None, send them until the caller leaves or the server stops."""
+        """Send events up to number `last`, or if that is None, until the caller disconnects or the server stops."""
         events = self._node.events(after)
         while True:
             coming = asyncio.ensure_future(anext(events))

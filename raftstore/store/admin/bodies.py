@@ -1,7 +1,7 @@
-"""The types of the answers that only the HTTP API gives. `raftstore/status.py` has those that `Node` returns too.
+"""Response types that only the HTTP API uses. Those that `Node` also returns are in `raftstore/status.py`.
 
-The description of the API is made from both files. A comment that begins with `#:` describes the key on its line, and
-`Annotated` adds pairs of a keyword and its value to the schema of a key.
+The OpenAPI document is generated from both files. A comment that starts with `#:` describes the key on its line, and
+`Annotated` adds (keyword, value) pairs to the schema of a key.
 """
 
 # No `from __future__ import annotations` here, because it hides `NotRequired` from `__optional_keys__`.
@@ -21,22 +21,22 @@ Base64 = Annotated[str, ("format", "byte")]
 class SessionAnswer(TypedDict):
     """One session."""
 
-    session: SessionJson  #: The session as the read has found it, or exactly as the operation has left it.
+    session: SessionJson  #: The session as it was read, or exactly as the operation left it.
 
 
 class SessionPage(TypedDict):
-    """Some sessions, in the order of their ids."""
+    """A page of sessions, ordered by id."""
 
-    sessions: list[SessionJson]  #: The sessions as this node's own copy has them.
-    next: str | None  #: The `after` of the next page, or None if this is the last one.
+    sessions: list[SessionJson]  #: The sessions, read from this node's replica.
+    next: str | None  #: Pass this as `after` to get the next page. None on the last page.
 
 
 class TablePage(TypedDict):
-    """Some entries of the shared table, in the order of their names."""
+    """A page of entries of the shared table, ordered by name."""
 
     version: int  #: The version of the table. The next page may have a newer one.
-    entries: dict[str, Base64]  #: The value of each name.
-    next: str | None  #: The `after` of the next page, or None if this is the last one.
+    entries: dict[str, Base64]  #: The values, by name.
+    next: str | None  #: Pass this as `after` to get the next page. None on the last page.
 
 
 class TableVersion(TypedDict):
@@ -58,26 +58,26 @@ Revoked = Annotated[dict[str, Positive], ("maxProperties", REVOKED_NAMES_MAX)]
 class MemberJson(TypedDict):
     """One node of the cluster."""
 
-    node_id: Annotated[Text, ("minLength", 1)]  #: Its id.
+    node_id: Annotated[Text, ("minLength", 1)]  #: The node id.
     address: Text  #: Where the other nodes reach it, as "host:port".
     role: Literal["voter", "learner", "witness"]  #: A "learner" has no vote, and a "witness" owns no sessions.
-    weight: Count  #: How many of the new sessions should begin there, compared with the others.
-    store_id: str  #: The data directory that has its vote, in hexadecimal digits. Give "0" for a new member.
+    weight: Count  #: Its share of new sessions, relative to the other nodes.
+    store_id: str  #: The id of the data directory that holds its vote, in hex. Use "0" for a new member.
 
 
 Members = Annotated[list[MemberJson], ("minItems", 1), ("maxItems", MEMBERS_MAX)]
 
 
 class ClusterMapJson(TypedDict):
-    """Who belongs to the cluster, and the settings that all nodes share."""
+    """The members of the cluster, and the settings that all nodes share."""
 
-    version: Positive  #: 1 at the bootstrap, and one more with each change.
-    cluster_id: Text  #: 32 random hexadecimal digits that tell this cluster from any other one of the same name.
+    version: Positive  #: Starts at 1, and increases by one with each change.
+    cluster_id: Text  #: 32 random hex digits that distinguish this cluster from others with the same name.
     level: Count  #: The protocol level that all nodes speak.
-    members: Members  #: All nodes, sorted by their ids.
-    settings: Settings  #: The shared settings by their names, such as "timing.lease_ttl_ms".
-    revoked: NotRequired[Revoked]  #: By name, the Unix time in seconds before which its certificates are refused.
-    public_addresses: NotRequired[PublicAddresses]  #: By node, where the clients of the VPN reach it.
+    members: Members  #: All nodes, sorted by id.
+    settings: Settings  #: The shared settings by name, such as "timing.lease_ttl_ms".
+    revoked: NotRequired[Revoked]  #: By name: certificates issued before this Unix time (seconds) are refused.
+    public_addresses: NotRequired[PublicAddresses]  #: By node: the address at which VPN clients reach it.
 
 
 class MapAnswer(TypedDict):
@@ -88,53 +88,53 @@ class MapAnswer(TypedDict):
 
 # -- the audit trail ---------------------------------------------------------------------------------------------------
 
-_Gap = TypedDict(  # "from" cannot be the name of a key in a class.
+_Gap = TypedDict(  # "from" is a keyword, so the class syntax cannot be used.
     "_Gap",
     {
-        "from": Annotated[int, ("description", "The first event that is missing here. Only in a gap.")],
-        "to": Annotated[int, ("description", "The last event that is missing here. Only in a gap.")],
+        "from": Annotated[int, ("description", "The first missing event. Only present in a gap.")],
+        "to": Annotated[int, ("description", "The last missing event. Only present in a gap.")],
     },
     total=False,
 )
 
 
 class _Numbered(TypedDict):
-    number: int  #: 1, 2, 3 and so on since the cluster began. A gap has the number of its last event.
-    event: str  #: What has happened, such as "OwnerChanged". "AuditGap" stands for events that this node lacks.
+    number: int  #: The sequence number, counted from 1 at bootstrap. A gap has the number of its last event.
+    event: str  #: What happened, such as "OwnerChanged". "AuditGap" represents events that this node lacks.
 
 
 class AuditEvent(_Numbered, _Gap, total=False):
-    """One line of the audit stream. Owner, epoch and version are those after the event. A gap has few of the keys."""
+    """One line of the audit stream. Owner, epoch and version are as of after the event. A gap omits most keys."""
 
-    index: int  #: The position in the log of the entry that caused it.
+    index: int  #: The index of the log entry that caused the event.
     at_ms: int  #: When it happened, in cluster time.
-    wall_ms: int  #: When it happened by the leader's clock, as Unix time.
-    time: str  #: The same in ISO 8601. Only events that come from a file have it.
-    session_id: str | None  #: The session that it concerns.
-    node: str | None  #: The node that asked.
-    op: str | None  #: The operation that it asked for.
-    incarnation: str  #: The process of that node. With `node` and `seq` it is the id of the operation.
-    seq: int  #: Counts the operations of that process.
-    from_state: str | None  #: The state of the session before.
-    to_state: str | None  #: The state of the session after.
+    wall_ms: int  #: When it happened according to the leader's clock, as Unix time.
+    time: str  #: The same time in ISO 8601. Only present if the event was read from a file.
+    session_id: str | None  #: The affected session.
+    node: str | None  #: The node that made the request.
+    op: str | None  #: The requested operation.
+    incarnation: str  #: Identifies that node's process. With `node` and `seq` it forms the operation id.
+    seq: int  #: The sequence number of the operation within that process.
+    from_state: str | None  #: The state of the session before the event.
+    to_state: str | None  #: The state of the session after the event.
     owner: str | None  #: The node that owns the session.
     epoch: int | None  #: The epoch of the session.
     state_version: int | None  #: The version of the session.
-    reason: str | None  #: Why it happened, or why it was refused, as a code.
-    detail: str | None  #: More about it, for people.
-    asked_by: str | None  #: For whom the node asked, or None if it did so by itself.
-    remote: str | None  #: The client's address after the event. Only from protocol level 2 on.
-    head: str  #: The chain head after it. Only the last event of a log entry has it, if it comes from a file.
+    reason: str | None  #: A code for why it happened, or why it was refused.
+    detail: str | None  #: Human-readable details.
+    asked_by: str | None  #: On whose behalf the node made the request, or None if it acted on its own.
+    remote: str | None  #: The client's address after the event. Requires protocol level 2.
+    head: str  #: The chain head after the event. Only on the last event of a log entry, when read from a file.
 
 
 class AuditFilesJson(TypedDict):
-    """The audit files of a node, archived ones too."""
+    """The audit files of a node, including archived ones."""
 
-    files: dict[str, int]  #: The length of each file in bytes, by its name.
+    files: dict[str, int]  #: The size of each file in bytes, by name.
 
 
 class SignedHeadJson(TypedDict):
-    """The newest chain head in the audit files of a node."""
+    """The latest chain head in the audit files of a node."""
 
     signed: str  #: The head with the node's signature, as a line for `raftstore audit verify --against`.
 
@@ -143,64 +143,64 @@ class SignedHeadJson(TypedDict):
 
 
 class InvalidAnswer(TypedDict):
-    """The request has a mistake, and nothing has happened."""
+    """The request is invalid and had no effect."""
 
-    outcome: Literal["invalid"]  #: Always the same.
-    field: str  #: The argument with the mistake, or a part of the request such as "body" or "path".
-    problem: str  #: What is wrong with it, for people.
+    outcome: Literal["invalid"]  #: Always this value.
+    field: str  #: The invalid argument, or a part of the request such as "body" or "path".
+    problem: str  #: A human-readable description of the problem.
 
 
 class ForbiddenAnswer(TypedDict):
-    """The caller may not do this, and nothing has happened."""
+    """The caller is not authorized, and the request had no effect."""
 
-    outcome: Literal["forbidden", "invalid"]  #: It is "invalid" if the headers show that a web page has sent it.
-    field: NotRequired[str]  #: The header that shows this.
-    problem: str  #: Why not, for people. It names the role that is needed.
+    outcome: Literal["forbidden", "invalid"]  #: "invalid" if the headers show that a web page sent the request.
+    field: NotRequired[str]  #: The offending header.
+    problem: str  #: A human-readable explanation that names the required role.
 
 
 class RejectedAnswer(TypedDict):
-    """The cluster decided against the operation, so it has not happened and never will."""
+    """The cluster rejected the operation, so it has not taken effect and never will."""
 
-    outcome: Literal["rejected"]  #: Always the same.
-    reason: Reason  #: Why, as a code on which programs may rely.
-    session: SessionJson | None  #: The session as it is now, if this node knows it.
-    owner: NotRequired[str]  #: The node that owns the session, if this one knows. Ask it after an OWNERSHIP_CONFLICT.
+    outcome: Literal["rejected"]  #: Always this value.
+    reason: Reason  #: A stable reason code that programs can rely on.
+    session: SessionJson | None  #: The current session, if this node knows it.
+    owner: NotRequired[str]  #: The session's owner, if known. Retry there after an OWNERSHIP_CONFLICT.
     owner_address: NotRequired[str]  #: Where clients reach the owner, if the cluster map has its public address.
-    detail: NotRequired[str]  #: A sentence for people.
-    retry_after_ms: NotRequired[int]  #: When another attempt makes sense. Only `attach` tells it.
-    session_id: NotRequired[str]  #: The session that the request was about. Only without a session.
-    preferred_owner: NotRequired[str]  #: The node where the session had better begin. Only without a session.
+    detail: NotRequired[str]  #: A human-readable explanation.
+    retry_after_ms: NotRequired[int]  #: How long to wait before retrying. Only `attach` sets it.
+    session_id: NotRequired[str]  #: The requested session id. Only present if `session` is None.
+    preferred_owner: NotRequired[str]  #: The best node to create the session on. Only if `session` is None.
 
 
 class UnavailableAnswer(TypedDict):
-    """This node refused before it proposed anything, so the request has no effect, now or later."""
+    """This node refused the request before proposing anything, so it has no effect, now or later."""
 
-    outcome: Literal["unavailable"]  #: Always the same.
-    reason: Reason  #: Why, as a code on which programs may rely.
-    detail: NotRequired[str]  #: A sentence for people.
+    outcome: Literal["unavailable"]  #: Always this value.
+    reason: Reason  #: A stable reason code that programs can rely on.
+    detail: NotRequired[str]  #: A human-readable explanation.
 
 
 class UnknownAnswer(TypedDict):
-    """No decision came in time, so the operation may have happened, or may still happen."""
+    """The operation was not decided in time. It may have taken effect, or may still do so."""
 
-    outcome: Literal["unknown"]  #: Always the same.
-    op_id: str | None  #: For `GET /v1/ops/{op_id}` at this node. After a change of the cluster map it is None.
-    reason: NotRequired[Reason]  #: Why, as a code. Only with an `op_id`.
-    session_id: NotRequired[str | None]  #: The session that it was about. Only here you learn an id that the node made.
-    detail: NotRequired[str]  #: A sentence for people.
+    outcome: Literal["unknown"]  #: Always this value.
+    op_id: str | None  #: Pass it to `GET /v1/ops/{op_id}` on this node. None for a cluster map change.
+    reason: NotRequired[Reason]  #: A reason code. Only present with an `op_id`.
+    session_id: NotRequired[str | None]  #: The affected session. This is the only way to learn a generated id.
+    detail: NotRequired[str]  #: A human-readable explanation.
 
 
 class UnknownOperation(TypedDict):
     """This node never knew the operation, or has forgotten it."""
 
-    outcome: Literal["not known here", "invalid"]  #: It is "invalid" if the path has no id, or one with braces.
+    outcome: Literal["not known here", "invalid"]  #: "invalid" if the id is missing from the path or contains braces.
     op_id: NotRequired[str]  #: The id of the operation.
-    field: NotRequired[str]  #: "path", if it is invalid.
-    problem: NotRequired[str]  #: What is wrong with the path, for people.
+    field: NotRequired[str]  #: "path" if the outcome is "invalid".
+    problem: NotRequired[str]  #: A human-readable description of the problem with the path.
 
 
 class ErrorAnswer(TypedDict):
-    """The node has failed, and what became of an operation is unknown."""
+    """The node hit an error, and the outcome of the operation is unknown."""
 
-    outcome: Literal["error"]  #: Always the same.
-    problem: str  #: What has failed, for people. The node's log may say more.
+    outcome: Literal["error"]  #: Always this value.
+    problem: str  #: A human-readable description of the error. The node's log may have details.

@@ -1,16 +1,16 @@
-"""Decides which callers of the API get a slot, and answers the others.
+"""Decides which API callers get a connection slot, and responds to those that do not.
 
-A node serves only so many callers at once. A caller gets a slot when the head of its first request has arrived, and
-keeps it until it leaves or is idle for too long:
+A node serves a limited number of callers at a time. A caller gets a slot when the head of its first request has
+arrived, and keeps it until it disconnects or stays idle for too long:
 
     accepted -> TLS -> head of the first request -> a slot is free: the caller is served
                                                  -> none is free: a health check is answered, others get 503
 
-- A caller that sends nothing, or sends slowly, holds no slot. Until it has one it counts as a stranger, and the
-  listener closes the oldest strangers if there are too many.
-- A health check always gets its answer, even if no slot is free, because a supervisor restarts a node that does not
-  answer. Such a check is answered once and in bounded time. If there are too many of them, a new one replaces the
-  oldest.
+- A caller that sends nothing, or sends slowly, holds no slot. Until it has one it counts as an unauthenticated
+  connection, and the listener closes the oldest of those if there are too many.
+- A health check always gets a response, even if no slot is free, because a supervisor restarts a node that does not
+  respond. Such a check gets a single response, within a bounded time. If there are too many of them, a new one evicts
+  the oldest.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from typing import Any, cast
 from raftstore.store.transport.interfaces import Accepted
 from raftstore.store.transport.tls import ApiUser
 
-HEAD_TIMEOUT_S = 5.0  # after TLS, the head of the first request must arrive within this time
+HEAD_TIMEOUT_S = 5.0  # after the TLS handshake, the head of the first request must arrive within this time
 HEAD_BYTES_MAX = 16_384
-ANSWER_TIMEOUT_S = 3.0  # a caller without a slot gets so much time for its answer
-CHECKS_MAX = 64  # So many health checks are answered at once when no slot is free. Then the oldest is closed.
+ANSWER_TIMEOUT_S = 3.0  # how long a caller without a slot has to receive its response
+CHECKS_MAX = 64  # concurrent health checks when no slot is free; beyond that, the oldest is closed
 
 _HEALTH_CHECK = re.compile(rb"(GET|HEAD) /(livez|readyz|metrics|v1/status)[ ?]")
 
@@ -48,10 +48,10 @@ ExtraInfo = Callable[[str], Any]  # the `get_extra_info` of a transport, whose r
 
 
 class ConnectionSlots:
-    """The callers that are served now, and the health checks beyond them.
+    """The callers currently being served, and the health checks that have no slot.
 
-    At most `slots_max` callers are served, and `slots_of_one_max` of the same user. `identify` says who has opened a
-    connection, or returns None if nobody may serve this caller. `serve` makes a new HTTP protocol for a caller.
+    At most `slots_max` callers are served, and at most `slots_of_one_max` per user. `identify` returns the user who
+    opened a connection, or None if the caller must not be served. `serve` creates an HTTP protocol for a caller.
     `refused` is called for each caller that gets no slot.
     """
 
@@ -68,7 +68,7 @@ class ConnectionSlots:
         self.refused = refused
         self.taken: set[ApiConnection] = set()
         self._by_user: Counter[str] = Counter()  # how many slots each user has
-        self.checks: dict[asyncio.BaseProtocol, ApiConnection] = {}  # by HTTP protocol; the oldest comes first
+        self.checks: dict[asyncio.BaseProtocol, ApiConnection] = {}  # by HTTP protocol, oldest first
         self._slots_max = slots_max
         self._slots_of_one_max = slots_of_one_max
 
@@ -82,13 +82,13 @@ class ConnectionSlots:
         return True
 
     def leave(self, caller: ApiConnection) -> None:
-        """Take the caller's slot back, if it has one."""
+        """Free the caller's slot, if it has one."""
         if caller in self.taken:
             self.taken.remove(caller)
             self._by_user -= Counter([caller.user.name])
 
     def identify_again(self) -> None:
-        """Hang up on all callers who may not be served any more."""
+        """Disconnect all callers that are no longer authorized."""
         for connection in (*self.taken, *self.checks.values()):
             if not connection.identify():
                 connection.hang_up()
@@ -97,19 +97,19 @@ class ConnectionSlots:
 class ApiConnection(Accepted):
     """One connection to the API.
 
-    It reads the head of the first request by itself. If the caller is served, it passes that head and everything after
-    it to aiohttp's HTTP protocol.
+    It reads the head of the first request itself. If the caller is served, it passes that head and everything after it
+    to aiohttp's HTTP protocol.
     """
 
-    user: ApiUser  # set when the head of the first request is here
+    user: ApiUser  # set when the head of the first request has arrived
 
     def __init__(self, slots: ConnectionSlots) -> None:
         super().__init__()
-        self.left = asyncio.get_running_loop().create_future()  # cancelled when the caller has gone away
+        self.left = asyncio.get_running_loop().create_future()  # cancelled when the caller disconnects
         self._slots = slots
         self._head = b""
         self._http: asyncio.Protocol | None = None  # set when the caller is served
-        self._upgraded: asyncio.Protocol | None = None  # gets the caller's bytes instead, after an HTTP Upgrade
+        self._upgraded: asyncio.Protocol | None = None  # receives the data instead after an HTTP Upgrade
         self._is_refused = False
 
     # --- asyncio's side
@@ -156,7 +156,7 @@ class ApiConnection(Accepted):
 
     def _read_head(self, data: bytes) -> None:
         self._head = (self._head + data).lstrip(b"\r\n")  # HTTP allows blank lines before a request
-        news = self._head[-len(data) - 3 :]  # the end of the head can begin in the bytes that came before
+        news = self._head[-len(data) - 3 :]  # the blank line may start in data that arrived earlier
         if b"\n\r\n" in news or b"\n\n" in news:
             self._decide()
         elif len(self._head) > HEAD_BYTES_MAX:
@@ -182,7 +182,7 @@ class ApiConnection(Accepted):
             self._refuse(OVERLOADED)
 
     def identify(self) -> bool:
-        """Find out who the caller is. Returns False if this caller may not be served."""
+        """Identify the caller. Returns False if it must not be served."""
         user = self._slots.identify(self._transport.get_extra_info)
         if user is not None:
             self.user = user
@@ -199,16 +199,16 @@ class ApiConnection(Accepted):
         self._end_within(ANSWER_TIMEOUT_S)
         self._transport.write(answer)
         if self._transport.can_write_eof():
-            # The caller has to close. If this side closed while the caller's bytes are unread, the kernel would reset
-            # the connection, and the caller could lose the answer.
+            # Let the caller close. If we closed with unread data, the kernel would reset the connection, and the caller
+            # could lose the response.
             self._transport.write_eof()
         else:
             self._transport.close()
 
-    # --- the end
+    # --- closing
 
     def hang_up(self) -> None:
-        """End the connection now. If it is a health check, the next one can take its turn at once."""
+        """Abort the connection. If it is a health check, its place is free immediately."""
         if self._http is not None:
             self._slots.checks.pop(self._http, None)
         self._transport.abort()

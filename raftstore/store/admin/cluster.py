@@ -1,4 +1,4 @@
-"""The requests about what all nodes share: the cluster map, the leadership, the snapshot, and the table."""
+"""Handlers for state that all nodes share: the cluster map, leadership, snapshots and the shared table."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from raftstore.types import Reason
 if TYPE_CHECKING:
     from raftstore.store.node.node import Node
 
-TABLE_PAGE = 256  # entries in one answer. With the longest values they take about 360 KB.
-# So long the one reader of a snapshot may take. Then the answer ends early, and the file is not whole.
+TABLE_PAGE = 256  # entries per response; about 360 KB with maximum-size values
+# How long a caller may take to download a snapshot. After that the response is cut short, and the file is incomplete.
 SNAPSHOT_MAX_S = 600.0
 
-_MAP_IN_FORCE = ApiAnswer(200, "The cluster map that is in force.", bodies.MapAnswer)
+_MAP_IN_FORCE = ApiAnswer(200, "The cluster map now in effect.", bodies.MapAnswer)
 _MAP_EXAMPLE: bodies.ClusterMapJson = {
     "version": 2,
     "cluster_id": "5f0c1b7e9a3d4c62b8e1f04a7d92c635",
@@ -44,7 +44,7 @@ _MAP_EXAMPLE: bodies.ClusterMapJson = {
 
 
 class ClusterHandlers(Handlers):
-    """Passes requests about the members, the leader and the backup to `Node`, and its answers back."""
+    """Forwards membership, leadership and backup requests to `Node`."""
 
     def __init__(self, node: Node, turns: Turns) -> None:
         self._node = node
@@ -57,7 +57,7 @@ class ClusterHandlers(Handlers):
         "/v1/map",
         READ,
         ApiAnswer(200, "The members, and the settings that all nodes share.", bodies.MapAnswer),
-        description="The node answers from its own copy. After a `GET /v1/table` that is up to date.",
+        description="Served from the node's replica. Call `GET /v1/table` first to bring that up to date.",
     )
     async def cluster_map(self, request: web.Request) -> web.Response:
         """Read the cluster map."""
@@ -70,14 +70,14 @@ class ClusterHandlers(Handlers):
         "/v1/map",
         OPERATOR,
         _MAP_IN_FORCE,
-        description="The answer comes when the map is in force. If the change is not allowed now, or if somebody else "
-        "was faster, the status is 503 and the reason CHANGE_REFUSED. A map without the key `revoked` keeps the "
-        "revocations, and one with it replaces them. Likewise a map without `public_addresses` keeps the public "
-        "addresses of the nodes that stay.",
+        description="Returns when the map has taken effect. If the change is not allowed now, or another change "
+        "came first, the status is 503 with the reason CHANGE_REFUSED. A map without the key `revoked` keeps the "
+        "current revocations, and a map with it replaces them. Likewise, a map without `public_addresses` keeps the "
+        "public addresses of the remaining nodes.",
         takes={
             "map": Argument(
                 values.CLUSTER_MAP,
-                "The whole present map with your change, and with a `version` that is higher by one.",
+                "The complete current map with your change applied and its `version` increased by one.",
                 required=True,
                 example=_MAP_EXAMPLE,
             )
@@ -94,11 +94,11 @@ class ClusterHandlers(Handlers):
         "/v1/bootstrap",
         OPERATOR,
         _MAP_IN_FORCE,
-        description="Ask any node, when all nodes of cluster.conf run on empty data directories.",
+        description="Send this to any node once all nodes in cluster.conf are running with empty data directories.",
         errors=(UNKNOWN,),
     )
     async def bootstrap(self, request: web.Request) -> web.Response:
-        """Bootstrap the cluster, unless that was done."""
+        """Bootstrap the cluster if it has not been bootstrapped yet."""
         return answer({"map": map_as_dict(await asked(self._node, request).bootstrap())})
 
     @route(
@@ -106,15 +106,15 @@ class ClusterHandlers(Handlers):
         "POST",
         "/v1/failover",
         OPERATOR,
-        ApiAnswer(200, "What became of the sessions.", FailoverAnswer),
-        description="The living nodes get them by their weights. Until the lease of the lost node has ended, the "
-        "reason of the rejection is OWNER_STILL_LIVE. The VPN of a gateway without a gate outlives the lease, so ask "
-        "for its sessions only when you know that its VPN has stopped.",
-        takes={"owner": Argument(values.NODE_ID, "The node that is gone.", required=True, example="vpn-3")},
+        ApiAnswer(200, "The result of the takeover.", FailoverAnswer),
+        description="The sessions are distributed among the live nodes by weight. Until the lost node's lease has "
+        "expired, the request is rejected with OWNER_STILL_LIVE. A gateway without a gate keeps forwarding after its "
+        "lease expires, so take over its sessions only when you know that its VPN has stopped.",
+        takes={"owner": Argument(values.NODE_ID, "The lost node.", required=True, example="vpn-3")},
         errors=(REJECTED, UNKNOWN),
     )
     async def failover(self, request: web.Request, owner: str) -> web.Response:
-        """Take over all sessions of a node that is gone."""
+        """Take over all sessions of a lost node."""
         body: FailoverAnswer = {"outcome": "taken over", **await asked(self._node, request).failover_all(owner)}
         return answer(body)
 
@@ -123,12 +123,12 @@ class ClusterHandlers(Handlers):
         "POST",
         "/v1/leader/transfer",
         OPERATOR,
-        ApiAnswer(200, "Who leads now.", TransferAnswer),
-        description="Ask the leader. Any other node answers with the status 503.",
-        takes={"to": Argument(values.NODE_ID, "Without it, the best candidate leads.", nullable=True, example="vpn-2")},
+        ApiAnswer(200, "The new leader.", TransferAnswer),
+        description="Send this to the leader. Any other node responds with status 503.",
+        takes={"to": Argument(values.NODE_ID, "Defaults to the best candidate.", nullable=True, example="vpn-2")},
     )
     async def transfer(self, request: web.Request, to: str | None = None) -> web.Response:
-        """Hand the leadership to another node."""
+        """Transfer leadership to another node."""
         return answer(TransferAnswer(outcome="transferred", leader=await self._node.transfer_leadership(to)))
 
     @route(
@@ -137,34 +137,34 @@ class ClusterHandlers(Handlers):
         "/v1/snapshot",
         OPERATOR,
         ApiAnswer(200, "A file for `raftstore snapshot restore`, as a stream.", media_type=BYTES),
-        description="One caller at a time gets it. A slow caller is cut off. Only the end of the file proves that it "
-        "is whole, so check it with `raftstore snapshot inspect`.",
+        description="Only one download runs at a time, and a slow caller is disconnected. Only the end of the file "
+        "proves that it is complete, so check it with `raftstore snapshot inspect`.",
         takes={"consistency": CONSISTENCY_OF_READ},
         is_stream=True,
     )
     async def snapshot(self, request: web.Request, **options: str) -> web.StreamResponse:
-        """Save the state of the whole cluster.
+        """Download a snapshot of the whole cluster state.
 
-        It costs the node memory until the caller has read it. So one caller at a time gets it, for SNAPSHOT_MAX_S.
+        The snapshot uses memory until it has been read, so only one download runs at a time, for up to SNAPSHOT_MAX_S.
         """
         if self._snapshot_reader.locked():
-            raise Unavailable(Reason.OVERLOADED, "somebody else is saving a snapshot at this moment")
+            raise Unavailable(Reason.OVERLOADED, "another snapshot download is in progress; try again later")
         response = web.StreamResponse(headers={"Content-Type": BYTES})
         pieces = self._node.snapshot(**options)
         try:
             async with self._snapshot_reader, asyncio.timeout(SNAPSHOT_MAX_S), aclosing(pieces):
                 async for piece in pieces:
-                    if not response.prepared:  # Not before, because the node may refuse the read.
+                    if not response.prepared:  # Not earlier, because the node may refuse the read.
                         await response.prepare(request)
                     await response.write(piece)
                     await self._turns.next()
         except (ConnectionError, TimeoutError):
-            response.force_close()  # the caller has left or is too slow; what it has is not whole
+            response.force_close()  # the caller is gone or too slow; its file is incomplete
         return response
 
 
 class TableHandlers(Handlers):
-    """Passes requests about the table to `Node`, and its answers back."""
+    """Forwards requests about the shared table to `Node`."""
 
     def __init__(self, node: Node, turns: Turns) -> None:
         self._node = node
@@ -178,13 +178,13 @@ class TableHandlers(Handlers):
         ApiAnswer(200, "A page of the table.", bodies.TablePage),
         takes={
             "consistency": CONSISTENCY_OF_READ,
-            "after": Argument(values.ANY_TEXT, "The `next` of the page before."),
+            "after": Argument(values.ANY_TEXT, "The `next` of the previous page."),
         },
     )
     async def table(self, request: web.Request, after: str = "", **options: str) -> web.Response:
         """Read the shared table.
 
-        The page that the answer's `next` leads to may have a newer version.
+        The following page may belong to a newer version of the table.
         """
         version, entries = await self._node.read_table(**options)
         await self._turns.next()
@@ -201,10 +201,10 @@ class TableHandlers(Handlers):
         OPERATOR,
         ApiAnswer(200, "The change is committed.", bodies.TableVersion),
         description=f"A name is 1 to {ops.ID_CHARS_MAX} printable ASCII characters without spaces, and a value at most "
-        f"{ops.TABLE_VALUE_BYTES_MAX} bytes. Names that begin with `gateway/` are reserved. One change holds "
-        f"{ops.TABLE_CHANGES_MAX} names, and {ops.TABLE_CHANGE_BYTES_MAX} bytes of names and values. At protocol level "
-        f"2 it holds {ops.BULK_CHANGES_MAX} and {ops.BULK_CHANGE_BYTES_MAX}, unless `limits.entry_bytes_max` is below "
-        f"{ops.BULK_ENTRY_BYTES_MIN}. The sticky strategy has no table.",
+        f"{ops.TABLE_VALUE_BYTES_MAX} bytes. Names that start with `gateway/` are reserved. A change can hold up to "
+        f"{ops.TABLE_CHANGES_MAX} names and {ops.TABLE_CHANGE_BYTES_MAX} bytes of names and values. From protocol "
+        f"level 2, the limits are {ops.BULK_CHANGES_MAX} and {ops.BULK_CHANGE_BYTES_MAX}, unless "
+        f"`limits.entry_bytes_max` is below {ops.BULK_ENTRY_BYTES_MIN}. The sticky strategy has no table.",
         takes={
             "expected_version": Argument(
                 checked(ops.change_table.fields[0]), "The version that the table must have.", required=True, example=7
@@ -221,7 +221,7 @@ class TableHandlers(Handlers):
     async def change_table(
         self, request: web.Request, expected_version: int, changes: Mapping[str, bytes | None]
     ) -> web.Response:
-        """Change some entries of the shared table at once."""
+        """Atomically change entries of the shared table."""
         return answer(
             bodies.TableVersion(version=await asked(self._node, request).change_table(expected_version, changes))
         )

@@ -1,4 +1,4 @@
-"""Turns the types of answers and the arguments of requests into the named schemas of an OpenAPI 3.0 document."""
+"""Turns response types and request arguments into the named schemas of an OpenAPI 3.0 document."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftstore.store.admin.values import Argument, Arguments, Parts, Schema
 
 _PLAIN: dict[object, Schema] = {
     str: {"type": "string"},
-    int: {"type": "integer", "format": "int64"},  # Without the format, generators take 32 bits.
+    int: {"type": "integer", "format": "int64"},  # Without a format, generators assume 32 bits.
     float: {"type": "number", "format": "double"},
     bool: {"type": "boolean"},
     dict: {"type": "object"},
@@ -26,13 +26,13 @@ _COMMENTED_KEY = re.compile(r"    (\w+): .*  #: (.*)")
 
 
 class Components:
-    """Gives the schema of a type or an argument. `schemas` collects those with a name, to which the others refer."""
+    """Builds the schema of a type or an argument. `schemas` collects the named ones, which the others refer to."""
 
     def __init__(self) -> None:
         self.schemas: dict[str, Schema] = {}
 
     def of_type(self, kind: Any) -> Schema:
-        """Return the schema of a type. An object may have more keys, because later releases add some."""
+        """Return the schema of a type. Objects allow additional keys, because later releases may add some."""
         origin, arguments = get_origin(kind), get_args(kind)
         if origin is NotRequired:
             return self.of_type(arguments[0])
@@ -60,7 +60,7 @@ class Components:
         keys = get_type_hints(kind, include_extras=True)
         properties = {key: _with(self.of_type(keys[key]), description=comments.get(key)) for key in keys}
         schema = _object(properties, (key for key in keys if key in kind.__required_keys__))
-        # That is the default. But unless it is written out, some generated clients fail on a key that they do not know.
+        # This is the default, but unless it is explicit, some generated clients fail on unknown keys.
         return _with(schema, additionalProperties=True, description=inspect.getdoc(kind))
 
     def of_arguments(self, name: str, arguments: Arguments, *, nullable: bool = False) -> Schema:
@@ -83,7 +83,7 @@ class Components:
 
     def _named(self, name: str, schema: Schema) -> Schema:
         if self.schemas.setdefault(name, schema) != schema:
-            raise TypeError(f"two different types of the API have the name {name}")
+            raise TypeError(f"two different API types are named {name}")
         return {"$ref": f"#/components/schemas/{name}"}
 
 
@@ -92,7 +92,7 @@ def _object(properties: dict[str, Schema], required: Iterable[str]) -> Schema:
 
 
 def _with(schema: Schema, **keywords: object) -> Schema:
-    """Add those of the keywords that are not None. Beside a reference none would count, so that is wrapped."""
+    """Add the keywords that are not None. Siblings of a `$ref` are ignored, so a reference is wrapped in `allOf`."""
     given = {keyword: value for keyword, value in keywords.items() if value is not None}
     if isinstance(description := given.get("description"), str):
         given["description"] = re.sub(r"\bNone\b", "null", description)
@@ -100,15 +100,15 @@ def _with(schema: Schema, **keywords: object) -> Schema:
 
 
 def _or_null(schema: Schema) -> Schema:
-    """Allow null too. An `enum` would still forbid it, unless it lists it."""
+    """Make a schema nullable. An `enum` must also list null, or it would still be forbidden."""
     return _with(schema, nullable=True, enum=[*schema["enum"], None] if "enum" in schema else None)
 
 
 @cache
 def _comments(module: str) -> dict[str, dict[str, str]]:
-    """Return the comment beside each key of each class in a module, also of the keys that it inherits there.
+    """Return the comment on each key of each class in a module, including keys inherited within that module.
 
-    Python keeps no comments, so they come from the source. A package that is installed without it has none.
+    Python discards comments, so they are read from the source. An installation without source files has none.
     """
     try:
         source = inspect.getsource(sys.modules[module])

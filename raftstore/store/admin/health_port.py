@@ -1,7 +1,7 @@
-"""Answers `GET /livez` and `GET /readyz` by plain HTTP, for load balancers and probes that have no certificate.
+"""Serves `GET /livez` and `GET /readyz` over plain HTTP, for load balancers and probes that have no certificate.
 
-Anybody who reaches the port may ask. So the answer says only whether the check passes, and no caller gets further
-than to one request: each one stays a stranger to the `Listener`, which bounds their number and their rate.
+Anyone who can reach the port can query it, so the response only says whether the check passes, and each connection gets
+a single request. The `Listener` treats all of them as unauthenticated, and limits their number and rate.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from raftstore.store.transport.counters import Notices
 from raftstore.store.transport.interfaces import Accepted, AcceptLimits, Endpoint
 from raftstore.store.transport.listener import Listener
 
-PROBES_AT_ONCE_MAX = 64  # Connections to `health_port`. With more, the oldest from the address with the most is closed.
-PROBE_BYTES_MAX = 4_096  # A longer request gets the status 431.
+PROBES_AT_ONCE_MAX = 64  # concurrent connections; beyond that, the oldest from the busiest address is closed
+PROBE_BYTES_MAX = 4_096  # A longer request gets status 431.
 PROBE_TIMEOUT_S = 3.0  # A connection to `health_port` is closed after this time.
 BODIES = {HTTPStatus.OK: "ok\n", HTTPStatus.SERVICE_UNAVAILABLE: "not ok\n"}
 
@@ -36,10 +36,10 @@ log = logging.getLogger("raftstore.admin")
 
 
 class HealthPort:
-    """Listens on all addresses, at `own_port` and, unless the node is a witness, at `wireguard.health_port`.
+    """Listens on all addresses, on `own_port` and, unless the node is a witness, on `wireguard.health_port`.
 
-    A port of 0 means none. Until `node` is set the process is alive but not ready, because a restart would not help a
-    node that waits at boot.
+    Port 0 disables a listener. Until `node` is set, the process is alive but not ready, because restarting a node that
+    is waiting at boot would not help.
     """
 
     def __init__(self, config: ClusterConfig, node_id: str, own_port: int = 0) -> None:
@@ -64,12 +64,12 @@ class HealthPort:
         ]
 
     async def open(self) -> None:
-        """Begin to answer. Raises TransportError if a port is in use."""
+        """Start listening. Raises TransportError if a port is in use."""
         for listener in self._listeners:
             await listener.start()
 
     async def close(self) -> None:
-        """Answer no more."""
+        """Stop listening."""
         for listener in self._listeners:
             await listener.close()
 
@@ -84,7 +84,7 @@ class HealthPort:
 
 
 class _HealthConnection(Accepted):
-    """One connection, which ends with its first answer."""
+    """One connection, which is closed after the first response."""
 
     def __init__(self, passes: Callable[[bytes], bool]) -> None:
         super().__init__()

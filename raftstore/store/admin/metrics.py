@@ -1,8 +1,8 @@
-"""`GET /metrics` shows the node's status and the API's own counts in the format of Prometheus.
+"""`GET /metrics` exposes the node's status and the API's own counters in the Prometheus format.
 
-The node is asked only when somebody reads the page, and it does its own counting. A new counter in `Node.status()`
-appears here without a change. Names follow the practice of Prometheus: they begin with `raftstore_` and end with the
-base unit, or with `_total` if the number only grows.
+The node keeps its own counters, and is queried only during a scrape. A new counter in `Node.status()` appears here
+automatically. Names follow the Prometheus conventions: they start with `raftstore_` and end with the base unit, or with
+`_total` for a counter.
 """
 
 from __future__ import annotations
@@ -23,46 +23,45 @@ from raftstore.store.event_kinds import severity_of
 
 ROLES = ("leader", "follower", "candidate", "learner", "new")
 
-# For each metric: the key in `Node.status()`, the name, the explanation, and the factor that gives the base unit.
+# For each metric: its key in `Node.status()`, its name, its help text, and the factor that converts to the base unit.
 _GAUGES: tuple[tuple[str, str, str, float], ...] = (
-    ("term", "raftstore_term", "Raft term that this node knows", 1),
+    ("term", "raftstore_term", "Current Raft term of this node", 1),
     ("commit_index", "raftstore_commit_index", "Last log index that this node knows to be committed", 1),
     ("applied_index", "raftstore_applied_index", "Last log index that this node has applied", 1),
     ("last_index", "raftstore_last_index", "Last index of this node's log", 1),
     ("quorum", "raftstore_quorum", "1 if this node knows a leader with a majority, otherwise 0", 1),
-    ("ready", "raftstore_ready", "1 if this node and its gateway can serve, otherwise 0. A witness has 0", 1),
+    ("ready", "raftstore_ready", "1 if this node and its gateway can serve, otherwise 0. Always 0 on a witness", 1),
     ("is_witness", "raftstore_witness", "1 if this node only votes and never has a lease, otherwise 0", 1),
-    ("lease_remaining_ms", "raftstore_lease_remaining_seconds", "Time until this node's lease ends", 0.001),
+    ("lease_remaining_ms", "raftstore_lease_remaining_seconds", "Time until this node's lease expires", 0.001),
     ("cluster_time_ms", "raftstore_cluster_time_seconds", "Time since the bootstrap, not the time of day", 0.001),
-    ("wall_ms", "raftstore_clock_timestamp_seconds", "The Unix time on this node's machine", 0.001),
-    ("last_fenced_ms", "raftstore_last_fenced_timestamp_seconds", "When this node last lost sessions unasked", 0.001),
+    ("wall_ms", "raftstore_clock_timestamp_seconds", "Unix time on this node's machine", 0.001),
+    ("last_fenced_ms", "raftstore_last_fenced_timestamp_seconds", "When this node was last fenced", 0.001),
     ("sessions_owned", "raftstore_sessions_owned", "Sessions for which this node may act", 1),
-    ("sessions_unserved", "raftstore_sessions_unserved", "Sessions that are bound here while nobody acts for them", 1),
-    ("workers_connected", "raftstore_workers_connected", "Worker processes that are connected to this node", 1),
-    ("sessions_total", "raftstore_sessions", "Sessions of the cluster, including those that have ended", 1),
+    ("sessions_unserved", "raftstore_sessions_unserved", "Sessions that are bound here but not being served", 1),
+    ("workers_connected", "raftstore_workers_connected", "Worker processes connected to this node", 1),
+    ("sessions_total", "raftstore_sessions", "Sessions in the cluster, including ended ones", 1),
     ("sessions_ended", "raftstore_tombstones", "Ended sessions that the cluster remembers", 1),
-    ("sessions_max", "raftstore_sessions_max", "How many sessions there can be, including those that have ended", 1),
-    ("floor", "raftstore_floor", "The greatest version of all sessions that were forgotten", 1),
-    ("certificate_end_ms", "raftstore_certificate_end_timestamp_seconds", "When this node needs a new one", 0.001),
-    ("certificate_renew_ms", "raftstore_certificate_renew_timestamp_seconds", "When its renewal is due", 0.001),
+    ("sessions_max", "raftstore_sessions_max", "Maximum number of sessions, including ended ones", 1),
+    ("floor", "raftstore_floor", "Highest version among all forgotten sessions", 1),
+    ("certificate_end_ms", "raftstore_certificate_end_timestamp_seconds", "When the certificate expires", 0.001),
+    ("certificate_renew_ms", "raftstore_certificate_renew_timestamp_seconds", "When to renew the certificate", 0.001),
     ("event_seq", "raftstore_audit_events", "Audit events since the bootstrap", 1),
 )
-# The status has these among its counters, although they can fall.
+# The status lists these as counters, but they can decrease.
 _LEVELS: Mapping[str, tuple[str, str]] = {
-    "pending_ops": ("raftstore_pending_ops", "Operations of this node that have no answer yet"),
-    "storage_backlog_bytes": ("raftstore_storage_backlog_bytes", "Bytes that wait for a sync of the disk"),
-    "disk_free_bytes": ("raftstore_disk_free_bytes", "Free space on the disk of the log"),
+    "pending_ops": ("raftstore_pending_ops", "Operations of this node that are still pending"),
+    "storage_backlog_bytes": ("raftstore_storage_backlog_bytes", "Bytes waiting to be synced to disk"),
+    "disk_free_bytes": ("raftstore_disk_free_bytes", "Free space on the disk that holds the log"),
     "audit_backlog": ("raftstore_audit_backlog_events", "Audit events that are not on disk yet"),
     "audit_durable_number": ("raftstore_audit_durable_event", "Number of the last audit event on disk"),
 }
 _PEER_GAUGES: tuple[tuple[str, str, str, float], ...] = (
     ("connected", "raftstore_peer_connected", "1 if this node is connected to the peer, otherwise 0", 1),
-    ("match_index", "raftstore_peer_match_index", "Last log index that the peer has (only at the leader)", 1),
-    ("lag", "raftstore_peer_lag_entries", "Log entries that the peer does not have yet (only at the leader)", 1),
+    ("match_index", "raftstore_peer_match_index", "Last log index that the peer has (leader only)", 1),
+    ("lag", "raftstore_peer_lag_entries", "Log entries that the peer does not have yet (leader only)", 1),
     ("last_contact_ms", "raftstore_peer_last_contact_seconds", "Time since the last message from the peer", 0.001),
 )
-# The key of a counter holds its name and the values of its labels, such as "ops:create:committed". Here are the names
-# of these labels.
+# A counter's key consists of its name and its label values, such as "ops:create:committed". These are the label names.
 _LABELS: Mapping[str, tuple[str, ...]] = {
     "ops": ("op", "outcome"),
     "refused": ("reason",),
@@ -70,22 +69,22 @@ _LABELS: Mapping[str, tuple[str, ...]] = {
     "link": ("event",),
 }
 _COUNTERS: Mapping[str, str] = {
-    "ops": "Operations of this node that have an answer, by op and outcome",
+    "ops": "Completed operations of this node, by op and outcome",
     "refused": "Operations that this node refused without proposing them, by reason",
     "event": "Security events, by kind",
-    "link": "Events of the connections to peers, by event",
-    "fenced_sessions": "Sessions for which this node had to stop acting, although nobody had asked for that",
-    "workers_lost": "Times that a worker process has lost its sessions, because it died or missed its deadline",
+    "link": "Peer connection events, by event",
+    "fenced_sessions": "Sessions that this node was forced to stop serving",
+    "workers_lost": "Number of times a worker process lost its sessions because it died or missed its deadline",
     "batches": "Log entries with operations that this node has proposed as the leader",
     "batched_ops": "Operations in the entries that this node has proposed as the leader",
-    "messages_dropped": "Raft messages that were dropped because too many waited for the disk",
+    "messages_dropped": "Raft messages that were dropped because too many were waiting for the disk",
     "snapshots_installed": "Snapshots that this node has received from a leader and installed",
     "snapshots_written": "Snapshots that this node has written",
-    "storage_jobs": "Jobs that this node has given to its storage threads",
+    "storage_jobs": "Jobs that this node has submitted to its storage threads",
 }
 _HISTOGRAMS: Mapping[str, str] = {
-    "op_latency_seconds": "Time from the submission of an operation to its answer",
-    "log_sync_seconds": "Time from the append of log entries until they are on disk",
+    "op_latency_seconds": "Time from submitting an operation to its result",
+    "log_sync_seconds": "Time from appending log entries until they are on disk",
 }
 
 
@@ -93,29 +92,29 @@ def _gauges(status: Mapping[str, object]) -> Iterator[Metric]:
     for key, name, text, factor in _GAUGES:
         if isinstance(value := status.get(key), int | float):
             yield GaugeMetricFamily(name, text, value=value * factor)
-    info = GaugeMetricFamily("raftstore_node_info", "Which node this is", labels=["cluster", "node", "incarnation"])
+    info = GaugeMetricFamily("raftstore_node_info", "Identity of this node", labels=["cluster", "node", "incarnation"])
     info.add_metric([str(status.get(k, "")) for k in ("cluster", "node", "incarnation")], 1)
     yield info
 
 
 def _identity(status: Status) -> Iterator[Metric]:
-    """These are no labels of `raftstore_node_info`, because its series would change with them."""
+    """These are not labels of `raftstore_node_info`, because its series would change whenever they do."""
     if "release" in status:
         release = GaugeMetricFamily("raftstore_release_info", "The release that this node runs", labels=["release"])
         release.add_metric([status["release"]], 1)
         yield release
-    if status.get("cluster_id") and status.get("strategy") != "sticky":  # Each sticky node has an id of its own.
+    if status.get("cluster_id") and status.get("strategy") != "sticky":  # Each sticky node has its own cluster id.
         cluster = GaugeMetricFamily("raftstore_cluster_info", "The id of this node's cluster", labels=["cluster_id"])
         cluster.add_metric([status["cluster_id"]], 1)
         yield cluster
 
 
 def _leases(status: Status) -> Iterator[Metric]:
-    """Without a majority, what the node knows of the others' leases may be stale."""
+    """Without a majority, the node's view of other nodes' leases may be stale."""
     leases = status.get("nodes", [])
     is_draining = any(lease["draining"] for lease in leases if lease["node"] == status["node"])
     yield GaugeMetricFamily("raftstore_draining", "1 if this node is drained, otherwise 0", value=float(is_draining))
-    text = "Sessions whose owner has no lease, by owner. Each node with a majority tells the same"
+    text = "Sessions whose owner has no lease, by owner. Every node with a majority reports the same value"
     waiting = GaugeMetricFamily("raftstore_sessions_waiting", text, labels=["owner"])
     for lease in leases if status.get("quorum") else ():
         waiting.add_metric([lease["node"]], 0 if lease["live"] else lease["sessions"])
@@ -132,7 +131,7 @@ def _peers(peers: Sequence[PeerStatus]) -> Iterator[Metric]:
 
 
 def _event_times(times_ms: Mapping[str, int]) -> Metric:
-    """A counter does not say when it grew, so after a gap in the scrapes an old event would look new."""
+    """A counter does not record when it increased, so after a gap in scraping an old event would look new."""
     text = "When the last event of each kind happened, by this node's clock"
     metric = GaugeMetricFamily("raftstore_last_event_timestamp_seconds", text, labels=["kind", "severity"])
     for kind, wall_ms in times_ms.items():
@@ -155,10 +154,9 @@ def _counters(counters: Mapping[str, float]) -> Iterator[Metric]:
 
 
 def _histogram(name: str, value: HistogramStatus) -> Metric:
-    """A histogram from {"le": bounds, "counts": numbers, "sum": sum}.
+    """Build a histogram from {"le": bounds, "counts": counts, "sum": sum}.
 
-    The numbers are one for each bound, and one for all values above the last bound. The unit stands at the end of the
-    name.
+    There is one count per bound, plus one for all values above the last bound. The name ends with the unit.
     """
     bounds = [*map(repr, value["le"]), "+Inf"]
     buckets = list(zip(bounds, accumulate(value["counts"]), strict=True))
@@ -167,9 +165,9 @@ def _histogram(name: str, value: HistogramStatus) -> Metric:
 
 
 class ApiMetrics(Collector):
-    """The metrics page of one node: its status, and what the API itself counts.
+    """The metrics of one node: its status, and the API's own counters.
 
-    Each node has a registry of its own, because several nodes can run in one process.
+    Each node has its own registry, because several nodes can run in one process.
     """
 
     def __init__(self, status: Callable[[], Status]) -> None:
@@ -179,19 +177,19 @@ class ApiMetrics(Collector):
         counter = partial(Counter, registry=registry)
         histogram = partial(Histogram, registry=registry)
         self.requests = counter("raftstore_api_requests", "HTTP requests to the API", ["route", "status"])
-        self.seconds = histogram("raftstore_api_request_seconds", "Time from a request to its answer")
-        self.refused = counter("raftstore_api_connections_refused", "Callers beyond api_connections_max")
-        self.strangers = counter("raftstore_api_strangers", "Problems of callers that sent no request", ["event"])
+        self.seconds = histogram("raftstore_api_request_seconds", "Time from a request to its response")
+        self.refused = counter("raftstore_api_connections_refused", "Connections beyond api_connections_max")
+        self.strangers = counter("raftstore_api_strangers", "Connection problems before any request", ["event"])
 
     def collect(self) -> Iterator[Metric]:
         """Read the status once, and turn it into metrics.
 
-        A value that the status does not have is left out. Shown as 0 it could raise a false alarm.
+        A value that is missing from the status is omitted, because reporting 0 could trigger a false alert.
         """
         status = self._status()
         yield from _gauges(status)
         yield from _identity(status)
-        yield one_of("raftstore_role", "1 for the role that the node has", "role", ROLES, status.get("role"))
+        yield one_of("raftstore_role", "1 for the node's current role", "role", ROLES, status.get("role"))
         yield from _leases(status)
         yield from _peers(status["peers"])
         yield from gateway_metrics(status)
@@ -202,12 +200,12 @@ class ApiMetrics(Collector):
         yield from old_metrics(status)
 
     def page(self) -> bytes:
-        """The text that Prometheus reads."""
+        """Return the text that Prometheus scrapes."""
         return generate_latest(self._registry)
 
 
 def describe_metrics() -> list[Metric]:
-    """Return every metric with its type and its explanation, for the manual. The values mean nothing."""
+    """Return every metric with its type and help text, for the manual. The values are placeholders."""
     status = {
         **{key: 0 for key, *_ in _GAUGES},
         "release": "0",

@@ -1,4 +1,4 @@
-"""The requests about the node that is asked: its status, its drain, its health, and faults for tests."""
+"""Handlers for requests about this node: its status, draining, health checks, and fault injection for tests."""
 
 from __future__ import annotations
 
@@ -29,26 +29,26 @@ METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _VERBOSE = {"verbose": Argument(values.FLAG_TEXT, "Whether to list each check even if all pass.", default=False)}
 _HEALTHY = ApiAnswer(200, 'All checks pass. The last line is "ok".', media_type=TEXT)
 _UNHEALTHY = UNAVAILABLE._replace(
-    description='A check fails. The text has a line for each check, and then "not ok". A stopped node answers in JSON.',
+    description='A check failed. The text has one line per check, and then "not ok". A stopped node responds in JSON.',
     media_type=TEXT,
 )
 
 
 class NodeHandlers(Handlers):
-    """Tells what the node knows and which requests it takes, and drains it. `describe` makes the OpenAPI document."""
+    """Serves the node's status and API description, and drains it. `describe` generates the OpenAPI document."""
 
     def __init__(self, node: Node, turns: Turns, describe: Callable[[], object]) -> None:
         self._node = node
         self._turns = turns
         self._describe = describe
-        self._description = b""  # made when the first caller asks for it
+        self._description = b""  # generated on the first request
         self._describing = asyncio.Lock()
 
     @route("getStatus", "GET", "/v1/status", READ, ApiAnswer(200, "The status.", Status))
     async def status(self, request: web.Request) -> web.Response:
-        """Read what this node knows about itself and the cluster.
+        """Read this node's view of itself and the cluster.
 
-        It waits for its turn, because writing the answer takes a while.
+        It waits for its turn, because rendering the response takes a while.
         """
         await self._turns.next()
         return answer(self._node.status())
@@ -58,17 +58,17 @@ class NodeHandlers(Handlers):
         "POST",
         "/v1/node/drain",
         OPERATOR,
-        ApiAnswer(200, "How far the drain is.", DrainAnswer),
-        description="The node takes no new sessions until the drain is taken back or the node is restarted. The answer "
-        "comes when the sessions have moved. Those of a sticky node cannot move, so it renews none any more, and "
-        "answers at once.",
+        ApiAnswer(200, "The progress of the drain.", DrainAnswer),
+        description="The node accepts no new sessions until it is undrained or restarted. The request returns when the "
+        "sessions have moved. The sessions of a sticky node cannot move, so it stops renewing them and responds "
+        "immediately.",
         takes={
             "end_in_ms": Argument(
-                checked(ops.Number("end_in_ms")), "A sticky node ends all its sessions after so long.", nullable=True
+                checked(ops.Number("end_in_ms")), "A sticky node ends all its sessions after this long.", nullable=True
             ),
             "force": Argument(
                 checked(ops.Flag("force")),
-                "Empty a working gateway even if no other one can serve its clients. Without this, such a drain is "
+                "Drain a working gateway even if no other one can serve its clients. Without this, such a drain is "
                 "refused with `CHANGE_REFUSED`.",
                 nullable=True,
             ),
@@ -86,13 +86,13 @@ class NodeHandlers(Handlers):
         "POST",
         "/v1/node/undrain",
         OPERATOR,
-        ApiAnswer(200, "The node takes sessions again.", UndrainAnswer),
-        description="Sessions that have moved stay where they are. A drain that is under way ends first. This needs "
+        ApiAnswer(200, "The node accepts sessions again.", UndrainAnswer),
+        description="Sessions that have moved stay where they are. A drain in progress is stopped first. Requires "
         "protocol level 3.",
         errors=(REJECTED, UNKNOWN),
     )
     async def undrain(self, request: web.Request) -> web.Response:
-        """Take the drain of this node back."""
+        """Undo the drain of this node."""
         await asked(self._node, request).undrain()
         return answer(UndrainAnswer(outcome="undrained"))
 
@@ -102,12 +102,12 @@ class NodeHandlers(Handlers):
         "/v1/openapi.json",
         READ,
         ApiAnswer(200, "An OpenAPI document.", dict),
-        description="`raftstore openapi` prints the same without a node.",
+        description="`raftstore openapi` prints the same document without a running node.",
     )
     async def description(self, request: web.Request) -> web.Response:
         """Read the description of this API.
 
-        Another thread makes it, once, because that reads files and takes a while.
+        It is generated once, in another thread, because that reads files and takes a while.
         """
         async with self._describing:
             if not self._description:
@@ -117,7 +117,7 @@ class NodeHandlers(Handlers):
 
 
 class HealthHandlers(Handlers):
-    """Answers supervisors, load balancers and Prometheus."""
+    """Serves supervisors, load balancers and Prometheus."""
 
     def __init__(self, node: Node, turns: Turns, metrics: ApiMetrics) -> None:
         self._node = node
@@ -130,13 +130,13 @@ class HealthHandlers(Handlers):
         "/livez",
         READ,
         _HEALTHY,
-        description="Its event loop turns, and its disk answers. A supervisor restarts the node if this check fails. "
-        "So the check does not look at the majority, because a restart cannot bring that back.",
+        description="Passes if the event loop is running and the disk responds. A supervisor restarts the node if this "
+        "check fails, so it ignores the quorum, which a restart cannot restore.",
         takes=_VERBOSE,
         errors=(_UNHEALTHY,),
     )
     async def livez(self, request: web.Request, verbose: bool) -> web.Response:
-        """Check whether this process works."""
+        """Check whether this process is alive."""
         return _health(self._node.alive(), verbose)
 
     @route(
@@ -145,13 +145,13 @@ class HealthHandlers(Handlers):
         "/readyz",
         READ,
         _HEALTHY,
-        description="This check is for load balancers. For those that cannot show a certificate, a node also answers "
-        'it by plain HTTP on `--health-port` and `wireguard.health_port`, only with "ok" or "not ok".',
+        description="This check is for load balancers. For those that cannot present a certificate, a node also serves "
+        'it over plain HTTP on `--health-port` and `wireguard.health_port`, with just "ok" or "not ok".',
         takes=_VERBOSE,
         errors=(_UNHEALTHY,),
     )
     async def readyz(self, request: web.Request, verbose: bool) -> web.Response:
-        """Check whether operations that are sent here can succeed now."""
+        """Check whether operations sent to this node can currently succeed."""
         return _health(self._node.ready(), verbose)
 
     @route(
@@ -159,12 +159,12 @@ class HealthHandlers(Handlers):
         "GET",
         "/metrics",
         READ,
-        ApiAnswer(200, "The metrics in the text format of Prometheus.", media_type=TEXT),
+        ApiAnswer(200, "The metrics in the Prometheus text format.", media_type=TEXT),
     )
     async def metrics(self, request: web.Request) -> web.Response:
         """Read the metrics.
 
-        It waits for its turn, because writing the answer takes a while.
+        It waits for its turn, because rendering the response takes a while.
         """
         await self._turns.next()
         return web.Response(body=self._metrics.page(), headers={"Content-Type": METRICS_TYPE})
@@ -180,7 +180,7 @@ def _health(checks: Iterable[tuple[str, bool, str]], verbose: bool) -> web.Respo
 
 
 class FaultHandlers(Handlers):
-    """Causes faults for tests. The server has these routes only with `debug_faults`."""
+    """Injects faults for tests. The server has these routes only with `debug_faults`."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -192,7 +192,7 @@ class FaultHandlers(Handlers):
         OPERATOR,
         ApiAnswer(200, "The node is cut off from these nodes, and from no others.", IsolateAnswer),
         description="Only a node that was started with `--debug-faults` has this path.",
-        takes={"peers": Argument(values.NODE_IDS, "An empty list ends the fault.", required=True, example=["vpn-3"])},
+        takes={"peers": Argument(values.NODE_IDS, "An empty list clears the fault.", required=True, example=["vpn-3"])},
         errors=(ApiAnswer(404, "The node was started without `--debug-faults`.", bodies.InvalidAnswer),),
     )
     async def isolate(self, request: web.Request, peers: list[str]) -> web.Response:

@@ -1,8 +1,8 @@
-"""Describes the HTTP API as an OpenAPI document, from the routes by which the server checks requests.
+"""Generates the OpenAPI document from the same routes that the server uses to validate requests.
 
-The document has the version 3.0, because many generators of clients for Go, Rust and C read no later one. That version
-has no security scheme for mutual TLS and no schema for the lines of a stream. So `x-role` and `x-line-schema` tell
-these, and the descriptions say the same in words.
+The document uses OpenAPI 3.0, because many client generators for Go, Rust and C support nothing newer. That version has
+no security scheme for mutual TLS and no schema for the lines of a stream, so the extensions `x-role` and
+`x-line-schema` carry that information, and the descriptions repeat it in words.
 """
 
 from __future__ import annotations
@@ -26,34 +26,34 @@ Json = dict[str, Any]
 
 GROUPS: dict[str, tuple[str, list[ApiRoute]]] = {
     "sessions": ("Read and change sessions.", SessionHandlers.routes() + WorkerHandlers.routes()),
-    "node": ("The node that is asked.", NodeHandlers.routes()),
-    "cluster": ("The members, the leader and the backup.", ClusterHandlers.routes()),
+    "node": ("The node that receives the request.", NodeHandlers.routes()),
+    "cluster": ("Membership, leadership and backups.", ClusterHandlers.routes()),
     "table": ("The table that all nodes share.", TableHandlers.routes()),
     "audit": ("The audit trail.", AuditStream.routes() + AuditFileHandlers.routes()),
     "health": ("For supervisors, load balancers and Prometheus.", HealthHandlers.routes()),
-    "debug": ("Faults for tests.", FaultHandlers.routes()),
-    "deprecated": ("Only for programs of the first release.", MappingHandlers.routes()),
+    "debug": ("Fault injection for tests.", FaultHandlers.routes()),
+    "deprecated": ("Only for programs written for the first release.", MappingHandlers.routes()),
 }
 
 _INTRODUCTION = """\
 Each node of a raftstore cluster serves this API, on a TCP port with mutual TLS or on a Unix socket.
 
-On a port, the caller shows a client certificate from the cluster's CA, and `raftstore cert client` makes one. It has
-one of the roles `read`, `gateway` and `operator`, and each role may do what the ones before it may. A `gateway` changes
-sessions only through its own node. `x-role` names the role that a request needs. Whoever can open the Unix socket may
-do everything. A request with the header `Origin` is refused, because the API does not serve web pages.
+On a TCP port, the caller presents a client certificate from the cluster's CA. Create one with `raftstore cert client`.
+The certificate has one of the roles `read`, `gateway` and `operator`, and each role includes the permissions of the
+previous ones. A `gateway` can change sessions only through its own node. `x-role` names the role that a request
+requires. Anyone who can open the Unix socket has full access. A request with an `Origin` header is refused, because the
+API does not serve web pages.
 
-An unknown argument is refused, and so is one that is given twice. Answers may get more keys and more reasons in later
-releases, so ignore those that you do not know. Times that end in `_ms` are milliseconds. Each `GET` but the streams
-can also be asked with `HEAD`. A request that is not valid HTTP, or has a line of more than 8,190 bytes, gets the status
-400 in plain text.
+Unknown and duplicate arguments are refused. Later releases may add keys and reason codes to responses, so ignore any
+that you do not know. Fields that end in `_ms` are in milliseconds. Every `GET` route except the streams also supports
+`HEAD`. A request that is not valid HTTP, or has a line longer than 8,190 bytes, gets a plain-text 400 response.
 
-Percent-encode the id of a session. A key in Base64 needs `%2F` for each `/`, and in a query also `%2B` for each `+`. No
-path has a trailing slash.
+Percent-encode session ids. A Base64 key needs `%2F` for each `/`, and in a query also `%2B` for each `+`. Paths have no
+trailing slash.
 
-The operations on sessions are explained in the words of the Python library. `Rejected` is the status 404 or 409,
-`Unavailable` is 503, and `OutcomeUnknown` is 504. It is safe to try again with the same `expected_version`, because
-only one attempt can succeed.
+Session operations are described in terms of the Python library: `Rejected` corresponds to status 404 or 409,
+`Unavailable` to 503, and `OutcomeUnknown` to 504. Retrying with the same `expected_version` is safe, because only one
+attempt can succeed.
 """
 _SERVER = {
     "url": "https://{host}:{port}",

@@ -1,7 +1,7 @@
-"""Who uses the API, and what each role may do there.
+"""Identifies API callers, and checks what their role allows.
 
-On a TCP port the caller's certificate has the role (see `raftstore/store/transport/certs.py`). Whoever may open the
-node's Unix socket may do everything, because that is the user who runs the node.
+On a TCP port, the role comes from the caller's certificate (see `raftstore/store/transport/certs.py`). Anyone who can
+open the node's Unix socket has full access, because that is the user who runs the node.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ def _name_of(uid: int) -> str:
     return name if is_id(f"local:{name}") else str(uid)
 
 
-# Nobody else can open the Unix socket. The names are looked up only once, because a directory service can be slow.
+# No other user can open the Unix socket. The names are looked up only once, because a directory service can be slow.
 _LOCAL_USERS: Final = {uid: _name_of(uid) for uid in (0, os.geteuid())}
 
 
 class NotPermitted(Exception):  # noqa: N818 - an outcome, not a failure
-    """The caller's role does not allow the request. Its text says which role is needed."""
+    """The caller's role does not allow the request. The message names the required role."""
 
 
 def identify(info: ExtraInfo, tls: TlsContexts | None, node: Node) -> ApiUser | None:
-    """Return who has opened a connection, or None if the certificate is revoked."""
+    """Return the user who opened a connection, or None if the certificate is revoked."""
     if tls is not None:
         return tls.user(info("ssl_object"), is_converted=node.is_converted)
     uid = peer_user_id(info("socket"))
@@ -47,34 +47,34 @@ def identify(info: ExtraInfo, tls: TlsContexts | None, node: Node) -> ApiUser | 
 
 
 def caller_of(request: web.Request) -> ApiConnection:
-    """Return the connection on which the request has come. It knows the user."""
-    # A closed transport loses its protocol before aiohttp hears of the end.
+    """Return the connection that the request arrived on, which knows the user."""
+    # A closed transport drops its protocol before aiohttp notices the disconnect.
     connection = None if request.transport is None else request.transport.get_protocol()
     if connection is None:
-        raise ConnectionResetError  # The caller has left.
+        raise ConnectionResetError  # The caller has disconnected.
     return cast("ApiConnection", connection)
 
 
 def asked(node: Node, request: web.Request) -> Node:
-    """Return the node for the changes that this request asks for. The audit trail names the caller beside them."""
+    """Return a view of the node that attributes changes to this request's caller in the audit trail."""
     return node.asked_by(caller_of(request).user.name)
 
 
 def may_see_values(request: web.Request, node_id: str) -> bool:
-    """Return whether the caller may steer the sessions of this node. Nobody else is shown their values."""
+    """Return whether the caller may manage this node's sessions. Only such callers can see session values."""
     user = caller_of(request).user
     return user.role == OPERATOR or (user.role == GATEWAY and user.node_id == node_id)
 
 
 def check_role(request: web.Request, node_id: str, needed: str) -> None:
-    """Raise NotPermitted unless the caller has the needed role at this node.
+    """Raise NotPermitted unless the caller has the required role on this node.
 
-    The log names everybody who does what only operators may do.
+    Every request that requires the operator role is logged with the caller's name.
     """
     user = caller_of(request).user
     if ROLES.index(user.role) < ROLES.index(needed):
-        raise NotPermitted(f"this needs a certificate with the role {needed}, and {user.name} has the role {user.role}")
+        raise NotPermitted(f"this needs a certificate with the role {needed}, but {user.name} has the role {user.role}")
     if user.role == needed == GATEWAY and user.node_id != node_id:
-        raise NotPermitted(f"{user.name} may steer the sessions of {user.node_id} only, and this is {node_id}")
+        raise NotPermitted(f"{user.name} may only manage the sessions of {user.node_id}, but this is {node_id}")
     if needed == OPERATOR:
         log.info("%s asks %s for %s %s", user.name, node_id, request.method, request.rel_url.raw_path)

@@ -1,10 +1,11 @@
-"""A route is one kind of request: its path, who may send it, its arguments, its answers, and its handler.
+"""A route defines one kind of request: its path, required role, arguments, responses and handler.
 
-`@route(...)` stands above each handler. The server checks requests by it, and `openapi.py` describes the API by it. A
-handler can be served only together with its route, so no request is left out of the description.
+Each handler is decorated with `@route(...)`. The server validates requests against the route, and `openapi.py`
+generates the API description from it. A handler can be served only through its route, so the description omits no
+request.
 
-An unknown field and a key that is given twice raise InvalidArgument, which names the field. Otherwise a caller who
-misspelt an optional field could believe that the node had obeyed it. `values.py` checks the single values.
+An unknown field or a duplicate key raises InvalidArgument, which names the field. Otherwise a caller who misspelled an
+optional field could believe that the node had honored it. `values.py` validates the individual values.
 """
 
 from __future__ import annotations
@@ -30,70 +31,70 @@ TEXT = "text/plain"
 BYTES = "application/octet-stream"
 JSON_LINES = "application/x-ndjson"
 
-RouteHandler = Callable[..., Awaitable[web.StreamResponse]]  # gets the request, and its checked arguments by name
+RouteHandler = Callable[..., Awaitable[web.StreamResponse]]  # takes the request, and its validated arguments by name
 
 
 class ApiAnswer(NamedTuple):
-    """One answer that a request can get. It holds JSON of the type `body`, or something of `media_type`, or either."""
+    """One possible response. Its content is JSON of the type `body`, data of `media_type`, or either."""
 
     status: int
     description: str
     body: type | None = None
     media_type: str | None = None
     line: type | None = None  # the type of each line in a stream of JSON
-    headers: Mapping[str, str] = MappingProxyType({})  # the meaning of each header that it may have
+    headers: Mapping[str, str] = MappingProxyType({})  # a description of each header that it may have
 
 
-BAD_REQUEST = ApiAnswer(400, "The request has a mistake. The answer names the field.", bodies.InvalidAnswer)
+BAD_REQUEST = ApiAnswer(400, "The request is invalid. The response names the field.", bodies.InvalidAnswer)
 FORBIDDEN = ApiAnswer(403, "The role does not allow this, or the certificate is revoked.", bodies.ForbiddenAnswer)
 SLOW_BODY = ApiAnswer(408, f"The body did not arrive within {BODY_TIMEOUT_S:g} s.", bodies.InvalidAnswer)
-LONG_BODY = ApiAnswer(413, "The body is longer than `limits.api_body_bytes_max` of cluster.conf.", bodies.InvalidAnswer)
-LONG_HEAD = ApiAnswer(431, "The head of the request is too long.", bodies.InvalidAnswer)
+LONG_BODY = ApiAnswer(413, "The body exceeds `limits.api_body_bytes_max` in cluster.conf.", bodies.InvalidAnswer)
+LONG_HEAD = ApiAnswer(431, "The request headers are too long.", bodies.InvalidAnswer)
 FAILED = ApiAnswer(500, "The node has a bug, or cannot read its own files.", bodies.ErrorAnswer)
 UNAVAILABLE = ApiAnswer(
     503,
-    "This node refuses, and nothing has happened.",
+    "This node refused the request, which had no effect.",
     bodies.UnavailableAnswer,
-    headers={"Retry-After": "After so many seconds try again. Only with the reason OVERLOADED."},
+    headers={"Retry-After": "Seconds to wait before retrying. Only sent with the reason OVERLOADED."},
 )
 COMMON_ERRORS = (BAD_REQUEST, FORBIDDEN, SLOW_BODY, LONG_BODY, LONG_HEAD, FAILED, UNAVAILABLE)
 
-REJECTED = ApiAnswer(409, "The cluster decided against it, and nothing has happened.", bodies.RejectedAnswer)
-UNKNOWN = ApiAnswer(504, "The outcome is unknown. Ask for the operation, or look at the map.", bodies.UnknownAnswer)
+REJECTED = ApiAnswer(409, "The cluster rejected the request, which had no effect.", bodies.RejectedAnswer)
+UNKNOWN = ApiAnswer(504, "The outcome is unknown. Query the operation, or check the map.", bodies.UnknownAnswer)
 
 
 class ApiRoute(NamedTuple):
-    """One kind of request. Its texts are for callers, and may hold paragraphs and names between backticks."""
+    """One kind of request. Its texts are shown to API users, and may contain paragraphs and names in backticks."""
 
-    name: str  # Generated clients have a function of this name, so it never changes.
+    name: str  # Generated clients name a function after this, so it must never change.
     method: str
     path: str  # with the names of `in_path` in braces
     role: str  # The caller needs this role or a higher one.
-    answer: ApiAnswer  # if all goes well
+    answer: ApiAnswer  # on success
     handler: RouteHandler
     summary: str
     description: str = ""
     in_path: Arguments = NOTHING
-    takes: Arguments = NOTHING  # what the query of a GET or the body of a POST may hold
-    errors: tuple[ApiAnswer, ...] = ()  # besides the common ones, or in their place
-    is_stream: bool = False  # Then there is no answer without a body, so HEAD is not allowed.
+    takes: Arguments = NOTHING  # the arguments in the query of a GET or the body of a POST
+    errors: tuple[ApiAnswer, ...] = ()  # in addition to the common ones, or overriding them
+    is_stream: bool = False  # A stream has no response without a body, so HEAD is not allowed.
 
     def answers(self) -> list[ApiAnswer]:
-        """All answers that this request can get, in the order of their statuses."""
+        """Return all possible responses to this request, ordered by status code."""
         common = [error for error in COMMON_ERRORS if self.method == "POST" or error not in (SLOW_BODY, LONG_BODY)]
         by_status = {answer.status: answer for answer in (self.answer, *common, *self.errors)}
         return [by_status[status] for status in sorted(by_status)]
 
     def on(self, node_id: str) -> web.RouteDef:
-        """Return this as aiohttp needs it, for the API of this node."""
+        """Return the aiohttp route definition for this node's API."""
 
         async def handle(request: web.Request) -> web.StreamResponse:
             check_role(request, node_id, self.role)
             arguments = await _read_arguments(request, self.takes)
             return await self.handler(request, **_read_path(request, self.path, self.in_path), **arguments)
 
-        # aiohttp's own pattern allows no braces, but the id of a session may have them. This one also allows an empty
-        # id, so that the answer can name the mistake.
+        # aiohttp's default pattern excludes braces, but a session id may contain them. This one also matches an empty
+        # id, so that the response can explain the mistake.
         pattern = self.path.replace("{session_id}", "{session_id:[^/]*}")
         if self.method == "POST":
             return web.post(pattern, handle)
@@ -113,7 +114,7 @@ def route(
     errors: tuple[ApiAnswer, ...] = (),
     is_stream: bool = False,
 ) -> Callable[[RouteHandler], ApiRoute]:
-    """Turn the method below into a route. The first sentence of its docstring is the summary that callers read."""
+    """Turn the decorated method into a route. The first sentence of its docstring becomes the OpenAPI summary."""
 
     def define(handler: RouteHandler) -> ApiRoute:
         summary = summary_of(handler)
@@ -125,21 +126,21 @@ def route(
 
 
 def summary_of(function: object) -> str:
-    """Return the first sentence of its docstring, without the period."""
+    """Return the first sentence of the function's docstring, without the period."""
     paragraph, _, _ = (function.__doc__ or "").partition("\n\n")
     return " ".join(paragraph.split()).partition(". ")[0].removesuffix(".")
 
 
 class Handlers:
-    """The base of each class whose methods are routes."""
+    """Base class for classes whose methods are routes."""
 
     @classmethod
     def routes(cls) -> list[ApiRoute]:
-        """Return the routes of this class, in the order in which they are written."""
+        """Return the routes of this class, in definition order."""
         return [found for found in vars(cls).values() if isinstance(found, ApiRoute)]
 
     def served(self) -> list[ApiRoute]:
-        """Return the same routes with handlers that are bound to this object."""
+        """Return the same routes with their handlers bound to this object."""
         return [found._replace(handler=partial(found.handler, self)) for found in self.routes()]
 
 
@@ -147,9 +148,9 @@ class Handlers:
 
 
 async def _read_arguments(request: web.Request, fields: Arguments) -> dict[str, object]:
-    """The arguments of a request: those in the JSON body of a POST, or else those in the query.
+    """Return the arguments of a request, from the JSON body of a POST, or otherwise from the query.
 
-    InvalidArgument names the first field with a mistake.
+    Raises InvalidArgument for the first invalid field.
     """
     if request.method == "POST":
         return read_object(await _read_body(request), fields)
@@ -157,16 +158,15 @@ async def _read_arguments(request: web.Request, fields: Arguments) -> dict[str, 
 
 
 def _read_path(request: web.Request, path: str, fields: Arguments) -> dict[str, object]:
-    """The arguments in the path of a request. They stand where `path` has their names in braces."""
+    """Return the arguments in the request path, at the positions where `path` has their names in braces."""
     sent = dict(zip(path.split("/"), request.rel_url.raw_path.split("/"), strict=False))
     return {name: field.kind.read(name, sent[f"{{{name}}}"]) for name, field in fields.items()}
 
 
 async def _read_body(request: web.Request) -> object:
-    """The JSON value in a body. An empty body counts as an empty object, and so does `null`.
+    """Return the JSON value in the body. An empty body and `null` both count as an empty object.
 
-    A body that is too long is answered with 413, unread if the caller announced its length. A slow one is answered with
-    408.
+    An oversized body gets a 413, without being read if the caller sent its length. A slow body gets a 408.
     """
     if (request.content_length or 0) > request.client_max_size:
         raise web.HTTPRequestEntityTooLarge(request.client_max_size)
@@ -175,18 +175,18 @@ async def _read_body(request: web.Request) -> object:
             raw = await request.read()
     except TimeoutError:
         raise web.HTTPRequestTimeout from None
-    value = _parse(raw) if raw.strip() else None  # Generated clients send null for a body that the caller left out.
+    value = _parse(raw) if raw.strip() else None  # Generated clients send null for an omitted body.
     return {} if value is None else value
 
 
 def read_object(data: object, fields: Arguments, place: str = "") -> dict[str, object]:
-    """The arguments in an object. InvalidArgument names the first field with a mistake, and `place` before it."""
+    """Return the arguments in an object. InvalidArgument names the first invalid field, prefixed with `place`."""
     if not isinstance(data, dict):
         raise InvalidArgument("body", "must be a JSON object")
     for name in data:
         if name not in fields:
             known = ", ".join(fields) or "none"
-            raise InvalidArgument(place + _shown(name), f"is an unknown field; known are {known}")
+            raise InvalidArgument(place + _shown(name), f"is an unknown field; known fields: {known}")
     values: dict[str, object] = {}
     for name, field in fields.items():
         if name in data and (data[name] is not None or not field.nullable):
@@ -202,8 +202,8 @@ def _parse(raw: bytes) -> object:
     try:
         return json.loads(raw.decode(), object_pairs_hook=_object, parse_constant=_constant)
     except InvalidArgument:
-        raise  # it is a ValueError as well, but not one that the next lines are for
-    except (ValueError, RecursionError) as problem:  # also if it is no UTF-8, or has a number with too many digits
+        raise  # it is a ValueError too, but not one that the next clause is meant for
+    except (ValueError, RecursionError) as problem:  # also for invalid UTF-8, or a number with too many digits
         raise InvalidArgument("body", f"is not JSON: {problem}") from None
 
 
@@ -217,10 +217,10 @@ def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
 
 
 def _constant(name: str) -> NoReturn:
-    raise InvalidArgument("body", f"has {name}, which is not JSON")
+    raise InvalidArgument("body", f"contains {name}, which is not JSON")
 
 
 def _shown(name: str) -> str:
-    """A name that the caller chose, made safe and short enough to send back."""
+    """Escape and shorten a caller-supplied name, so that it is safe to echo."""
     word = name.encode("ascii", "backslashreplace").decode("ascii")
     return word if len(word) <= 64 else word[:61] + "..."

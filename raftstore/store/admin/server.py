@@ -1,16 +1,17 @@
-"""The HTTP API of one node: its routes, who may call it, and how much callers can make the node do.
+"""The HTTP API of one node: its routes, its access control, and the limits on the load that callers can cause.
 
-The API runs on the node's own event loop, so no request may hold up the loop for long. The kind of the endpoint decides
-who may call:
+The API runs on the node's own event loop, so no request may block the loop for long. Access depends on the type of
+endpoint:
 
 - A Unix socket can be opened only by the user that runs the node.
-- A TCP port serves only callers with a client certificate from the cluster's CA. Its role says what it may do.
-- A TCP port without TLS is deprecated. `raftstore/compat/api.py` says what its callers may do.
+- A TCP port serves only callers with a client certificate from the cluster's CA. The certificate's role determines what
+  the caller may do.
+- A TCP port without TLS is deprecated. `raftstore/compat/api.py` defines what its callers may do.
 
-Requests that a web page sends are refused everywhere.
+Requests from web pages are refused on all endpoints.
 
-If a caller hangs up, its operation goes on and ends by its deadline. Whether an operation is accepted is decided by the
-node and not here.
+If a caller disconnects, its operation continues until it completes or reaches its deadline. The node, not this module,
+decides whether to accept an operation.
 """
 
 from __future__ import annotations
@@ -49,16 +50,16 @@ from raftstore.system.log_queue import LOG_QUEUE
 if TYPE_CHECKING:
     from raftstore.store.node.node import Node
 
-SHUTDOWN_TIMEOUT_S = 3.0  # when the server stops, it waits so long for requests in progress and then cuts them off
-IDLE_TIMEOUT_S = 30.0  # after an answer, the head of the caller's next request must arrive within this time
-REVOCATION_POLL_S = 1.0  # how often the API looks whether more certificates are revoked
+SHUTDOWN_TIMEOUT_S = 3.0  # how long a stopping server waits for requests in progress before aborting them
+IDLE_TIMEOUT_S = 30.0  # after a response, the head of the next request must arrive within this time
+REVOCATION_POLL_S = 1.0  # how often the API checks for newly revoked certificates
 REQUEST_HEAD_BYTES_MAX = 8_190
-ONE_IN = 4  # One certificate gets at most one in so many connections, so that others find room too.
+ONE_IN = 4  # One certificate gets at most 1/ONE_IN of the connections, which leaves room for others.
 DESCRIPTORS_MAX = 65_536  # as many as `raftstore run` asks for
 
-# These limits are for callers that have not sent a request yet. With TLS each of them costs about 100 KB, and its
-# handshake nearly a millisecond. So TLS allows fewer of them, and at most 1,000 new ones in a second. That leaves the
-# node enough time to lead the cluster.
+# These limits apply to callers that have not sent a request yet. With TLS each of them costs about 100 KB, and its
+# handshake nearly a millisecond. TLS therefore allows fewer of them, and at most 1,000 new ones per second, which
+# leaves the node enough time to lead the cluster.
 LOCAL_LIMITS = AcceptLimits(strangers_max=16_384, accept_interval_ms=0, backlog=4_096)
 TLS_LIMITS = AcceptLimits(strangers_max=512, accept_interval_ms=1, backlog=1_024)
 
@@ -66,9 +67,9 @@ log = logging.getLogger("raftstore.admin")
 
 
 class BadRequestLog(logging.Logger):
-    """The log of aiohttp, with one line instead of a traceback for a request that is not valid HTTP.
+    """A logger for aiohttp that writes one line instead of a traceback for a request that is not valid HTTP.
 
-    Such a request is the caller's fault, and `notices` bounds how many of these lines there are.
+    Such a request is the caller's fault, and `notices` rate-limits these lines.
     """
 
     def __init__(self, notices: Notices) -> None:
@@ -86,10 +87,10 @@ class BadRequestLog(logging.Logger):
 
 
 class AdminServer:
-    """The HTTP API of a node, at the address in cluster.conf. `async with AdminServer(node):` serves it meanwhile.
+    """The HTTP API of a node, at its address in cluster.conf. Run it with `async with AdminServer(node):`.
 
-    With `debug_faults` callers may cut the node off from others, for tests. With `wait_for_address` it is no error if
-    this machine does not have the address of the API yet.
+    With `debug_faults`, callers can isolate the node from its peers, for tests. With `wait_for_address`, it is not an
+    error if this machine does not have the API's address yet.
     """
 
     def __init__(self, node: Node, *, debug_faults: bool = False, wait_for_address: bool = False) -> None:
@@ -97,8 +98,8 @@ class AdminServer:
         endpoint = node.config.node(node.node_id).api
         bind = endpoint.path or endpoint.address
         assert bind is not None
-        # Callers that are served may use a quarter of the descriptors, and callers that have not sent a request yet may
-        # use half of them. So a quarter always remains for the log and the other nodes.
+        # Active callers may use a quarter of the file descriptors, and callers that have not sent a request yet may use
+        # half. A quarter always remains for the log and the peer connections.
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         if descriptors == resource.RLIM_INFINITY:
             descriptors = DESCRIPTORS_MAX
@@ -167,13 +168,13 @@ class AdminServer:
         )
 
     async def start(self) -> None:
-        """Open the endpoint and begin to serve. Raises TransportError if the endpoint cannot be opened."""
+        """Open the endpoint and start serving. Raises TransportError if the endpoint cannot be opened."""
         await self._runner.setup()
         await self._listener.start()
         self._poll_revocations()
 
     async def stop(self) -> None:
-        """Stop listening, wait a moment for requests in progress, and close. You may call it twice."""
+        """Stop listening, wait briefly for requests in progress, and close. This method is idempotent."""
         self._audit.stop()
         self._workers.stop()
         if self._timer is not None:
@@ -204,7 +205,7 @@ class AdminServer:
                 self._slots.identify_again()
             self._timer = asyncio.get_running_loop().call_later(REVOCATION_POLL_S, self._poll_revocations)
 
-    # ---- around every request
+    # ---- middleware
 
     @web.middleware
     async def _count(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -212,7 +213,7 @@ class AdminServer:
         begun_ns = time.monotonic_ns()
         response = await handler(request)
         if request.protocol in self._slots.checks:
-            response.force_close()  # this health check has no slot, so it gets one answer only
+            response.force_close()  # this health check has no slot, so it gets only one response
         resource = request.match_info.route.resource
         route = "none" if resource is None else resource.canonical
         self._metrics.requests.labels(route, str(response.status)).inc()
@@ -221,10 +222,10 @@ class AdminServer:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Refuse whatever a web page sends.
+        """Refuse requests from web pages.
 
-        A page in the browser of an operator could send requests to a node, and the browser would add the operator's
-        certificate. Browsers mark such requests with the headers Origin and Sec-Fetch-Site.
+        A page in an operator's browser could send requests to a node, and the browser would attach the operator's
+        certificate. Browsers mark such requests with the Origin and Sec-Fetch-Site headers.
         """
         if "Origin" in request.headers:
             return invalid("Origin", "must be absent, because this API does not serve web pages", 403)

@@ -1,7 +1,7 @@
-"""The requests about sessions: reads, whether this node may act for a session, and operations.
+"""Handlers for session requests: reads, ownership checks and operations.
 
-Each method of `SessionOps` becomes a route by itself. Its arguments come from `raftstore/ops.py`, and their defaults
-and the explanation of the operation from the method in `raftstore/session_ops.py`.
+Each method of `SessionOps` automatically becomes a route. Its arguments come from `raftstore/ops.py`. Their defaults
+and the description of the operation come from the method in `raftstore/session_ops.py`.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ if TYPE_CHECKING:
     from raftstore.store.node.node import Node
 
 TIMEOUT_MS_MAX = 600_000
-LISTINGS_PER_CLIENT_MAX = 8  # pages that one client may ask for at once; a further one is refused with OVERLOADED
-WRITTEN_AT_ONCE = 100  # so many sessions of a page are written before the node's loop does something else
+LISTINGS_PER_CLIENT_MAX = 8  # concurrent page requests per client; further ones are refused with OVERLOADED
+WRITTEN_AT_ONCE = 100  # how many sessions of a page are serialized before yielding to the event loop
 
 _ONE = "/v1/sessions/{session_id}"
 _SESSION_ID = {"session_id": Argument(values.SESSION_ID_PART, "The id, percent-encoded.", True, example="alice")}
@@ -62,7 +62,7 @@ _COMMITTED = ApiAnswer(200, "The operation is committed.", bodies.SessionAnswer)
 _BINDING_PARTS = {
     part: Argument(checked(ops.Text(f"binding.{part}")), description, required=True, example=example)
     for part, description, example in (
-        ("transport_id", "A name for the connection that you choose.", "t1"),
+        ("transport_id", "A name of your choice for the connection.", "t1"),
         ("proto", "The protocol.", "udp"),
         ("remote", "The client's address.", "198.51.100.7:51820"),
     )
@@ -77,21 +77,21 @@ def _binding(name: str, value: object) -> Binding:
 
 
 _BINDING = ValueKind(_binding, Parts("BindingArgument", _BINDING_PARTS))
-_KINDS = {"binding": _BINDING, "value": values.SESSION_VALUE}  # of the fields that JSON cannot hold as they are
+_KINDS = {"binding": _BINDING, "value": values.SESSION_VALUE}  # for fields that JSON cannot represent directly
 _MEANINGS = {
-    "value": "What the session carries for its next owner: at most 512 bytes. It needs protocol level 3.",
+    "value": "Data that the session carries to its next owner, at most 512 bytes. Requires protocol level 3.",
     "expected_version": "The `state_version` that the session must have.",
     "binding": "The connection over which the client can be reached now.",
-    "ttl_ms": "The session ends after so long unless it is renewed. Without it, `sessions.ttl_default_ms` applies.",
-    "policy": "What happens to the session when its owner is lost. Without it, `partition_policy` applies.",
+    "ttl_ms": "The session expires after this long unless it is renewed. Defaults to `sessions.ttl_default_ms`.",
+    "policy": "What happens to the session when its owner is lost. Defaults to `partition_policy`.",
     "nonce": "Protects against replayed requests. It must be greater than every nonce that the session has seen.",
-    "create": "Whether to create a session that does not exist, or to begin one again that had ended before.",
-    "expected_epoch": "The epoch that the session must have when the call begins. Such a call creates nothing.",
-    "reason": "A word for the audit trail.",
-    "to": "The id of the node that shall get the session.",
-    "automatic": "Whether the audit trail says that no person has asked for this.",
-    "operator": "Whether to end the session even if another node owns it. This needs the role `operator`.",
-    "timeout_ms": "After so long the cluster no longer accepts it. Without it, `timing.op_timeout_ms` applies.",
+    "create": "Whether to create a session that does not exist, or to revive one that has already ended.",
+    "expected_epoch": "The epoch that the session must have when the call starts. Such a call creates nothing.",
+    "reason": "A one-word reason for the audit trail.",
+    "to": "The id of the target node.",
+    "automatic": "Whether the audit trail records this as automatic rather than requested by a person.",
+    "operator": "Whether to end the session even if another node owns it. Requires the role `operator`.",
+    "timeout_ms": "The cluster rejects the operation after this long. Defaults to `timing.op_timeout_ms`.",
 }
 _EXAMPLES = {
     "expected_version": 1,
@@ -102,13 +102,13 @@ _EXAMPLES = {
 
 
 def _body_of(op: ops.Operation) -> Arguments:
-    """What the body of a request for this operation may hold: the arguments of its method, without the session's id.
+    """Return the body arguments for this operation: those of its method, except the session id.
 
     The id is in the path of the request.
     """
     parameters = signature(getattr(SessionOps, op.name)).parameters
     arguments = {}
-    fields = ops.revive_with_value.fields if op is ops.create else op.fields  # `create` asks for all its forms
+    fields = ops.revive_with_value.fields if op is ops.create else op.fields  # `create` covers all its forms
     for field in (*fields[1:], ops.Number("timeout_ms", 1, TIMEOUT_MS_MAX)):
         default = parameters[field.name].default
         is_required = default is Parameter.empty
@@ -121,7 +121,7 @@ def _body_of(op: ops.Operation) -> Arguments:
             example=_EXAMPLES.get(field.name),
         )
     if op is ops.create:
-        meaning = "The version at which the session has ended, to let it begin again."
+        meaning = "To revive an ended session, the version at which it ended."
         arguments["expected_version"] = arguments["expected_version"]._replace(description=meaning, example=None)
     return arguments
 
@@ -141,7 +141,7 @@ class _ReadOptions(TypedDict, total=False):
 
 
 class SessionHandlers(Handlers):
-    """Passes requests about sessions to `Node`, and its answers back."""
+    """Forwards session requests to `Node`."""
 
     def __init__(self, node: Node, turns: Turns) -> None:
         self._node = node
@@ -159,19 +159,19 @@ class SessionHandlers(Handlers):
         "/v1/sessions",
         READ,
         ApiAnswer(200, "A page of sessions.", bodies.SessionPage),
-        description="The node answers from its own copy, in the order of the ids.",
+        description="Served from the node's replica, ordered by id.",
         takes={
             "owner": Argument(values.NODE_ID, "Only the sessions of this node."),
             "state": Argument(values.STATE_TEXT, "Only the sessions in this state. Lower case works too."),
-            "limit": Argument(number_text(1, LIST_LIMIT_MAX), "The page has at most so many.", default=100),
-            "after": Argument(values.ID_TEXT, "The `next` of the page before."),
+            "limit": Argument(number_text(1, LIST_LIMIT_MAX), "The maximum page size.", default=100),
+            "after": Argument(values.ID_TEXT, "The `next` of the previous page."),
         },
     )
     async def list_sessions(self, request: web.Request, limit: int, **options: Unpack[_Selection]) -> web.Response:
         """List sessions."""
         client = caller_of(request).user.name
         if self._listings[client] >= LISTINGS_PER_CLIENT_MAX:
-            problem = f"{LISTINGS_PER_CLIENT_MAX} listings of sessions are under way for {client}, so try again later"
+            problem = f"{LISTINGS_PER_CLIENT_MAX} session listings are in progress for {client}; try again later"
             raise Unavailable(Reason.OVERLOADED, problem)
         self._listings[client] += 1
         try:
@@ -180,7 +180,7 @@ class SessionHandlers(Handlers):
             self._listings -= Counter([client])
 
     async def _page(self, limit: int, shows_values: bool, **options: Unpack[_Selection]) -> web.Response:
-        """Write the page in slices, because writing all of it at once would hold up the node's loop."""
+        """Serialize the page in slices, because doing it in one go would block the node's event loop."""
         found = await self._node.list_sessions(limit=limit, **options)
         written: list[bytes] = []
         for begin in range(0, len(found), WRITTEN_AT_ONCE):
@@ -204,7 +204,7 @@ class SessionHandlers(Handlers):
         },
         errors=(
             _NOT_FOUND,
-            ApiAnswer(409, "The id names another sticky node. Ask the `owner`.", bodies.RejectedAnswer),
+            ApiAnswer(409, "The id belongs to another sticky node. Ask the `owner`.", bodies.RejectedAnswer),
         ),
     )
     async def get(self, request: web.Request, session_id: str, **options: Unpack[_ReadOptions]) -> web.Response:
@@ -216,18 +216,18 @@ class SessionHandlers(Handlers):
         "GET",
         f"{_ONE}/owns",
         READ,
-        ApiAnswer(200, "Whether it may, under which epoch, and for how long no other node does.", Ownership),
-        description="Count `valid_ms` from before the request was sent. A move of the session waits until then.",
+        ApiAnswer(200, "Whether it may, under which epoch, and for how long that is guaranteed.", Ownership),
+        description="Count `valid_ms` from before the request was sent. The session cannot move until then.",
         in_path=_SESSION_ID,
         takes={
-            "epoch": Argument(number_text(1), "With this, `owns` is true only under this epoch."),
+            "epoch": Argument(number_text(1), "If given, `owns` is true only under this epoch."),
             "for_ms": Argument(
                 number_text(0, PROMISE_MAX_MS), "The longest `valid_ms` that you want.", default=PROMISE_MS
             ),
         },
     )
     async def owns(self, request: web.Request, session_id: str, for_ms: int, epoch: int | None = None) -> web.Response:
-        """Ask whether this node may act for a session."""
+        """Check whether this node may act for a session."""
         return answer(await self._node.promise(session_id, epoch, for_ms=for_ms))
 
     @route(
@@ -235,11 +235,11 @@ class SessionHandlers(Handlers):
         "GET",
         f"{_ONE}/explain",
         READ,
-        ApiAnswer(200, "The explanation, also for a session that does not exist.", Explanation),
+        ApiAnswer(200, "The explanation, even if the session does not exist.", Explanation),
         in_path=_SESSION_ID,
     )
     async def explain(self, request: web.Request, session_id: str) -> web.Response:
-        """Learn who owns a session, and why a reattach here would be refused."""
+        """Explain who owns a session, and why a reattach here would be refused."""
         return answer(with_preference(self._node.explain(session_id), self._node.preferred_owner(session_id)))
 
     @route(
@@ -247,12 +247,12 @@ class SessionHandlers(Handlers):
         "GET",
         "/v1/ops/{op_id}",
         READ,
-        ApiAnswer(200, "What this node knows of the operation.", Outcome),
-        description="Ask the node that was asked for the operation. It forgets all outcomes when it is restarted.",
+        ApiAnswer(200, "What this node knows about the operation.", Outcome),
+        description="Ask the node that received the operation. It forgets all outcomes when it restarts.",
         in_path={
             "op_id": Argument(
                 values.OP_ID_PART,
-                "As an answer with the status 504 has named it.",
+                "The `op_id` from a 504 response.",
                 True,
                 example="vpn-1:0123456789abcdef:7",
             )
@@ -260,7 +260,7 @@ class SessionHandlers(Handlers):
         errors=(ApiAnswer(404, "This node does not know the operation.", bodies.UnknownOperation),),
     )
     async def outcome(self, request: web.Request, op_id: OpId) -> web.Response:
-        """Learn what became of an operation whose outcome was unknown."""
+        """Look up the result of an operation whose outcome was unknown."""
         found = self._node.outcome(op_id)
         if found is None:
             return answer(bodies.UnknownOperation(outcome="not known here", op_id=str(op_id)), 404)
@@ -275,19 +275,19 @@ class SessionHandlers(Handlers):
         "/v1/sessions",
         GATEWAY,
         _COMMITTED,
-        description="The id names this node, so load balancers can read it. All else is as for `createSession`.",
+        description="The id identifies this node, so load balancers can route on it. Otherwise like `createSession`.",
         takes=_body_of(ops.create),
         errors=(_NOT_FOUND, REJECTED, UNKNOWN),
     )
     async def new(self, request: web.Request, **arguments: object) -> web.Response:
-        """Create a session whose id the node makes."""
+        """Create a session with an id that the node generates."""
         return await self.carry_out("create", request, None, arguments)
 
     async def carry_out(
         self, name: str, request: web.Request, session_id: str | None, arguments: Mapping[str, object]
     ) -> web.Response:
         """Call the method of `SessionOps` that has this name."""
-        if arguments.get("operator"):  # Then it may end sessions of other nodes too.
+        if arguments.get("operator"):  # This flag allows ending sessions of other nodes too.
             check_role(request, self._node.node_id, OPERATOR)
         work = getattr(asked(self._node, request), name)
         return await self._answer_with(request, session_id, work(session_id, **arguments))
@@ -295,7 +295,7 @@ class SessionHandlers(Handlers):
     async def _answer_with(
         self, request: web.Request, session_id: str | None, work: Awaitable[Session]
     ) -> web.Response:
-        """Wait for the result, and show it as this caller may see it."""
+        """Wait for the result, and return as much of it as this caller may see."""
         shows_value = may_see_values(request, self._node.node_id)
         try:
             session = await work
@@ -305,7 +305,7 @@ class SessionHandlers(Handlers):
         return answer({"session": self._shown(session, shows_value)})
 
     def _shown(self, session: Session, shows_value: bool) -> SessionJson:
-        """The session with the node where it had better be, and with the address of its owner if there is one."""
+        """Return the session as JSON, with its preferred owner and, if known, its owner's address."""
         shown = session.as_dict()
         shown["preferred_owner"] = self._node.preferred_owner(session.session_id)
         if address := self._node.public_address(session.owner):
@@ -318,7 +318,7 @@ class SessionHandlers(Handlers):
 def _route_of(name: str, op: ops.Operation) -> ApiRoute:
     """Return the route for one method of `SessionOps`.
 
-    The node that is asked decides whether the session is its own. A gateway may ask its own node only.
+    The receiving node checks that it owns the session. A gateway may only call its own node.
     """
 
     async def handler(

@@ -1,7 +1,7 @@
-"""The kinds of values that callers of the API may send. Each kind checks a value, and has the schema that describes it.
+"""The types of values that API callers may send. Each type validates a value, and has a schema that describes it.
 
-Nothing is guessed or converted. A number in quotes, and `true` in place of 1, raise InvalidArgument, which names the
-argument. The schemas are in the dialect of OpenAPI 3.0.
+Nothing is guessed or coerced. A quoted number, or `true` instead of 1, raises InvalidArgument, which names the
+argument. The schemas use the OpenAPI 3.0 dialect.
 """
 
 from __future__ import annotations
@@ -31,27 +31,27 @@ Schema = dict[str, Any]
 
 
 class Parts(NamedTuple):
-    """An object that holds these arguments and no others. The description of the API knows it by this name."""
+    """An object with exactly these arguments. `name` is the name of its OpenAPI schema."""
 
     name: str
     arguments: Arguments
 
 
 class ValueKind(NamedTuple):
-    """What an argument may hold."""
+    """The type of an argument."""
 
-    read: Callable[[str, Any], object]  # gets the name and the value; returns it checked, or raises InvalidArgument
-    shape: Schema | Parts | type  # The type is a TypedDict that answers hold too.
+    read: Callable[[str, Any], object]  # takes the name and the value; returns it, or raises InvalidArgument
+    shape: Schema | Parts | type  # A type is a TypedDict that responses use too.
 
 
 class Argument(NamedTuple):
-    """One argument in a path, a query or a body. If it is `nullable`, null means the same as leaving it out."""
+    """One argument in a path, a query or a body. If it is `nullable`, null is the same as omitting it."""
 
     kind: ValueKind
     description: str
     required: bool = False
     nullable: bool = False
-    default: object = None  # what the handler gets if the argument is left out. With None it gets nothing.
+    default: object = None  # passed to the handler if the argument is omitted; with None, nothing is passed
     example: object = None
 
 
@@ -59,7 +59,7 @@ Arguments = Mapping[str, Argument]
 
 
 def checked(field: ops.Field) -> ValueKind:
-    """The values that this field of an operation may hold."""
+    """Return the value type for this field of an operation."""
 
     def read(_name: str, value: object) -> object:
         field.validate(value)
@@ -69,7 +69,7 @@ def checked(field: ops.Field) -> ValueKind:
 
 
 def _schema_of(field: Any) -> Schema:
-    kinds = type(field).__mro__  # In the compiled build, `isinstance` errs about the subclasses of an abstract class.
+    kinds = type(field).__mro__  # In the compiled build, `isinstance` is wrong for subclasses of an abstract class.
     if ops.Number in kinds:
         return {"type": "integer", "format": "int64", "minimum": field.low, "maximum": field.high}
     if ops.Word in kinds:
@@ -80,11 +80,11 @@ def _schema_of(field: Any) -> Schema:
         return {"type": "string", "enum": list(field.choices)}
     if ops.Flag in kinds:
         return {"type": "boolean"}
-    raise TypeError(f"the API cannot take the field {field.name}, because it has no schema for its kind")
+    raise TypeError(f"the API cannot accept the field {field.name}, because its type has no schema")
 
 
 def _matching(form: re.Pattern[str]) -> Schema:
-    """The schema of the texts that this expression matches as a whole."""
+    """Return the schema for strings that fully match this pattern."""
     return {"type": "string", "pattern": "^" + form.pattern.removesuffix(r"\Z") + "$"}
 
 
@@ -103,16 +103,16 @@ def _node_ids(name: str, value: object) -> list[str]:
 def _cluster_map(name: str, value: object) -> ClusterMap:
     found = map_from_dict(value)
     if found is None:
-        raise InvalidArgument(name, "must be a cluster map, in the form in which GET /v1/map shows it")
+        raise InvalidArgument(name, "must be a cluster map, in the format that GET /v1/map returns")
     return found
 
 
 def _table_changes(name: str, value: Any) -> dict[str, bytes | None]:
-    """The node checks the bounds, because they depend on the cluster map. The schema has the widest ones."""
+    """The node checks the limits, because they depend on the cluster map. The schema has the most generous ones."""
     try:
         return {key: None if text is None else b64decode(text, validate=True) for key, text in value.items()}
     except (AttributeError, TypeError, ValueError):
-        raise InvalidArgument(name, "must be an object with a Base64 text, or null, for each name") from None
+        raise InvalidArgument(name, "must be an object with a Base64 string, or null, for each name") from None
 
 
 def _session_value(name: str, value: Any) -> bytes:
@@ -120,7 +120,7 @@ def _session_value(name: str, value: Any) -> bytes:
     try:
         return b64decode(value, validate=True)
     except (TypeError, ValueError):
-        raise InvalidArgument(name, "must be a Base64 text") from None
+        raise InvalidArgument(name, "must be a Base64 string") from None
 
 
 SESSION_VALUE = ValueKind(
@@ -146,7 +146,7 @@ ANYTHING = ValueKind(lambda _name, value: value, {"nullable": True})
 
 
 def number_text(low: int, high: int = ops.NUMBER_MAX) -> ValueKind:
-    """The integers from `low` to `high`, written in digits."""
+    """Return the value type for decimal integers from `low` to `high`."""
 
     def read(name: str, value: str) -> int:
         if _DIGITS.match(value) and low <= int(value) <= high:
@@ -157,9 +157,9 @@ def number_text(low: int, high: int = ops.NUMBER_MAX) -> ValueKind:
 
 
 def _id_text(name: str, value: str) -> str:
-    """In a query a "+" stands for a space, and keys in Base64 have many."""
+    """In a query, "+" decodes to a space, and Base64 keys often contain it."""
     if " " in value:
-        raise InvalidArgument(name, "has a space or a '+'; no id has a space, and a '+' is written as %2B in a query")
+        raise InvalidArgument(name, "has a space or a '+'; ids cannot contain spaces, and in a query '+' is %2B")
     ops.Word(name).validate(value)
     return value
 
@@ -180,20 +180,20 @@ ANY_TEXT = ValueKind(lambda _name, value: value, {"type": "string"})
 
 CONSISTENCY_OF_READ = Argument(
     checked(CONSISTENCY),
-    'A "linearizable" read holds every change that was finished before it. With "local" the node answers from its own '
-    "copy, which may be old, and needs no other node.",
+    'A "linearizable" read reflects every change that completed before it. A "local" read is served from the node\'s '
+    "replica, which may be stale, and needs no other node.",
     default="linearizable",
 )
 
 
-# ---- parts of a path, which arrive as the caller has sent them, with their percent signs
+# ---- path segments, which arrive still percent-encoded
 
 
 def _session_id(name: str, quoted: str) -> str:
     if not quoted:
         raise InvalidArgument(name, "must be given; in a path, leave out a trailing slash, and write %2F for '/'")
     if _BROKEN_ESCAPE.search(quoted):
-        raise InvalidArgument(name, "has a '%' without two hexadecimal digits behind it; write %25 for '%'")
+        raise InvalidArgument(name, "has a '%' without two hexadecimal digits after it; write %25 for '%'")
     session_id = unquote(quoted, errors="replace")
     ops.SESSION_ID.validate(session_id)
     return session_id

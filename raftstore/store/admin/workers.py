@@ -1,4 +1,4 @@
-"""`GET /v1/worker` turns a connection to the API into that of a worker (raftstore/store/node/workers)."""
+"""`GET /v1/worker` upgrades an API connection to a worker connection (raftstore/store/node/workers)."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ _UPGRADE = {"Connection": "Upgrade", "Upgrade": WORKER_PROTOCOL}
 
 
 class WorkerHandlers(Handlers):
-    """Serves the workers of one node. Each keeps its slot of the API, which bounds their number."""
+    """Serves the workers of one node. Each keeps its API connection slot, which limits their number."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._links: set[WorkerLink] = set()
 
     def stop(self) -> None:
-        """Hang up on every worker, because the server closes."""
+        """Disconnect all workers, because the server is shutting down."""
         for link in list(self._links):
             link.flush()
             link.transport.abort()
@@ -39,10 +39,10 @@ class WorkerHandlers(Handlers):
         "GET",
         WORKER_PATH,
         GATEWAY,
-        ApiAnswer(101, "From here on the connection carries the worker protocol."),
+        ApiAnswer(101, "The connection has switched to the worker protocol."),
         description=f"Send the headers `Connection: Upgrade` and `Upgrade: {WORKER_PROTOCOL}`. The manual's page "
         '"The worker protocol" describes what follows. A generated client cannot use this.',
-        errors=(ApiAnswer(426, "The header `Upgrade` is missing, or names another version.", bodies.InvalidAnswer),),
+        errors=(ApiAnswer(426, "The `Upgrade` header is missing or names another version.", bodies.InvalidAnswer),),
         is_stream=True,
     )
     async def connect(self, request: web.Request) -> web.StreamResponse:

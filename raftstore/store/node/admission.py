@@ -1,23 +1,23 @@
-"""What callers ask of a running node: their operations and reads, from the question to the one answer that each gets.
+"""Admits callers' operations and reads to a running node, and makes sure that each gets exactly one answer.
 
-A node first refuses what belongs to another node, then what it cannot take right now. It also knows what becomes of an
-operation whose caller has left. `raftstore/store/core/proposals.py` knows how an operation is decided, and `bridge.py`
-how questions and answers cross between the threads.
+A node first refuses requests that belong to another node, and then those that it cannot accept right now. It also
+tracks operations whose caller has gone away. `raftstore/store/core/proposals.py` explains how an operation is decided,
+and `bridge.py` how requests and answers cross between threads.
 
 In the sticky strategy a node serves only the sessions whose id names it. Such a session never has two owners, because:
 
-- The node that creates a session makes its id (`raftstore.routing.mint`), and the id names that node for ever. Callers
-  cannot choose an id. So the session begins in the log of one node, and no other log ever holds it.
-- Each id has 96 random bits, so a node never makes the same id again. That also holds for a node that lost its disk:
-  the sessions of the old disk are gone, and none of them begins anew.
-- Inside the node its own log decides, as in a shared cluster with one member: the lease, the fencing of previous
-  processes and the sweep are the same code.
+- The node that creates a session generates its id (`raftstore.routing.mint`), and the id names that node forever.
+  Callers cannot choose an id. The session therefore starts in one node's log, and no other log ever holds it.
+- Each id has 96 random bits, so a node never generates the same id twice. That also holds for a node that lost its
+  disk: the sessions on the old disk are gone, and none of them is ever recreated.
+- Within the node, its own log decides, as in a shared cluster with one member. The lease, the fencing of previous
+  processes and the sweep use the same code.
 
-An id names a node by a tag of 32 bits. `ClusterConfig` refuses two nodes with the same tag, because a caller could then
+An id names a node with a 32-bit tag. `ClusterConfig` rejects two nodes with the same tag, because a caller could then
 be sent to the wrong one.
 
-A node whose data was converted from data format 1 also serves ids that callers choose. `raftstore/store/converted.py`
-has the argument for those.
+A node whose data was converted from data format 1 also serves caller-chosen ids. `raftstore/store/converted.py` has the
+safety argument for those.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import StateMachine
 from raftstore.types import OpId, Reason
 
-ASK_AGAIN_S = 0.02  # how long a read waits before it asks again, if the leader could not confirm it
+ASK_AGAIN_S = 0.02  # how long a read waits before retrying if the leader could not confirm it
 
 
 class Admission:
@@ -51,7 +51,7 @@ class Admission:
     """
 
     core: Core
-    incarnation: int  # the random number of this process
+    incarnation: int  # the random id of this process
     _loop: asyncio.AbstractEventLoop
 
     def __init__(self, config: ClusterConfig, node_id: str) -> None:
@@ -59,10 +59,10 @@ class Admission:
         self.node_id = node_id
         self.counters: Counter[str] = Counter()
         self.is_open = False
-        self.is_draining = False  # whether this sticky node renews no session any more, because it is being emptied
+        self.is_draining = False  # whether this sticky node has stopped renewing sessions because it is draining
         self._placement = Placement(config.weights)
-        self.legacy_mapping: LegacyMapping | None = None  # of a converted sticky node, from its start on
-        self._counting = threading.Lock()  # Callers' threads refuse and count some operations by themselves.
+        self.legacy_mapping: LegacyMapping | None = None  # set at startup on a converted sticky node
+        self._counting = threading.Lock()  # Callers' threads refuse and count some operations themselves.
 
     @property
     def machine(self) -> StateMachine:
@@ -70,65 +70,65 @@ class Admission:
         return self.core.replica.machine
 
     def current_map(self) -> ClusterMap | None:
-        """Return the cluster map that this node has applied, or None if it has none or does not run.
+        """Return the cluster map that this node has applied, or None if it has none or is not running.
 
         Any thread may call this.
         """
         return self.machine.cluster_map if self.is_open else None
 
     def id_of_new_session(self, chosen: str | None, entropy: Callable[[int], bytes]) -> str:
-        """Return the id that the caller chose, or else a new one that names this node. Any thread may call this.
+        """Return the caller's chosen id, or generate one that names this node. Any thread may call this.
 
-        Raises InvalidArgument if the caller of a sticky node may not choose this id.
+        Raises InvalidArgument if this sticky node does not let callers choose this id.
         """
         if chosen is None:
             return mint(self.node_id, entropy)
         if not self.config.is_sticky:
             return chosen
         ops.SESSION_ID.validate(chosen)
-        problem = "must be left out in the sticky strategy, because there the node makes the id"
+        problem = "must be omitted in the sticky strategy, because the node generates the id"
         mapping = self.legacy_mapping
         if mapping is None or mapping.node_of(chosen) is None:
             raise InvalidArgument("session_id", problem)
         if mapping.node_ids != set(self.config.node_ids):
             previous = ", ".join(sorted(mapping.node_ids))
-            raise InvalidArgument("session_id", f"{problem}; callers could choose while the nodes were {previous}")
+            raise InvalidArgument("session_id", f"{problem}; choosing ids required the nodes {previous}")
         return chosen
 
     def sticky_node(self, session_id: str) -> str | None:
-        """Return the sticky node that has this session if any has it, or None. Any thread may call this."""
+        """Return the only sticky node that can have this session, or None. Any thread may call this."""
         by_mapping = None if self.legacy_mapping is None else self.legacy_mapping.node_of(session_id)
         named = by_mapping or self._placement.named_node(session_id)
         if named == self.node_id:
             return named
-        # A session of data format 1 stays in the log that has it, also if that log is restored from a backup.
+        # A session from data format 1 stays in the log that holds it, even if that log is restored from a backup.
         record = self.machine.sessions.get(session_id) if self.is_open else None
         if record is not None and record.owner == self.node_id:
             return self.node_id
         return named if named in self._placement.weights else None
 
     def op_id(self, seq: int) -> OpId:
-        """Return the id by which a caller can ask later what became of its operation."""
+        """Return the id that a caller can use later to look up the outcome of its operation."""
         return OpId(self.node_id, self.incarnation, seq)
 
     def public_address(self, node_id: str | None) -> str | None:
-        """Return where clients reach that node, by the cluster map. Any thread may call this."""
+        """Return that node's public address from the cluster map. Any thread may call this."""
         cluster_map = self.current_map()
         return None if cluster_map is None or node_id is None else cluster_map.public_address(node_id)
 
     def add_owner_address(self, error: RaftstoreError) -> None:
-        """Let a refusal that names an owner tell where to send the client. Any thread may call this."""
+        """Add the owner's address to a rejection, so that the client can be redirected. Any thread may call this."""
         if isinstance(error, Rejected):
             error.owner_address = self.public_address(error.owner)
 
     def error_of(self, ticket: Ticket, answer: Answer) -> RaftstoreError:
-        """Return the error that tells a caller why its operation was not committed. Any thread may call this."""
+        """Return the error that explains why an operation was not committed. Any thread may call this."""
         error = error_of(answer, ticket.request, self.op_id(ticket.seq))
         self.add_owner_address(error)
         return error
 
     def end_of_inputs(self) -> None:
-        """Take note that all operations of callers that came together have been submitted."""
+        """Signal that the current batch of callers' operations has been submitted."""
         if self.is_open:
             self.core.end_of_inputs()
 
@@ -138,16 +138,16 @@ class Admission:
             self.counters[f"refused:{reason}"] += 1
 
     def submit_for_caller(self, ticket: Ticket, deliver: Callable[[Answer], object]) -> None:
-        """Submit a caller's operation. `deliver` gets the answer on the node's loop, once."""
+        """Submit a caller's operation. `deliver` is called once with the answer, on the node's loop."""
         ticket.deliver = deliver
         self.submit(ticket)
 
     def submit(self, ticket: Ticket) -> None:
-        """Propose a caller's operation, or answer at once why not. Never raises."""
+        """Propose a caller's operation, or immediately answer with a refusal. Never raises."""
         request = ticket.request
         rejected = self._why_rejected(request) if self.config.is_sticky else None
         refusal = rejected or why_not_taken(self.core, request)
-        if refusal is not None:  # It is an answer and no exception, because without a majority every caller comes here.
+        if refusal is not None:  # An answer is cheaper than an exception, and without a majority every caller gets one.
             self.count_refusal(refusal.reason)
             owner = None if rejected is None else rejected.owner
             ticket.answered(Answer(True, refusal.reason, detail=refusal.detail, owner=owner))
@@ -156,15 +156,15 @@ class Admission:
             self.count_refusal(Reason.CHANGE_REFUSED)  # The cluster's protocol level lacks the operation.
 
     def _why_rejected(self, request: Request) -> Rejected | None:
-        """Return why a sticky node refuses an operation without asking its log, or None."""
+        """Return why a sticky node rejects an operation without consulting its log, or None."""
         elsewhere = None if request.session_id is None else self.why_elsewhere(request.session_id)
         if elsewhere is None and self.is_draining and request.op is ops.renew:
-            detail = f"{self.node_id} is being emptied, so its sessions keep the time to live that they have"
+            detail = f"{self.node_id} is draining, so it no longer extends the TTL of its sessions"
             return Rejected(Reason.NODE_DRAINING, detail=detail)
         return elsewhere
 
     def why_elsewhere(self, session_id: str) -> Rejected | None:
-        """Return why another node must be asked about the session, or None if this one may be.
+        """Return the rejection for a session that belongs to another node, or None if this node is responsible.
 
         Any thread may call this.
         """
@@ -172,19 +172,19 @@ class Admission:
         if named == self.node_id:
             return None
         if named is None:
-            detail = "the id names no node of cluster.conf, so no node has such a session"
+            detail = "the id does not refer to any node in cluster.conf, so the session cannot exist"
             return Rejected(Reason.SESSION_NOT_FOUND, detail=detail, session_id=session_id)
-        detail = f"the id says that {named} has the session, so ask there"
+        detail = f"this session id belongs to {named}; send the request there"
         conflict = Rejected(Reason.OWNERSHIP_CONFLICT, owner=named, detail=detail, session_id=session_id)
         self.add_owner_address(conflict)
         return conflict
 
     async def execute(self, request: Request, *, begun: bool = False) -> Answer:
-        """Carry out one operation of the node itself, for example a step of a migration, and return its answer.
+        """Execute one of the node's own operations, such as a migration step, and return its answer.
 
-        This works even while the node refuses callers because it is about to stop. `begun` says that an earlier step
-        has had its effect already. Then this step is proposed in any case. If that fails, it raises OutcomeUnknown
-        instead of Unavailable, because the whole has happened in part.
+        This works even while the node refuses callers because it is about to stop. `begun` means that an earlier step
+        has already taken effect, so this step is proposed unconditionally. If that fails, it raises OutcomeUnknown
+        instead of Unavailable, because the procedure is partly done.
         """
         future: asyncio.Future[Answer] = self._loop.create_future()
         ticket = Ticket(request, partial(settle, future))
@@ -200,15 +200,15 @@ class Admission:
         raise self.error_of(ticket, answer)
 
     def read(self, timeout_ms: int | None, deliver: Callable[[RaftstoreError | None], object]) -> None:
-        """Deliver None as soon as a read of this replica is linearizable, or the error that says why that cannot be."""
+        """Deliver None as soon as a read of this replica is linearizable, or an error that explains why it is not."""
         Read(self, deliver, timeout_ms or self.config.timing.op_timeout_ms).ask()
 
 
 class Read:
-    """One read of a caller that must not be out of date.
+    """One linearizable read.
 
-    It delivers None as soon as this replica may be read. If the leader is lost, it asks the next one until its time is
-    up. A read proposes nothing, so giving up never has an effect.
+    It delivers None as soon as this replica may be read. If the leader is lost, it asks the next one until it times
+    out. A read proposes nothing, so giving up never has an effect.
     """
 
     __slots__ = ("_deliver", "_expiry", "_is_over", "_node", "_timeout_ms")
@@ -221,7 +221,7 @@ class Read:
         self._expiry = node._loop.call_later(timeout_ms / 1000, self._expired)
 
     def ask(self) -> None:
-        """Ask the leader, or the next one if the last could not confirm the read."""
+        """Ask the current leader to confirm the read."""
         if self._is_over:
             return
         refusal = self._node.core.read(self._confirmed)
@@ -237,7 +237,7 @@ class Read:
             self._node._loop.call_later(ASK_AGAIN_S, self.ask)
 
     def _expired(self) -> None:
-        detail = f"no majority has confirmed to {self._node.node_id} within {self._timeout_ms} ms that it is up to date"
+        detail = f"no majority confirmed within {self._timeout_ms} ms that {self._node.node_id} is up to date"
         self._end(Unavailable(Reason.NO_QUORUM, detail))
 
     def _end(self, answer: Unavailable | None) -> None:

@@ -1,16 +1,17 @@
 """Brings a session to this node, because its client has arrived here.
 
-Nothing here decides who owns what, because the machine judges each operation by itself. So a node that chooses wrongly,
-comes too early or asks twice gets a refusal, and never a session of somebody else.
+Nothing here decides ownership, because the machine validates each operation independently. A node that picks the wrong
+step, acts too early or asks twice is rejected, and never gets another node's session.
 
-`Node.attach` looks at the session, asks for the one ordinary operation that leads further, and looks again, until
-the session is bound here or its time is up. Somebody else may be faster between a look and the operation. Then the
-operation names an old version, and the cluster refuses it. So two nodes that want the same session at the same instant
-cannot both get it. If the session has a living owner, only that owner can move it (`fetch.py`).
+`Node.attach` reads the session, requests the one ordinary operation that makes progress, and reads again, until the
+session is bound here or the call times out. Another node may change the session between a read and the operation. The
+operation then expects an old version, and the cluster rejects it, so two nodes that want the same session at the same
+time cannot both get it. If the session has a live owner, only that owner can move it (`fetch.py`).
 
-**The first look** decides what the request is worth. It comes before all waiting. A nonce that is used up then is a
-replay, and one that is used up later has lost a race. A session that a call has seen alive is the only one that the
-call may bind, so no call undoes an end that it has waited for. `claim.py` says when a call may be refused.
+**The first read** decides whether the request is valid, and happens before any waiting. A nonce that is already spent
+at that point is a replay, while one that is spent later has lost a race. Once a call has seen a session alive, it may
+bind only that life, so no call revives a session that ended while it waited. `claim.py` explains when a call may be
+refused.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class AttachOptions(NamedTuple):
-    """The further arguments of `Node.attach`. None stands for the default."""
+    """The optional arguments of `Node.attach`. None selects the default."""
 
     create: bool | None = None
     expected_epoch: int | None = None
@@ -42,9 +43,10 @@ class AttachOptions(NamedTuple):
 
 
 class Attachment(Claim[Session]):
-    """One call of `Node.attach`. It runs on the caller's loop, so that its answer comes before any callback.
+    """One call of `Node.attach`. It runs on the caller's loop, so that its result arrives before any callback.
 
-    With `is_certain` the client's packets are known to arrive only here, so the owner gives it up however new it is.
+    `is_certain` means that the client's packets are known to arrive only here, so the owner gives the session up even
+    if it has only just received it.
     """
 
     def __init__(
@@ -53,7 +55,7 @@ class Attachment(Claim[Session]):
         session_id: str,
         binding: Binding,
         nonce: int | None,
-        options: AttachOptions = AttachOptions(),  # noqa: B008 - it cannot be changed
+        options: AttachOptions = AttachOptions(),  # noqa: B008 - it is immutable
         *,
         is_certain: bool = False,
     ) -> None:
@@ -62,10 +64,10 @@ class Attachment(Claim[Session]):
         self._nonce = nonce
         self._options = options
         self._may_create = options.create is not False and options.expected_epoch is None and not node.config.is_sticky
-        # One id can have many sessions, one after the other. The time of their creation tells them apart.
-        self._first_life: int | None = None  # the one that the first look has found
-        self._life: int | None = None  # the only one that this call may bind, once that is known
-        self._was_fresh = True  # whether the nonce was unused at the first look
+        # One id can have many lives, one after the other. Their creation times distinguish them.
+        self._first_life: int | None = None  # the life that the first read found
+        self._life: int | None = None  # the only life that this call may bind, once that is known
+        self._was_fresh = True  # whether the nonce was unused at the first read
 
     async def _claim(self) -> Session:
         self._judge_request(await self._read(self._left_ms()))
@@ -77,12 +79,12 @@ class Attachment(Claim[Session]):
                 except TimeoutError:
                     if self._is_late():
                         raise self._why_no_turn() from None
-                    continue  # The loop's timer was earlier than the node's clock.
+                    continue  # The loop's timer fired early by the node's clock.
                 if session := await self._steps():
                     return session
 
     async def _steps(self) -> Session | None:
-        """Take one step after the other. Returns None if a call with a higher nonce is to go first."""
+        """Run steps until the session is bound. Returns None if a call with a higher nonce should go first."""
         record = self._record()
         while True:
             self._check(record)
@@ -97,10 +99,10 @@ class Attachment(Claim[Session]):
             except Unavailable:
                 if self._obstacle is None or not self._is_out_of_time():
                     raise
-                raise self._obstacle from None  # There was no time left for another look.
+                raise self._obstacle from None  # There was no time left for another read.
 
     async def _try_step(self, record: SessionRecord | None) -> Session | None:
-        """Return the session if this step has bound it here, and None when it is time for the next look."""
+        """Return the session if this step bound it here, or None when it is time to read again."""
         try:
             session = await self._next_step(record)
         except Rejected as refusal:
@@ -119,13 +121,13 @@ class Attachment(Claim[Session]):
                 return None
             if self._node.owns(self._session_id, session.epoch) or self._is_late():
                 return session
-            # A move was under way when the binding was committed, so the node does not act for the session yet.
+            # A move was in progress when the binding was committed, so the node does not act for the session yet.
         await asyncio.sleep(min(AGAIN_S, self._left_ms() / 1_000))
         return None
 
-    # --- refusals for good --------------------------------------------------------------------------------------------
+    # --- permanent rejections -----------------------------------------------------------------------------------------
     def _judge_request(self, record: SessionRecord | None) -> None:
-        """Judge by the first look, which alone can tell a replay and a wrong epoch from a race."""
+        """Validate against the first read, the only one that can distinguish a replay or a wrong epoch from a race."""
         self._first_life = None if record is None else record.created_at_ms
         self._check_life(record)
         if record is None:
@@ -137,13 +139,13 @@ class Attachment(Claim[Session]):
         self._check_nonce(record)
 
     def _check(self, record: SessionRecord | None) -> None:
-        """Raise the refusal that no later look would change, if there is one."""
+        """Raise a rejection if no later read could change it."""
         self._check_life(record)
         if record is not None:
             self._check_nonce(record)
 
     def _check_life(self, record: SessionRecord | None) -> None:
-        """Refuse a session that has ended during this call, and one that this call would have to create but may not."""
+        """Reject a session that ended during this call, or one that this call would have to create but may not."""
         if self._life is None and record is not None and not self._may_replace(record):
             self._life = record.created_at_ms
         if self._life is None:
@@ -154,11 +156,11 @@ class Attachment(Claim[Session]):
         elif record.state == TERMINATED:
             raise Rejected(Reason.SESSION_TERMINATED, to_session(record))
         elif record.created_at_ms != self._life:
-            detail = "it has ended during this call, and somebody else has begun it again"
+            detail = "it ended during this call, and another caller has created it again"
             raise Rejected(Reason.SESSION_TERMINATED, to_session(record), detail=detail)
 
     def _may_replace(self, record: SessionRecord) -> bool:
-        """Return whether this session had ended before the call, and the call may begin it again."""
+        """Return whether this session had ended before the call, and the call may revive it."""
         is_from_before = record.created_at_ms == self._first_life
         has_ended = standing(self._runtime.machine, record, self._now_ms()) is not None
         return self._may_create and is_from_before and has_ended
@@ -167,7 +169,7 @@ class Attachment(Claim[Session]):
         if not self._is_used_up(record) or self._is_repeated(record):
             return
         if self._was_fresh:
-            detail = "another request of the client, with this nonce or a higher one, was faster"
+            detail = "another request from the client, with this nonce or a higher one, came first"
             raise Rejected(Reason.OWNERSHIP_CONFLICT, to_session(record), detail=detail)
         detail = f"the last nonce was {record.nonce}"
         raise Rejected(Reason.REPLAY_DETECTED, to_session(record), detail=detail)
@@ -176,12 +178,12 @@ class Attachment(Claim[Session]):
         return self._nonce is not None and self._nonce <= record.nonce
 
     def _is_repeated(self, record: SessionRecord) -> bool:
-        """Return whether the session is bound here just as this call wants it."""
+        """Return whether the session is already bound here exactly as this call requests."""
         is_bound_so = record.owner == self._node.node_id and to_session(record).binding == self._binding
         return is_bound_so and self._nonce in (None, record.nonce)
 
     def _why_no_turn(self) -> Rejected | Unavailable:
-        """Return why the time has run out while others had the turn."""
+        """Return the error for a call that timed out while waiting for its turn."""
         record = self._record()
         self._check(record)
         if self._obstacle is not None:
@@ -189,12 +191,12 @@ class Attachment(Claim[Session]):
         if record is not None and (refusal := self._why_too_early(record)):
             refusal.retry_after_ms = self._retry_after_ms(record)
             return refusal
-        detail = f"{self._node.node_id} is still bringing session {self._session_id} here for somebody else; try again"
+        detail = f"{self._node.node_id} is still attaching session {self._session_id} for another caller; try again"
         return Unavailable(Reason.OVERLOADED, detail)
 
     # --- steps --------------------------------------------------------------------------------------------------------
     async def _next_step(self, record: SessionRecord | None) -> Session:
-        """Do what leads further from this state of the session. Returns the session as that has left it."""
+        """Take the next step from this state of the session, and return the resulting session."""
         node = self._node
         session_id = self._session_id
         self._check_gate_report()
@@ -205,7 +207,7 @@ class Attachment(Claim[Session]):
         if self._is_repeated(record):
             if node.owns(session_id, session.epoch):
                 return session
-            nonce = None  # An earlier attempt has used it up.
+            nonce = None  # An earlier attempt has already spent it.
         if refusal := self._why_too_early(record):
             raise refusal
         if session.state is SessionState.TERMINATED:
@@ -224,9 +226,9 @@ class Attachment(Claim[Session]):
 
     @property
     def _early_binding(self) -> Binding | None:
-        """Only a reattach takes a nonce. So with one, all other operations bring the session here without a binding.
+        """Only a reattach accepts a nonce, so with a nonce all other operations bring the session here unbound.
 
-        A session begins with the nonce 0, so for that one no reattach is needed.
+        A session starts with nonce 0, so that nonce needs no reattach.
         """
         return None if self._nonce else self._binding
 

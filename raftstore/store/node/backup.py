@@ -1,8 +1,8 @@
-"""The state that a node gives away as a backup.
+"""The state that a node exports as a backup.
 
-A node applies only entries that it knows to be committed, and after a start it knows that of none behind its snapshot.
-Without a majority it does not learn more, although these entries may hold hours of acknowledged changes. So its backup
-then has the whole log, as `recover` has. The entries are applied to a copy, which owns nothing.
+A node applies only entries that it knows to be committed, and after a restart that excludes everything after its
+snapshot. Without a majority it never learns more, although those entries may hold hours of acknowledged changes. In
+that case the backup includes the whole log, as `recover` does. The entries are applied to a copy, which owns nothing.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Backup:
-    """What a node has at one moment. Make it on the node's loop, and call `release` there afterwards."""
+    """A node's state at one moment. Create it on the node's loop, and call `release` there afterwards."""
 
     def __init__(self, runtime: Runtime, *, is_local: bool) -> None:
         raft = runtime.core.raft
@@ -48,5 +48,5 @@ class Backup:
         return FrozenState(machine)
 
     def release(self) -> None:
-        """Say that nobody reads the pieces any more."""
+        """Free the frozen state once the pieces are no longer being read."""
         self._frozen.release()

@@ -1,7 +1,7 @@
-"""`BlockingNode` offers the methods of `Node` to programs with threads. Each call blocks until it is done.
+"""`BlockingNode` offers the methods of `Node` to threaded programs. Each call blocks until it is done.
 
-It awaits the methods of a `Node` on an event loop in a thread of its own. None of the program's code runs on that loop,
-so each call ends in time. The callbacks have other threads (callback_threads.py).
+It awaits the methods of a `Node` on an event loop in a dedicated thread. No application code runs on that loop, so
+every call meets its timeout. Callbacks run on other threads (callback_threads.py).
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from raftstore.types import Reason
 P = ParamSpec("P")
 T = TypeVar("T")
 
-LAST_ANSWERS_S = 5.0  # how long a stop waits for calls that are under way, and then for callbacks. Then it goes on.
+LAST_ANSWERS_S = 5.0  # how long a stop waits for calls in progress, and then for callbacks, before proceeding
 
 
 def _waits(
     method: Callable[Concatenate[Node, P], Coroutine[object, None, T]],
 ) -> Callable[Concatenate[BlockingNode, P], T]:
-    """Make a method that lets the calling thread wait for a coroutine of `Node`."""
+    """Wrap a coroutine method of `Node` in a method that blocks the calling thread."""
 
     @functools.wraps(method)
     def call(self: BlockingNode, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -40,7 +40,7 @@ def _waits(
 
 
 def _same(method: Callable[Concatenate[Node, P], T]) -> Callable[Concatenate[BlockingNode, P], T]:
-    """Make a method that calls the one of `Node` directly, because any thread may call that."""
+    """Wrap a thread-safe method of `Node` in a method that calls it directly."""
 
     @functools.wraps(method)
     def call(self: BlockingNode, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -50,14 +50,16 @@ def _same(method: Callable[Concatenate[Node, P], T]) -> Callable[Concatenate[Blo
 
 
 class BlockingNode:
-    """`Node` for programs with threads. Any thread may call it, and each call blocks until it is done.
+    """A `Node` for programs that use threads instead of asyncio.
 
-    Callbacks run in order, one after the other, on a thread of their own. An `async def` runs as a task on the event
-    loop of that thread. A callback that blocks delays the later callbacks, but no call. A call that needs `on_release`
-    waits three seconds for it, and then the session stays.
+    It has the same methods as `Node`. You can call them from any thread, and each call blocks until it is done.
+
+    Callbacks run in order, one at a time, on a dedicated thread. An `async def` callback runs as a task on that
+    thread's event loop. A callback that blocks delays later callbacks, but not your calls. The exception is a call that
+    needs `on_release`: it waits for up to three seconds, and then fails and leaves the session where it is.
 
     A callback may call the node. If that call needs `on_release`, as `detach` does, `on_release` runs on another thread
-    while the callback waits. So hold no lock during such a call that `on_release` takes.
+    while the callback waits. To avoid a deadlock, do not make such a call while holding a lock that `on_release` takes.
     """
 
     def __init__(
@@ -81,11 +83,11 @@ class BlockingNode:
 
     @property
     def config(self) -> ClusterConfig:
-        """The configuration that this node was made with."""
+        """The configuration that this node was created with."""
         return self._node.config
 
     def _run(self, work: Coroutine[object, None, T]) -> T:
-        """Run a coroutine on the loop for calls, in the caller's context, and block until it has ended."""
+        """Run a coroutine on the loop for calls, in the caller's context, and block until it finishes."""
         if not self._calls.is_running:
             work.close()
             raise self._node.not_running()
@@ -94,7 +96,7 @@ class BlockingNode:
             try:
                 return call.result()
             finally:
-                call.cancel()  # This thread may have been interrupted, for example by Ctrl-C, and then nobody waits.
+                call.cancel()  # This thread may have been interrupted, for example by Ctrl-C, so no one is waiting.
 
     def __enter__(self) -> Self:
         self.start()
@@ -105,9 +107,9 @@ class BlockingNode:
 
     def start(self, *, wait_ms: int | None = START_TIMEOUT_MS) -> None:
         """Start the node, and return when it is ready. See `Node.start`."""
-        if self._calls.thread is not None:  # A second loop would take the place of the one on which the node runs.
-            raise Unavailable(Reason.NODE_STOPPING, f"{self._node.node_id} was started before, so make a new node")
-        self._calls.start(asyncio.new_event_loop())  # Not in the constructor, because a fork may come between the two.
+        if self._calls.thread is not None:  # A second loop would replace the one that the node runs on.
+            raise Unavailable(Reason.NODE_STOPPING, f"{self._node.node_id} was already started once; create a new node")
+        self._calls.start(asyncio.new_event_loop())  # Not in the constructor, because the program may fork in between.
         try:
             self._callbacks.start()
             self._run(self._node.start(wait_ms=wait_ms))
@@ -118,32 +120,32 @@ class BlockingNode:
     def stop(self, *, drain: bool = False) -> None:
         """Shut the node down gracefully. See `Node.stop`.
 
-        At the end it waits up to five seconds for callbacks that are still due or running.
+        Finally, it waits up to five seconds for pending and running callbacks.
         """
         if self._calls.is_running:
-            with suppress(Unavailable):  # Another thread has stopped the node meanwhile.
+            with suppress(Unavailable):  # Another thread has already stopped the node.
                 self._run(self._node.stop(drain=drain))
             self._end()
 
     def _end(self) -> None:
-        """End the threads, after the other callers have their answers and the last callbacks have run."""
+        """Stop the threads once the other callers have their results and the last callbacks have run."""
         self._calls.stop(LAST_ANSWERS_S)
         self._calls.ended.result()
         self._callbacks.stop(LAST_ANSWERS_S)
 
     @property
     def lease_until_ns(self) -> int:
-        """From when on this node may not act for any session. See `Node.lease_until_ns`."""
+        """The time after which this node may not act for any session. See `Node.lease_until_ns`."""
         return self._node.lease_until_ns
 
     def asked_by(self, name: str) -> Self:
-        """Return this running node for somebody else. See `Node.asked_by`."""
+        """Return a view of this node that attributes changes to `name`. See `Node.asked_by`."""
         same = copy.copy(self)
         same._node = self._node.asked_by(name)
         return same
 
     def events(self, after: int = 0) -> Iterator[Line]:
-        """Iterate over the audit events after number `after`, and block until there is a new one. See `Node.events`."""
+        """Iterate over the audit events after number `after`, blocking for new ones. See `Node.events`."""
         events = self._node.events(after)
         while True:
             yield self._run(_next(events, {}))

@@ -1,14 +1,14 @@
 """Carries requests to the node's event loop, and answers back to callers in other threads and on other event loops.
 
-The node's loop runs in a thread of its own, so it goes on while the program waits for something. It still shares the
-GIL with the program: a long call that holds the GIL, such as `json.loads` of a large text, stalls the node too.
+The node's loop runs in a dedicated thread, so it keeps running while the program waits for something. It still shares
+the GIL with the program: a long call that holds the GIL, such as `json.loads` on a large document, stalls the node too.
 
-Waking another loop costs a system call. So requests gather in an `Inbox`, answers gather in the `Bridge`, and each
-wake-up takes everything that has gathered.
+Waking another loop costs a system call, so requests are batched in an `Inbox`, answers are batched in the `Bridge`, and
+each wake-up handles everything that has accumulated.
 
-The node's loop empties the inbox whenever it turns, and answers OVERLOADED to what is beyond `limits.pending_ops_max`.
-If the loop stands still, `Node` refuses new requests as soon as INBOX_MAX wait. Each answer belongs to a caller that
-waits, so the answers need no bound of their own.
+The node's loop empties the inbox on every iteration, and answers OVERLOADED to requests beyond
+`limits.pending_ops_max`. If the loop stalls, `Node` refuses new requests once INBOX_MAX are waiting. Each answer
+belongs to a waiting caller, so the answers need no limit of their own.
 """
 
 from __future__ import annotations
@@ -29,29 +29,29 @@ T = TypeVar("T")
 Task = Callable[[], object]
 Deliver = Callable[[Any], None]
 
-INBOX_MAX = 65_536  # So many requests may wait for the node's loop. The next one is refused with OVERLOADED.
+INBOX_MAX = 65_536  # How many requests may wait for the node's loop. Further ones are refused with OVERLOADED.
 CALL_WAIT_S = 10.0  # how long `Bridge.call` waits for the node's thread
 CLOSE_GRACE_S = 0.5  # how long `Bridge.close` lets pending tasks notice that the node has stopped
 
 
 class Inbox:
-    """Functions that any thread gives to the node's loop to call."""
+    """A queue of functions that any thread can submit to run on the node's loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, then: Task) -> None:
         self._loop = loop
-        self._then = then  # called after each group of tasks
+        self._then = then  # called after each batch of tasks
         self._tasks: deque[Task] = deque()
         self._woken = False  # whether the loop is going to call `_drain`
 
     @property
     def is_full(self) -> bool:
-        """Whether the loop stands still and so much waits for it that callers must ask for nothing more."""
+        """Whether the loop is stalled with so many waiting tasks that callers must not add more requests."""
         return len(self._tasks) >= INBOX_MAX
 
     def post(self, task: Task) -> None:
         """Call `task` on the node's loop. Tasks keep their order. Raises RuntimeError if that loop is closed.
 
-        This works even if the inbox is full, because a caller that leaves must always be able to say so.
+        This works even if the inbox is full, because a cancelled caller must always be able to notify the node.
         """
         self._tasks.append(task)
         if not self._woken:
@@ -62,11 +62,13 @@ class Inbox:
         try:
             self._loop.call_soon_threadsafe(self._drain)
         except RuntimeError:
-            self._woken = False  # The loop is closed. The next caller must get this error too, and not wait for ever.
+            # The loop is closed. The next caller must get this error too, rather than wait forever.
+            self._woken = False
             raise
 
     def _drain(self) -> None:
-        # This comes before the queue is read. So a thread that adds a task after the last look wakes the loop again.
+        # Reset this before reading the queue, so that a thread that adds a task after the last read wakes the loop
+        # again.
         self._woken = False
         tasks = self._tasks
         try:
@@ -74,12 +76,12 @@ class Inbox:
                 tasks.popleft()()
         finally:
             if tasks and not self._woken:
-                self._wake()  # A task has raised an error. The others must still run.
+                self._wake()  # A task raised an exception. The others must still run.
             self._then()
 
 
 def settle(future: asyncio.Future[T], result: T) -> None:
-    """Give a caller its result, unless it has left."""
+    """Give a caller its result, unless it was cancelled."""
     if not future.done():
         future.set_result(result)
 
@@ -92,14 +94,14 @@ def _settle_all(answers: list[tuple[asyncio.Future[Any], object]]) -> None:
 class Bridge:
     """The node's event loop, as callers in other threads see it.
 
-    With a `thread_name` the bridge runs the loop in a thread of that name. `then` is called on the loop after each
-    group of requests.
+    With a `thread_name`, the bridge runs the loop in a thread with that name. `then` is called on the loop after each
+    batch of requests.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, thread_name: str | None, then: Task) -> None:
         self.loop = loop
         self.inbox = Inbox(loop, then)
-        # The answers that have gathered in this turn of the loop, by the event loops on which their callers wait.
+        # The answers collected in this loop iteration, keyed by the event loop that each caller is waiting on.
         self._answers: dict[asyncio.AbstractEventLoop, list[tuple[asyncio.Future[Any], object]]] = {}
         self._waiting: dict[
             asyncio.Future[Any], object
@@ -120,7 +122,7 @@ class Bridge:
         if self.loop is asyncio.get_running_loop():
             return await work
         try:
-            self.inbox.post(lambda: None)  # The coroutine has a way of its own, but takes a place in the inbox as well.
+            self.inbox.post(lambda: None)  # The coroutine is submitted separately, but counts against the inbox too.
         except RuntimeError:
             work.close()
             raise loop_has_ended() from None
@@ -129,13 +131,13 @@ class Bridge:
         return await asyncio.wrap_future(self._thread.submit(work))
 
     async def ask(self, begin: Callable[[Deliver], object], if_it_ends: T) -> T:
-        """Call `begin(deliver)` on the node's loop, and return what that passes to `deliver` some time later.
+        """Call `begin(deliver)` on the node's loop, and return whatever it later passes to `deliver`.
 
         Returns `if_it_ends` if the loop ends before there is an answer.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[T] = loop.create_future()
-        self._waiting[future] = if_it_ends  # This comes before the request is posted, because the loop may end at once.
+        self._waiting[future] = if_it_ends  # Do this before posting the request, because the loop may end at any time.
         try:
             if loop is self.loop:
                 begin(partial(settle, future))
@@ -151,10 +153,10 @@ class Bridge:
             del self._waiting[future]
 
     def call(self, function: Callable[[], T]) -> T:
-        """Call a quick function on the node's thread and return its result. Any thread may use this, and it blocks.
+        """Call a quick function on the node's thread, and block until it returns. Any thread may use this.
 
-        The node's state may be touched on that thread only. Raises Unavailable if the thread does not get to it within
-        CALL_WAIT_S seconds.
+        The node's state may only be accessed on that thread. Raises Unavailable if the thread does not run the function
+        within CALL_WAIT_S seconds.
         """
         if _running_loop() is self.loop:
             return function()
@@ -166,35 +168,35 @@ class Bridge:
         try:
             return done.result(CALL_WAIT_S)
         except TimeoutError:
-            if done.done():  # The function itself has raised the TimeoutError.
+            if done.done():  # The function itself raised the TimeoutError.
                 raise
             done.cancel()  # A refused request has no later effect.
             if self.has_ended:
                 raise loop_has_ended() from None
-            problem = f"the node's event loop has not answered for {CALL_WAIT_S:g} s; look for what holds it up"
+            problem = f"the node's event loop has not responded for {CALL_WAIT_S:g} s; find out what is blocking it"
             raise Unavailable(Reason.OVERLOADED, problem) from None
 
     def _answer(self, caller_loop: asyncio.AbstractEventLoop, future: asyncio.Future[T], result: T) -> None:
-        """Send a caller its answer at the next turn of the node's loop, together with the others of this turn."""
+        """Queue a caller's answer, to be sent with the rest of the batch on the next iteration of the node's loop."""
         if not self._answers:
             self.loop.call_soon(self.send_answers)
         self._answers.setdefault(caller_loop, []).append((future, result))
 
     def send_answers(self) -> None:
-        """Send the answers that have gathered now, and not at the loop's next turn."""
+        """Send the queued answers now, rather than on the next loop iteration."""
         gathered, self._answers = self._answers, {}
         for caller_loop, answers in gathered.items():
-            with contextlib.suppress(RuntimeError):  # The callers' loop is closed, so nobody waits there any more.
+            with contextlib.suppress(RuntimeError):  # The callers' loop is closed, so no one is waiting there.
                 caller_loop.call_soon_threadsafe(_settle_all, answers)
 
     async def close(self) -> None:
-        """End the node's thread, if it has one, and answer everybody who still waits."""
+        """Stop the node's thread, if it has one, and answer all callers that are still waiting."""
         if self._thread is not None:
             self._thread.stop(CLOSE_GRACE_S)
             await asyncio.wrap_future(self._thread.ended)
 
     def _answer_all(self, _ended: ThreadFuture[None]) -> None:
-        """Answer the callers of `ask`, because the node's thread has ended, by a stop or by an error."""
+        """Answer the callers of `ask` after the node's thread has exited, whether by a stop or an error."""
         self.send_answers()
         for future, answer in list(self._waiting.items()):
             with contextlib.suppress(RuntimeError):  # The caller's loop has ended too.

@@ -1,21 +1,23 @@
-"""Moves many sessions of a drain with one operation, `move_in_bulk`. It needs protocol level 4.
+"""Moves many sessions of a drain in one operation, `move_in_bulk`. Requires protocol level 4.
 
-**Why a session never has two owners.** This adds no way to get a session. The machine applies an ordinary `freeze` and
-`transfer` to each one, with its own version check, refusal and audit events. The next owner may act as soon as that is
-committed, so this node must have stopped before it proposes the operation:
+**Why a session never has two owners.** This adds no new way to acquire a session. The machine applies an ordinary
+`freeze` and `transfer` to each session, with its own version check, rejection and audit events. The next owner may act
+as soon as that is committed, so this node must have stopped acting before it proposes the operation:
 
 - A session joins an operation only inside `Releases.give_up` or `Releases.give_up_at_once`. By then it is off the list,
-  the application has released it, and its last promise has ended. No clock matters beyond that of the promises.
-- It cannot come back while it waits here, because its release still counts as a reason to give it up. If its caller is
-  cancelled, that reason ends, and the session is left out.
-- `Core.submit` adds a reason for each session, and `Replica` ends those only when the operation is decided. So after an
-  unknown outcome nobody acts for the sessions, and a binding that is committed meanwhile is not served.
-- A hand-over, a reconnect or a write that comes first in the log changes the version, so the machine refuses this one
-  session. One that comes later finds another owner. If the target is lost, the freeze is refused and nothing changes.
+  the application has released it, and its last promise has expired. The only clock that matters is the one for
+  promises.
+- It cannot return to the list while it waits here, because its release still counts as a reason to give it up. If its
+  caller is cancelled, that reason ends, and the session is left out.
+- `Core.submit` adds a reason for each session, and `Replica` removes those only when the operation is decided. After an
+  unknown outcome, therefore, no node acts for the sessions, and a binding that is committed in the meantime is not
+  served.
+- A hand-over, a reconnect or a write that comes earlier in the log changes the version, so the machine rejects that one
+  session. One that comes later finds another owner. If the target is lost, the freeze is rejected and nothing changes.
 
-A session that stays is served again as after a refused `freeze`, and the drain goes on with it by itself.
+A session that stays is served again, as after a rejected `freeze`, and the drain retries it individually.
 
-No session waits for the release of another one: an operation takes those that are ready in one turn of the event loop.
+No session waits for another one's release: an operation takes those that become ready in one event loop iteration.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from raftstore.store.core.proposals import Answer, Request, Requests
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
 
-# Each session takes two transitions, and every node's event loop applies a whole entry without a break.
+# Each session takes two transitions, and every node's event loop applies a whole entry without yielding.
 BULK_SESSIONS_MAX = ops.SWEEP_MAX // 2
 
 Candidate = list[str | int]  # a session id and the expected version
@@ -47,21 +49,21 @@ class BulkMoves:
 
     @property
     def is_possible(self) -> bool:
-        """Whether the cluster's protocol level has the operation."""
+        """Whether the cluster's protocol level supports the operation."""
         return self._node.machine.level >= ops.move_in_bulk.level
 
     @property
     def sessions_max(self) -> int:
-        """How many sessions one operation may name."""
+        """The maximum number of sessions in one operation."""
         group_bytes = self._node.core.config.limits.entry_bytes_max // 2
         return min(BULK_SESSIONS_MAX, group_bytes // ops.CANDIDATE_BYTES_MAX)
 
     async def execute(self, target: str, candidates: list[Candidate]) -> Answer:
-        """Move these released sessions to `target`. The answer names none of them, so ask `has_left` afterwards."""
+        """Move these released sessions to `target`. The answer does not list them, so check `has_left` afterwards."""
         return await self._node.execute(self._requests.make(ops.move_in_bulk, (candidates, target)))
 
     async def join(self, freeze: Request) -> Answer:
-        """Do the same for the session of this `freeze`, together with all others that are released by now."""
+        """Move the session of this `freeze`, batched with all others that have been released by now."""
         loop = asyncio.get_running_loop()
         target = freeze.field("to")
         waiting = self._gathering.get(target)

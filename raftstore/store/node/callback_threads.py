@@ -1,16 +1,17 @@
 """Runs the callbacks of a `BlockingNode` on threads that no call depends on, so a callback may block or call the node.
 
-Callbacks begin in order on one thread, which has an event loop for those that are coroutines. There is one exception.
-A callback may make a call that needs other callbacks, as `detach` needs `on_release`. These cannot wait for the end of
-their caller, so they run on a second thread while the caller is blocked. Each such thread with its queue is a *lane*.
+Callbacks start in order on one thread, which has an event loop for those that are coroutines. There is one exception. A
+callback may make a call that needs other callbacks, as `detach` needs `on_release`. Those cannot wait for their caller
+to finish, so they run on a second thread while the caller is blocked. Each such thread with its queue is a *lane*. Two
+rules keep the notifications for one session in order:
 
 Two rules keep the news about one session in order:
 
-- A job that changes to a deeper lane takes along all that is due for its session. It overtakes only other sessions.
-- A lane begins a job only while all deeper lanes are idle, and while no task that has timed out is left on it. So an
-  `on_release` that has timed out either never begins, or ends before the `on_assigned` that follows it.
+- A job that moves to a deeper lane takes along all pending jobs for its session. It only overtakes other sessions.
+- A lane starts a job only while all deeper lanes are idle and it has no timed-out task left. An `on_release` that has
+  timed out therefore either never starts, or finishes before the `on_assigned` that follows it.
 
-The caller's thread does not run these callbacks itself, because its call could then not end while one of them hangs.
+The caller's thread does not run these callbacks itself, because its call could then not return while one of them hangs.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ log = logging.getLogger("raftstore.callbacks")
 
 Work = Callable[[], Coroutine[object, None, object]]
 
-LANES_MAX = 4  # So many callbacks may wait for each other through calls of the node. One more release times out.
+LANES_MAX = 4  # How deeply callbacks may nest through calls to the node. One more release times out.
 
 
 class _Job(NamedTuple):
@@ -49,7 +50,7 @@ class _Lane(LoopThread):
         super().__init__(name)
         self.depth = depth
         self.jobs: deque[_Job] = deque()
-        self.is_awake = False  # whether it runs a job, or is about to look for one
+        self.is_awake = False  # whether it is running a job, or about to check for one
         self.awaited: dict[asyncio.Task[object], Future[object]] = {}  # tasks, with the futures that the node waits for
 
     @property
@@ -68,25 +69,25 @@ class _Lane(LoopThread):
         return taken
 
     def _new_thread(self) -> threading.Thread:
-        return threading.Thread(target=self._run, name=self._name, daemon=True)  # It is the program's, and logs so.
+        return threading.Thread(target=self._run, name=self._name, daemon=True)  # It logs as an application thread.
 
     def _run_loop(self) -> None:
         while self._stopping is None or not self._stopping.done():
             try:
                 self.loop.run_forever()
-            except BaseException:  # A callback has called `sys.exit`, but the others must still run.
+            except BaseException:  # A callback called `sys.exit`, but the others must still run.
                 log.exception(FAILED)
 
 
 @dataclass
 class _Call:
-    """A call of the node that a callback is blocked in."""
+    """A call to the node that a callback is blocked in."""
 
     lane: _Lane
     has_ended: bool = False
 
 
-# The context travels with a call to the node's loop and back, so it tells which call has asked for a callback.
+# The context travels with a call to the node's loop and back, so it identifies the call that triggered a callback.
 _CALL: ContextVar[_Call | None] = ContextVar("raftstore_call_of_a_callback", default=None)
 
 
@@ -95,7 +96,8 @@ class CallbackThreads:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._lock = threading.RLock()  # A signal handler may stop the node while its thread does so too.
+        # Reentrant, because a signal handler may stop the node while its thread is doing so.
+        self._lock = threading.RLock()
         self._lanes: list[_Lane] = []
 
     def start(self) -> None:
@@ -103,9 +105,10 @@ class CallbackThreads:
         self._add_lane()
 
     def stop(self, grace_s: float) -> None:
-        """End the threads after the callbacks that are due, and wait up to `grace_s` seconds for that.
+        """Stop the threads after the pending callbacks, and wait up to `grace_s` seconds for that.
 
-        Callbacks that are still due then run later. A task that has not ended `grace_s` after the last one is dropped.
+        Callbacks that are still pending by then run later. A task that is still running `grace_s` after the last one is
+        dropped.
         """
 
         def stop_lanes() -> None:
@@ -119,7 +122,7 @@ class CallbackThreads:
 
     @contextlib.contextmanager
     def calling(self) -> Iterator[None]:
-        """Enclose each blocking call of the node. If a callback makes it, what the call needs runs on another lane."""
+        """Wrap a blocking call to the node. If a callback makes it, the callbacks that it needs run on another lane."""
         lane = self._current_lane()
         call = None if lane is None else _Call(lane)
         token = _CALL.set(call)
@@ -128,12 +131,12 @@ class CallbackThreads:
         finally:
             _CALL.reset(token)
             if call is not None:
-                call.has_ended = True  # A task that the call has started keeps the context.
+                call.has_ended = True  # A task that the call started keeps the context.
 
     def submit(self, session_id: str | None, begin: Callable[[], object], *, is_awaited: bool = False) -> None:
-        """Call `begin` after the callbacks that are due. With `is_awaited` the current call cannot end without it.
+        """Call `begin` after the pending callbacks. `is_awaited` means that the current call cannot finish without it.
 
-        `session_id` says which session it concerns. With None it overtakes no other job.
+        `session_id` is the affected session. With None, the job overtakes no other job.
         """
         with self._lock:
             lane = self._lane_for_current_call() if is_awaited else self._lanes[0]
@@ -175,7 +178,7 @@ class CallbackThreads:
         return next((lane for lane in self._lanes if lane.thread is thread), None)
 
     def _lane_for_current_call(self) -> _Lane:
-        """Return the lane below the callback that has made the current call, or the first lane if there is none."""
+        """Return the lane below that of the callback that made the current call, or the first lane if there is none."""
         call = _CALL.get()
         if call is None or call.has_ended or call.lane not in self._lanes:
             return self._lanes[0]
@@ -197,7 +200,7 @@ class CallbackThreads:
             _call_soon(lane, lambda: self._begin_next(lane))
 
     def _begin_next(self, lane: _Lane) -> None:
-        """Begin one job. The next one waits a turn of the loop, so a task that this one makes begins first."""
+        """Start one job. The next one waits for one loop iteration, so that a task created by this one starts first."""
         with self._lock:
             is_held = lane.has_overdue_task or not all(deeper.is_idle for deeper in self._lanes[lane.depth + 1 :])
             if is_held or not lane.jobs:

@@ -1,7 +1,8 @@
-"""Calls one kind of the application's callbacks, whether they are plain functions or have something to await.
+"""Calls one kind of application callback, whether it is a plain function or returns an awaitable.
 
-What a callback returns to await runs as a task. The node does not wait for one task before it tells the next news.
-Otherwise a slow `on_assigned` would hold up `on_fenced`, and the application would go on to act for a lost session.
+An awaitable that a callback returns runs as a task. The node does not wait for that task before it delivers the next
+notification. Otherwise a slow `on_assigned` would delay `on_fenced`, and the application would keep acting for a lost
+session.
 """
 
 from __future__ import annotations
@@ -17,27 +18,29 @@ from raftstore.errors import InvalidArgument
 log = logging.getLogger("raftstore.callbacks")
 
 Callback = TypeVar("Callback", bound=Callable[..., object])
-FAILED = "A callback of your program has raised an error. The node goes on."
+FAILED = "A callback in your program raised an exception. The node keeps running."
 
 
 def checked(callback: Callback) -> Callback:
-    """Return the callback. Raises InvalidArgument if a call would not run it."""
+    """Return the callback. Raises InvalidArgument if calling it would not run it."""
     if not callable(callback):
-        raise InvalidArgument("callback", f"must be a function, and not {type(callback).__name__}; do not call it here")
+        raise InvalidArgument(
+            "callback", f"must be a function, not {type(callback).__name__}; pass it without calling it"
+        )
     if inspect.isgeneratorfunction(callback) or inspect.isasyncgenfunction(callback):
         raise InvalidArgument("callback", "must not contain `yield`, because a call would not run its body")
     return callback
 
 
 class Calls:
-    """The calls of callbacks that have not ended yet. Only the threads that run callbacks use it."""
+    """Tracks the callbacks that are still running. Only the threads that run callbacks use it."""
 
     def __init__(self) -> None:
         self._running: set[asyncio.Future[object]] = set()  # The loop itself keeps only weak references to its tasks.
         self._entered: list[object] = []  # the callbacks that have not returned yet
 
     def call(self, callback: Callable[..., object], *arguments: object) -> object:
-        """Return what the callback returns, or a future of it if that must be awaited. An error is logged."""
+        """Return the callback's result, or a future if the result must be awaited. Exceptions are logged."""
         self._entered.append(callback)
         try:
             result = callback(*arguments)
@@ -52,17 +55,17 @@ class Calls:
         if not asyncio.isfuture(result):
             running: asyncio.Future[object] = loop.create_task(_logged(result))
         elif result.get_loop() is loop:
-            running = result  # The application has started it, and deals with its errors.
+            running = result  # The application started it, and handles its errors.
         else:
-            return None  # It runs on another loop, which alone can wait for it.
+            return None  # It runs on another loop, and only that loop can wait for it.
         self._running.add(running)
         running.add_done_callback(self._running.discard)
         return running
 
     def after_all(self, then: Callable[[], object]) -> None:
-        """Call `then` when the calls have ended that are running now, in whatever way.
+        """Call `then` when all currently running callbacks have finished, successfully or not.
 
-        It is never called if one of them has not returned yet, because that one is itself waiting for `then`.
+        `then` is never called if one of them has not returned yet, because that one is itself waiting for `then`.
         """
         if self._entered:
             return
@@ -73,7 +76,7 @@ class Calls:
 
 
 def _on_this_loop(call: asyncio.Future[object]) -> asyncio.Future[Any]:
-    """Return a future of the running loop that ends with the call, which may run on another thread for callbacks."""
+    """Return a future on the running loop that completes with the call, which may run on another callback thread."""
     if call.get_loop() is asyncio.get_running_loop():
         return call
     return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(asyncio.wait([call]), call.get_loop()))

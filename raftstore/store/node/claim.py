@@ -1,8 +1,8 @@
-"""The common part of the calls that bring a session to this node in several steps: `attach`, `login`, `reconnect`.
+"""Shared logic of the calls that bring a session to this node in several steps: `attach`, `login` and `reconnect`.
 
-**A refusal means that nothing has happened, and that nothing will.** So the caller hears OutcomeUnknown instead if a
-step has had its effect, or if the owner may have begun to move the session. The one exception is a session that has
-ended. Nothing is left of the steps before its end, and OutcomeUnknown would invite a second call, which revives it.
+**A refusal means that nothing has happened, and that nothing will.** The caller therefore gets OutcomeUnknown instead
+if a step has taken effect, or if the owner may have started to move the session. The one exception is a session that
+has ended. Nothing remains of the steps before its end, and OutcomeUnknown would invite a retry, which would revive it.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-AGAIN_S = 0.05  # how long a call waits before it looks again, for example whether the owner's lease has ended
+AGAIN_S = 0.05  # how long a call waits between checks, for example of whether the owner's lease has expired
 TIMER_SLACK_MS = 3  # how long before the deadline a read can time out, because timeouts and timers are rounded
 
 
 class Claim(ABC, Generic[T]):
-    """One call that brings a session here. `request` is what it asks of an owner, without deadline and epoch."""
+    """One call that brings a session here. `request` is what it sends to an owner, without deadline and epoch."""
 
     def __init__(self, node: Node, request: HandOverRequest) -> None:
         self._node = node
@@ -41,19 +41,20 @@ class Claim(ABC, Generic[T]):
         self._session_id = request.session_id
         self._fetch = Fetch(node, request)
         self._until_ns = 0
-        self._has_begun = False  # whether a step has had its effect
+        self._has_begun = False  # whether a step has taken effect
         self._obstacle: Rejected | Unavailable | None = None  # why the last step was not possible yet
         self._on_record: Exception | None = None  # the last refusal that an operation has audited or counted
 
     @abstractmethod
     async def _claim(self) -> T:
-        """Take the steps, and raise `_obstacle` if the time is up first."""
+        """Run the steps, and raise `_obstacle` if the call times out first."""
 
     async def run(self, timeout_ms: int) -> T:
-        """Return when the session is bound here, or raise Rejected with the time after which to try again.
+        """Return when the session is bound here, or raise Rejected with the time to wait before retrying.
 
-        If that fails halfway, this raises OutcomeUnknown, because a refusal would say that nothing has happened. Its
-        `op_id` has the number 0 then, because the fate of one operation would not tell what became of the whole.
+        If the call fails halfway, it raises OutcomeUnknown, because a refusal would claim that nothing has happened.
+        Its `op_id` then has the number 0, because the outcome of a single operation would not determine that of the
+        whole call.
         """
         self._until_ns = self._runtime.clock.now_ns() + timeout_ms * 1_000_000
         try:
@@ -75,7 +76,7 @@ class Claim(ABC, Generic[T]):
         raise OutcomeUnknown(self._runtime.op_id(0), reason, self._session_id, session=session)
 
     async def _may_refuse(self, refusal: Rejected | Unavailable) -> bool:
-        """Return whether it is certain that nothing is left of this call, and that nothing will follow from it."""
+        """Return whether this call is guaranteed to have left no effect, and to have none later."""
         if isinstance(refusal, Rejected) and _reports_termination(refusal):
             return await self._fetch.is_over(self._read)
         if self._has_begun:
@@ -86,7 +87,7 @@ class Claim(ABC, Generic[T]):
         lease_ms = 0 if record is None else lease_recheck_ms(self._runtime, record.owner)
         return max(lease_ms, int(AGAIN_S * 1_000))
 
-    # --- looking ------------------------------------------------------------------------------------------------------
+    # --- reading ------------------------------------------------------------------------------------------------------
     async def _read(self, left_ms: int) -> SessionRecord | None:
         try:
             await self._node.get(self._session_id, timeout_ms=left_ms)
@@ -108,17 +109,17 @@ class Claim(ABC, Generic[T]):
         return self._runtime.clock.now_ns() >= self._until_ns
 
     def _is_out_of_time(self) -> bool:
-        """Return whether a read may just have failed on the call's own deadline, which says nothing of the quorum."""
+        """Return whether a read may have hit the call's own deadline, which says nothing about the quorum."""
         return self._left_ms() <= TIMER_SLACK_MS
 
     # --- steps --------------------------------------------------------------------------------------------------------
     async def _take(self, session: Session, binding: Binding | None) -> Session:
-        """Get the session from another node. Only a takeover binds it at once."""
+        """Get the session from another node. Only a takeover binds it in the same step."""
         if lease_left_ms(self._runtime, session.owner):
             await self._fetch.ask(session, self._left_ms())
             return session._replace(state=SessionState.FROZEN)
         if session.policy == "terminate":
-            # Below protocol level 4 the machine accepts a failover that is faster than the sweep.
+            # Below protocol level 4, the machine accepts a failover that arrives before the sweep.
             detail = 'its owner is lost, and its policy is "terminate"'
             raise Rejected(Reason.SESSION_EXPIRED, session, detail=detail)
         step = self._node.failover(
@@ -137,9 +138,9 @@ class Claim(ABC, Generic[T]):
             raise
 
     def _check_gate_report(self) -> None:
-        """Let no client in at a gateway without a gate before the other nodes know that it has none."""
+        """Admit no client at a gateway without a gate until the other nodes know that it has none."""
         if self._runtime.gateway.lacks_gate and not self._has_reported_no_gate():
-            detail = f"the others do not know yet that {self._node.node_id} has no gate"
+            detail = f"the other nodes do not know yet that {self._node.node_id} has no gate"
             raise Rejected(Reason.OWNER_STILL_LIVE, detail=detail, session_id=self._session_id)
 
     def _has_reported_no_gate(self) -> bool:
@@ -147,7 +148,10 @@ class Claim(ABC, Generic[T]):
         return report.is_from(self._runtime.incarnation) and not report.has_gate
 
     def _why_too_early(self, record: SessionRecord) -> Rejected | None:
-        """Return the refusal that the next operation would get now. To ask anyway would only fill the audit trail."""
+        """Return the rejection that the next operation would get now.
+
+        Proposing it would only clutter the audit trail.
+        """
         machine = self._runtime.machine
         me = self._node.node_id
         session = to_session(record)
@@ -156,8 +160,9 @@ class Claim(ABC, Generic[T]):
         if hold is not None and (record.state == TERMINATED or hold.reason is not Reason.OWNER_STILL_LIVE):
             return Rejected(hold.reason, session, detail=advice(hold))
         if self._runtime.owned.is_giving_up(record.session_id):
-            # The node would not act for a new binding, and its version would make the cluster refuse what is under way.
-            return Rejected(Reason.SESSION_FROZEN, session, detail=f"{me} is just giving the session up")
+            # The node would not act for a new binding, and its version would make the cluster reject the operation in
+            # progress.
+            return Rejected(Reason.SESSION_FROZEN, session, detail=f"{me} is currently releasing the session")
         if record.state == TERMINATED:
             reason = None if has_stopped(record, now_ms, machine.jumped_ms) else Reason.OWNER_STILL_LIVE
         else:
@@ -169,6 +174,6 @@ class Claim(ABC, Generic[T]):
 
 
 def _reports_termination(refusal: Rejected) -> bool:
-    """Return whether the session has ended, and has not begun again."""
+    """Return whether the session has ended and has not been revived."""
     is_gone = refusal.session is None or refusal.session.state is SessionState.TERMINATED
     return refusal.reason is Reason.SESSION_TERMINATED and is_gone

@@ -1,7 +1,7 @@
 """Bootstraps a cluster, changes its map, and transfers its leadership.
 
-A node that stops hands leadership over by itself, and an operator may ask for it at any time. The Raft node tells
-nobody when its role changes, so whoever waits for that looks again and again.
+A stopping node transfers leadership automatically, and an operator can request a transfer at any time. The Raft node
+does not signal role changes, so these functions poll.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ if TYPE_CHECKING:
     pass
 
 CHANGE_MAX_MS = 10_000  # how long a change of the cluster map may take
-ASK_AGAIN_MS = 200  # how long the leader has for its answer to such a change
-REFUSED_TIMES = 6  # A refusal counts when it has come so often. A new leader does not know yet who is up to date.
+ASK_AGAIN_MS = 200  # how long to wait for the leader's answer before asking again
+REFUSED_TIMES = 6  # A refusal is final after this many repeats. A new leader does not know yet who is up to date.
 
 
 async def bootstrap(core: Core, asked_by: str) -> ClusterMap:
-    """Bootstrap the cluster, unless that is done already. Returns the cluster map when this node has applied one.
+    """Bootstrap the cluster if necessary, and return the cluster map once this node has applied one.
 
-    The other nodes may just be starting, so this waits for them for a while. It also waits if another node knows the
-    cluster already, because this one may be about to hear of it.
+    The other nodes may still be starting, so this waits for them for a while. It also waits if another node already
+    belongs to the cluster, because this node may be about to learn of it.
     """
     membership = core.membership
     deadline_ns = core.clock.now_ns() + CHANGE_MAX_MS * 1_000_000
@@ -38,38 +38,38 @@ async def bootstrap(core: Core, asked_by: str) -> ClusterMap:
         is_late = core.clock.now_ns() >= deadline_ns or core.stopped is not None
         problem = membership.why_no_bootstrap()
         if problem is None:
-            # If another node is the founder, it may still be connecting. Then it ignores the order, so this repeats it.
+            # If another node performs the bootstrap, it may still be connecting and ignore the request, so repeat it.
             membership.bootstrap(asked_by)
             is_ordered = True
         elif core.journal.map is not None:
             if is_late and not core.raft.is_bootstrapping:
-                return core.journal.map  # The cluster began earlier, and has had no majority since this node started.
+                return core.journal.map  # The cluster already exists, and has had no majority since this node started.
         elif not is_ordered and (is_late or (membership.why_never_bootstrap() and not membership.has_begun())):
-            raise Unavailable(Reason.CHANGE_REFUSED, f"no cluster can begin here, because {problem}")
+            raise Unavailable(Reason.CHANGE_REFUSED, f"cannot bootstrap a cluster here, because {problem}")
         if is_late:
             raise ChangeUnknown(
-                "the cluster begins as soon as all of its nodes have stored the first cluster map, and some have not "
-                "yet; leave all nodes running, and look at their logs"
+                "the bootstrap completes as soon as all nodes have stored the first cluster map, and some have not "
+                "yet; leave all nodes running, and check their logs"
             )
         await asyncio.sleep(POLL_S)
     return core.replica.machine.cluster_map
 
 
 async def change_map(core: Core, wanted: ClusterMap, asked_by: str) -> ClusterMap:
-    """Bring a new cluster map into force. Returns the map that is in force then, which may have other seats.
+    """Put a new cluster map into effect. Returns the resulting map, which may have different seats.
 
-    The leader may get lost after it has proposed the map. So only the replica of this node tells whether the map came
-    into force. Meanwhile the leader is asked again and again. That cannot do the same change twice, because the map
-    names its version.
+    The leader may be lost after it has proposed the map, so only this node's replica can confirm that the map took
+    effect. Until then the request is repeated. That cannot apply the same change twice, because the map includes its
+    version.
 
-    A map that says nothing about revocations keeps those of the map before it. An older one than that may lack some.
+    A map without revocations inherits those of its direct predecessor, because an older map may lack some.
 
-    Raises Unavailable if the map will certainly not come into force, or ChangeUnknown if time is up before that is
+    Raises Unavailable if the map will definitely not take effect, or ChangeUnknown if the call times out before that is
     known.
     """
     deadline_ns = core.clock.now_ns() + CHANGE_MAX_MS * 1_000_000
     ask_again_ns = 0
-    asked = 0  # how often the leader was asked. Any request that was not refused may have put the map into the log.
+    asked = 0  # requests sent to the leader; any that was not refused may have put the map into the log
     refusals: list[str] = []
 
     def answered(refusal: str | None) -> None:
@@ -85,7 +85,7 @@ async def change_map(core: Core, wanted: ClusterMap, asked_by: str) -> ClusterMa
                 return now
             if now.version > wanted.version and asked > len(refusals):
                 break
-            detail = f"somebody else has changed the cluster map to version {now.version}; look at it and ask again"
+            detail = f"another request changed the cluster map to version {now.version}; review it and try again"
             raise Unavailable(Reason.CHANGE_REFUSED, detail)
         latest = refusals[-REFUSED_TIMES:]
         if asked == len(refusals) and len(latest) == REFUSED_TIMES and BUSY not in latest:
@@ -97,13 +97,13 @@ async def change_map(core: Core, wanted: ClusterMap, asked_by: str) -> ClusterMa
             core.ask_step()
         await asyncio.sleep(POLL_S)
     if asked > len(refusals):
-        raise ChangeUnknown("nobody knows yet whether the change of the cluster map comes into force")
+        raise ChangeUnknown("it is not known yet whether the cluster map change will take effect")
     refusal = core.why_refused()
     raise Unavailable(Reason.NO_QUORUM, BUSY if refusal is None else refusal.detail)
 
 
 async def transfer_leadership(core: Core, to: str | None) -> str:
-    """Hand leadership to node `to`, or to the best candidate. Returns who leads then, or raises Unavailable."""
+    """Transfer leadership to node `to`, or to the best candidate. Returns the new leader, or raises Unavailable."""
     raft = core.raft
     node_id = core.node_id
     if raft.role != LEADER:
@@ -113,7 +113,7 @@ async def transfer_leadership(core: Core, to: str | None) -> str:
         return to
     chosen = raft.transfer_leadership(to)
     if chosen is None:
-        needs = "it must be connected, have caught up since its start, and have a disk that answers and has space"
+        needs = "it must be connected, have caught up since it started, and have a responsive disk with free space"
         whoever = f"{to} cannot" if to else "no other node can"
         raise Unavailable(Reason.NO_QUORUM, f"{whoever} take over now; {needs}")
     term = raft.term
@@ -121,11 +121,11 @@ async def transfer_leadership(core: Core, to: str | None) -> str:
     within_ms = 2 * core.config.timing.election_timeout_max_ms
     if await becomes_true(core, lambda: raft.term != term and raft.leader_id is not None, within_ms):
         return str(raft.leader_id)
-    raise Unavailable(Reason.NO_QUORUM, f"{chosen} did not take over in time, so {node_id} goes on as the leader")
+    raise Unavailable(Reason.NO_QUORUM, f"{chosen} did not take over in time, so {node_id} remains the leader")
 
 
 async def give_up_leadership(core: Core, within_ms: int) -> None:
-    """Hand leadership to the best candidate, because this node stops. Gives up after `within_ms` milliseconds."""
+    """Transfer leadership to the best candidate, because this node is stopping. Gives up after `within_ms`."""
     raft = core.raft
     if raft.role == LEADER and raft.transfer_leadership() is not None:
         core.ask_step()

@@ -1,11 +1,12 @@
 """Calls the application's callbacks.
 
-The callbacks run on the application's own event loop, and never on the node's. If a callback raises an error, that is
-logged, and all other callbacks are still called. They begin in the order of the news. An `async def` goes on as a task
-(callbacks.py), and the node waits for it where a promise rests on it: before its goodbye for `on_fenced`, and before it
-acts for a session for `on_late_commit`, and before it gives a session up for `on_release` (releases.py).
+Callbacks run on the application's event loop, never on the node's. If a callback raises an exception, it is logged, and
+all other callbacks are still called. They start in the order of the events. An `async def` continues as a task
+(callbacks.py), and the node waits for it wherever a guarantee depends on it: for `on_fenced` before announcing that it
+has left, for `on_late_commit` before acting for a session, and for `on_release` before giving a session up
+(releases.py).
 
-A `BlockingNode` carries out its calls on that loop, so its callbacks go on from there to `CallbackThreads`.
+A `BlockingNode` runs its calls on that loop, so its callbacks are forwarded from there to `CallbackThreads`.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ AssignedCallback = Callable[[Session], object]
 NodeCallback = Callable[[str], object]  # node id
 LateCommitCallback = Callable[[OpId, Session], bool | Awaitable[bool]]
 TableCallback = Callable[[Table], object]
-ReleaseCallback = Callable[[Session], object]  # a plain function, or one that returns something to await
+ReleaseCallback = Callable[[Session], object]  # a plain function, or one that returns an awaitable
 News = Iterable[tuple[object, ...]]  # the arguments of each call
 
 RELEASE_MAX_S = 3.0  # how long the application may take to release a session
-LATE_ANSWER_MAX_S = 3.0  # how long an `on_late_commit` that must be awaited may take. After that its answer is no.
+LATE_ANSWER_MAX_S = 3.0  # how long an async `on_late_commit` may take before it counts as False
 
 
 class Dispatcher:
@@ -42,53 +43,53 @@ class Dispatcher:
     def __init__(self) -> None:
         self.on_fenced: list[FencedCallback] = []
         self.on_assigned: list[AssignedCallback] = []
-        self.take_up: Callable[[str], None] | None = None  # A host hears the same as `on_assigned`, but at once.
+        self.take_up: Callable[[str], None] | None = None  # like `on_assigned`, but synchronous, for a host
         self.on_node_gone: list[NodeCallback] = []
         self.on_node_back: list[NodeCallback] = []
         self.on_late_commit: LateCommitCallback | None = None
         self.on_table_changed: list[TableCallback] = []
-        self._table = Table(-1)  # the newest; older ones must not wait in memory
+        self._table = Table(-1)  # only the latest, so that old tables do not pile up in memory
         self.on_lease: Callable[[], object] | None = None  # for the library's own gateways
         self._lease_until_ns = 0
         self.on_release: list[ReleaseCallback] = []
-        self.loop: asyncio.AbstractEventLoop | None = None  # the one that has started the node. Callbacks run there.
-        self.threads: CallbackThreads | None = None  # If there are any, callbacks run there instead.
+        self.loop: asyncio.AbstractEventLoop | None = None  # the loop that started the node, where callbacks run
+        self.threads: CallbackThreads | None = None  # If set, callbacks run on these threads instead.
         self._calls = Calls()
         self._fenced_calls = Calls()
 
     def fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
-        """Tell the application that this node may not act for these (session id, epoch) any more."""
+        """Notify the application that this node may no longer act for these (session id, epoch) pairs."""
         news = [(session_id, epoch, reason) for session_id, epoch in lost]
         self._notify_all(self.on_fenced, lambda: news, self._fenced_calls)
 
     def after_fenced(self, then: Callable[[], object]) -> bool:
-        """Call `then` on the application's loop when all calls of `on_fenced` that are due have run to their end.
+        """Call `then` on the application's loop when all pending `on_fenced` calls have finished.
 
         Returns False if that loop is closed.
         """
         return self.post(lambda: self._begin(None, partial(self._fenced_calls.after_all, then), is_awaited=True))
 
     def assigned(self, session: Session, *, taken_over: bool = False) -> None:
-        """Tell the application that a session waits for it here.
+        """Notify the application that a session is waiting for it here.
 
-        An application that releases no sessions does not hear of one that has merely lost its binding here.
+        An application that does not release sessions is not notified of one that has merely lost its binding here.
         """
         if self.on_release or self.take_up or taken_over or session.state is not SessionState.RECOVERING:
             self.arrived([session])
 
     def arrived(self, sessions: Sequence[Session]) -> None:
-        """Tell every application that these sessions wait for it here. Call this on the node's loop."""
+        """Notify the application unconditionally that these sessions are waiting here. Call this on the node's loop."""
         self._notify_all(self.on_assigned, lambda: [(session,) for session in sessions], self._calls)
         if self.take_up is not None:
             for session in sessions:
                 self.take_up(session.session_id)
 
     def node_seen(self, node_id: str, is_gone: bool) -> None:
-        """Tell the application that another node is gone or back."""
+        """Notify the application that another node is gone or back."""
         self._notify_all(self.on_node_gone if is_gone else self.on_node_back, lambda: [(node_id,)], self._calls)
 
     def _notify_all(self, callbacks: Sequence[Callable[..., object]], news: Callable[[], News], calls: Calls) -> None:
-        """Call all callbacks with the arguments in each of the news."""
+        """Call every callback once for each argument tuple in `news`."""
 
         def deliver(is_async: bool) -> None:
             chosen = [callback for callback in callbacks if self._makes_task(callback) == is_async]
@@ -100,18 +101,18 @@ class Dispatcher:
             self._post(partial(deliver, is_async), makes_task=is_async)
 
     def _makes_task(self, callback: Callable[..., object]) -> bool:
-        """Return whether the callback begins as a task on `loop`."""
+        """Return whether the callback starts as a task on `loop`."""
         return self.threads is None and inspect.iscoroutinefunction(callback)
 
     def _begin(self, session_id: str | None, call: Callable[[], object], *, is_awaited: bool = False) -> None:
-        """Make a call that runs the application's code, here on `loop` or on the threads for callbacks."""
+        """Run application code, either here on `loop` or on the callback threads."""
         if self.threads is None:
             call()
         else:
             self.threads.submit(session_id, call, is_awaited=is_awaited)
 
     def notify(self, callback: Callable[..., object], *arguments: object) -> None:
-        """Call one callback after those that are due, without waiting for it. An error is logged."""
+        """Call one callback after the pending ones, without waiting for it. Exceptions are logged."""
         self._notify_all([callback], lambda: [arguments], self._calls)
 
     async def release(self, session: Session | None) -> None:
@@ -119,7 +120,7 @@ class Dispatcher:
         await self.run_release([] if session is None else list(self.on_release), session)
 
     async def run_release(self, callbacks: Sequence[Callable[[Any], object]], argument: object) -> object:
-        """Run release callbacks to their end, after all callbacks that are due. Returns the result of the last one.
+        """Run release callbacks to completion, after all pending callbacks. Returns the result of the last one.
 
         Raises what a callback raises, or TimeoutError after RELEASE_MAX_S.
         """
@@ -132,11 +133,11 @@ class Dispatcher:
                 if task is not None and task.cancelling():
                     raise
                 raise RuntimeError("the callback was cancelled") from None
-            except (SystemExit, KeyboardInterrupt) as problem:  # These would end the node's loop.
-                raise RuntimeError(f"the callback has raised {problem!r}") from None
+            except (SystemExit, KeyboardInterrupt) as problem:  # These would stop the node's loop.
+                raise RuntimeError(f"the callback raised {problem!r}") from None
 
     def _begin_release(self, work: Work, session_id: str | None) -> ThreadFuture[object]:
-        """Raises RuntimeError if the application's loop is closed, because nobody can tell what its data path does."""
+        """Raises RuntimeError if the application's loop is closed, because its data path's state is then unknown."""
         assert self.loop is not None
         if self.threads is not None:
             done: ThreadFuture[object] = ThreadFuture()
@@ -153,7 +154,7 @@ class Dispatcher:
     def committed_late(self, op_id: OpId, session: Session, decide: Callable[[bool], None]) -> None:
         """Ask the application whether it still wants a session that was bound too late.
 
-        `decide` gets the answer, once. It is called on the application's loop, or at once if there is nobody to ask.
+        `decide` is called once with the answer: on the application's loop, or immediately if there is no callback.
         """
         callback = self.on_late_commit
         if callback is None:
@@ -171,7 +172,7 @@ class Dispatcher:
             decide(False)
 
     def table_changed(self, table: Table) -> None:
-        """Tell the application that the table has changed. If it is slow, it gets a newer table than this one."""
+        """Notify the application of a table change. If it is slow, it receives a newer table than this one."""
         if table.version != self._table.version:
             self._table = table
             self._notify_all(
@@ -179,7 +180,7 @@ class Dispatcher:
             )
 
     def _with_table(self, callback: TableCallback) -> Callable[[], object]:
-        """Return a callback of the same kind, which looks the table up only when it begins."""
+        """Return a callback of the same kind, which looks the table up only when it starts."""
 
         async def call_async() -> object:
             return await _call_in_order([callback], self._table)
@@ -187,22 +188,22 @@ class Dispatcher:
         return call_async if inspect.iscoroutinefunction(callback) else lambda: callback(self._table)
 
     def lease_seen(self, until_ns: int) -> None:
-        """Tell the gateway if the lease has been renewed, so that its gate follows at once."""
+        """Notify the gateway if the lease was extended, so that its gate follows immediately."""
         if self.on_lease is not None and until_ns > self._lease_until_ns:
             self._lease_until_ns = until_ns
             self.post(self.on_lease)
 
     def post(self, task: Callable[[], object]) -> bool:
-        """Call `task` on the application's loop, after all callbacks that are due there.
+        """Call `task` on the application's loop, after all pending callbacks.
 
-        Returns False if that loop is closed. The task runs one turn of the loop later than it could. So a caller on
-        that loop whose answer has just arrived goes on first. It can note that it has a session before a callback says
-        that the session is lost.
+        Returns False if that loop is closed. The task is deliberately delayed by one loop iteration, so that a caller
+        on that loop whose result has just arrived resumes first. The caller can then record that it has a session
+        before a callback reports that the session is lost.
         """
         return self._post(task, makes_task=False)
 
     def _post(self, task: Callable[[], object], *, makes_task: bool) -> bool:
-        """Do what `post` does. An asyncio task takes one turn to begin, so what makes one goes without the delay."""
+        """Like `post`. An asyncio task takes one iteration to start, so a function that creates one is not delayed."""
         loop = self.loop
         if loop is None:
             return False
@@ -211,13 +212,13 @@ class Dispatcher:
                 loop.call_soon_threadsafe(task)
             else:
                 loop.call_soon_threadsafe(loop.call_soon, task)
-        except RuntimeError:  # The loop is closed, so nobody is left there to be told.
+        except RuntimeError:  # The loop is closed, so there is no one to notify.
             return False
         return True
 
 
 def _session_of(first: object = None, *_others: object) -> str | None:
-    """Return which session a callback with these arguments is about. The first is its id, or has a `session_id`."""
+    """Return the session that a callback's arguments refer to. The first is its id, or has a `session_id`."""
     return first if isinstance(first, str) else getattr(first, "session_id", None)
 
 
@@ -231,7 +232,7 @@ async def _call_in_order(callbacks: Sequence[Callable[[Any], object]], argument:
 
 
 def _decide_when_done(answer: asyncio.Future[object], decide: Callable[[bool], None]) -> None:
-    """Pass on whether the answer is True. One that fails or takes longer than LATE_ANSWER_MAX_S counts as no."""
+    """Report whether the answer is True. An error, or taking longer than LATE_ANSWER_MAX_S, counts as False."""
 
     def give_up() -> None:
         if answer.done():

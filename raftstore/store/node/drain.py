@@ -1,12 +1,12 @@
-"""Empties a node. Its sessions move to the others, or in the sticky strategy they end where they are.
+"""Drains a node. Its sessions move to other nodes or, in the sticky strategy, end where they are.
 
-**A working gateway is not emptied into one that cannot serve,** unless the drain is forced or the node is stopping. The
-gateways' reports decide that: before the drain begins, and again before each move. The last fit gateway may fail
-meanwhile, or be drained at the same moment. Then the drain is broken off and takes itself back, because a drained
-gateway takes no clients, and so none would. Nodes without a gateway have no report, and are never refused for this.
+**A working gateway is not drained into one that cannot serve,** unless the drain is forced or the node is stopping. The
+gateways' reports are checked before the drain starts, and again before each move. The last fit gateway may fail in the
+meantime, or be drained at the same moment. The drain is then aborted and rolled back, because a drained gateway accepts
+no clients, so no gateway would. Nodes without a gateway have no report, and are never refused for this reason.
 
-A drain only chooses which ordinary migrations begin. So to refuse it, to break it off or to take it back can give no
-session a second owner. From protocol level 4 on, many migrations share one operation (`bulk_moves.py`).
+A drain only chooses which ordinary migrations to start, so refusing, aborting or undoing it cannot give a session a
+second owner. From protocol level 4 on, many migrations share one operation (`bulk_moves.py`).
 """
 
 from __future__ import annotations
@@ -40,48 +40,49 @@ from raftstore.types import Reason
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
 
-# So often a drain tries to move one session, while the session or its target changes. Then it counts as failed.
+# How many times a drain tries to move a session that keeps changing, or whose target does, before counting it as
+# failed.
 MOVE_TRIES = 8
-PARTS_AT_ONCE = 2  # how many parts move in bulk at the same time. Nobody serves their clients meanwhile.
+PARTS_AT_ONCE = 2  # how many batches move concurrently; their clients are not served in the meantime
 FETCH_S = 0.005  # how much longer a drain waits for each session that another node is to fetch
-FETCH_POLL_S = 0.1  # how often a drain looks which sessions other nodes have fetched
-THAW_POLL_S = 0.05  # how often a drain looks whether a frozen session can be moved
-# So long a drain waits for a frozen session beyond sessions.freeze_timeout_ms. Then it counts as failed.
+FETCH_POLL_S = 0.1  # how often a drain checks which sessions other nodes have fetched
+THAW_POLL_S = 0.05  # how often a drain checks whether a frozen session can be moved
+# How long a drain waits for a frozen session beyond sessions.freeze_timeout_ms before counting it as failed.
 THAW_GRACE_S = 5.0
 CHANGED_MEANWHILE = (Reason.VERSION_MISMATCH, Reason.OWNERSHIP_CONFLICT, Reason.NODE_DRAINING, Reason.NODE_NOT_LIVE)
 ENDED = (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED)
 END_AGAIN_S = 1.0  # how long a sticky node waits before it tries again to end the sessions that are left
-UNDONE = "the drain was taken back"
-HOW_TO_FORCE = "Mend that first, or empty it all the same with --force (`force` in the API)"
+UNDONE = "the drain was undone"
+HOW_TO_FORCE = "Fix that first, or drain it anyway with --force (`force` in the API)"
 
 
 class DrainBase(ABC):
-    """What the drains of both strategies offer to their node."""
+    """The drain interface that both strategies implement."""
 
     def __init__(self, node: Runtime) -> None:
         self._node = node
         self._is_stopping = False
-        # `drain` and `undrain` are proposed under this lock, so that the last one that was asked for counts.
+        # `drain` and `undrain` are proposed under this lock, so that the last request wins.
         self._orders = asyncio.Lock()
 
     @abstractmethod
     def progress(self) -> DrainProgress | None:
-        """Return what the node's status tells about the drain."""
+        """Return the progress of the drain, for the node's status."""
 
     @abstractmethod
     async def run(self, requests: Requests, end_in_ms: int | None, *, force: bool = False) -> DrainProgress:
-        """Let the node take no new sessions, and empty it."""
+        """Stop accepting new sessions, and empty the node."""
 
     @abstractmethod
     async def undo(self, requests: Requests) -> None:
-        """Let the node take sessions again. When this returns, no session leaves any more because of a drain."""
+        """Accept sessions again. Once this returns, no further session leaves because of a drain."""
 
     def note_stop(self) -> None:
-        """Take note that the node is about to stop. From now on each drain is forced, and none is taken back."""
+        """Record that the node is about to stop. From now on every drain is forced, and none can be undone."""
         self._is_stopping = True
 
     def check_still_wanted(self, request: Request) -> None:  # noqa: B027 - a sticky node moves no sessions
-        """Raise if this request is a move of the drain that has waited for its release, and shall not begin now."""
+        """Raise if this request is a drain move that has waited for its release and should no longer start."""
 
     def _is_drained(self) -> bool:
         record = self._node.machine.nodes.get(self._node.node_id)
@@ -89,30 +90,30 @@ class DrainBase(ABC):
 
     async def _undrain(self, requests: Requests) -> None:
         if self._is_stopping:
-            raise Unavailable(Reason.NODE_STOPPING, f"{self._node.node_id} is stopping, so its drain goes on")
+            raise Unavailable(Reason.NODE_STOPPING, f"{self._node.node_id} is stopping, so its drain cannot be undone")
         await self._node.execute(requests.for_upkeep().make(ops.undrain))
 
 
 class Drain(DrainBase):
-    """Moves every session of this node to the others, as often as somebody asks for it."""
+    """Moves every session of this node to the other nodes. It can be run repeatedly."""
 
     def __init__(self, node: Runtime) -> None:
         super().__init__(node)
         self._requests = node.requests
         self._bulk = BulkMoves(node, node.requests)
-        self._targets: tuple[int, Placement] | None = None  # the successors, and the entry after which they were found
+        self._targets: tuple[int, Placement] | None = None  # the log index they were computed at, and the successors
         self._progress: DrainProgress | None = None
         self._has_ended = asyncio.Event()  # whether the last drain has ended
         self._has_ended.set()
         self._is_forced = False
-        self._lacks_successor: str | None = None  # why the last drain was broken off, if no fit gateway was left
+        self._lacks_successor: str | None = None  # why the last drain was aborted, if no fit gateway was left
 
     def progress(self) -> DrainProgress | None:
-        """Return how far the last drain is, for the node's status. None means that there was none."""
+        """Return the progress of the last drain for the node's status, or None if there has been none."""
         return None if self._progress is None else self._progress.copy()
 
     async def run(self, requests: Requests, end_in_ms: int | None, *, force: bool = False) -> DrainProgress:
-        """Let the node take no new sessions, and move the ones that it has to the live nodes.
+        """Stop accepting new sessions, and move the existing ones to the live nodes.
 
         Raises Rejected if there is no other live node, and Unavailable if none of them is fit for this gateway's
         clients. A session that cannot be moved is counted as failed.
@@ -139,7 +140,7 @@ class Drain(DrainBase):
             async with self._orders:
                 was_drained = self._is_drained()
                 await node.execute(self._requests.make(ops.drain))
-            self._lacks_successor = self._why_no_fit_successor()  # Of two drains at once, the later one sees both now.
+            self._lacks_successor = self._why_no_fit_successor()  # Of two concurrent drains, the later now sees both.
             await self._move_all(progress)
             is_done = progress["moved"] and not progress["failed"]
             if self._lacks_successor and not is_done and not was_drained:
@@ -150,10 +151,10 @@ class Drain(DrainBase):
         return progress
 
     async def undo(self, requests: Requests) -> None:
-        """Let the node take sessions again, and wait for the moves that have begun.
+        """Accept sessions again, and wait for the moves that have already started.
 
-        A drain that is under way reads from the machine that it was taken back. So it goes on if this is refused, and
-        ends if the operation is committed after its caller has given up.
+        A running drain learns from the machine that it was undone. It therefore continues if this request is refused,
+        and stops if the operation is committed after its caller has given up.
         """
         has_ended = self._has_ended
         async with self._orders:
@@ -161,13 +162,14 @@ class Drain(DrainBase):
         await has_ended.wait()
 
     def check_still_wanted(self, request: Request) -> None:
-        """Raise if this request is a move of the drain that has waited for its release, and shall not begin now."""
+        """Raise if this request is a drain move that has waited for its release and should no longer start."""
         if request.op is not ops.freeze or request.field("reason") != "DRAIN":
             return
         self._check_not_aborted()
         target = request.field("to")
-        if self._is_too_unfit(_fitness_of(self._node, target)):  # Another one is fit, so the drain chooses anew.
-            raise Rejected(Reason.NODE_NOT_LIVE, detail=f"{target} cannot serve clients any more")
+        # Another gateway is fit, so the drain picks a new target.
+        if self._is_too_unfit(_fitness_of(self._node, target)):
+            raise Rejected(Reason.NODE_NOT_LIVE, detail=f"{target} can no longer serve clients")
 
     # --- whether sessions may leave -----------------------------------------------------------------------------------
     def _is_too_unfit(self, fitness: Fitness) -> bool:
@@ -177,9 +179,9 @@ class Drain(DrainBase):
         return fitness < min(Fitness.STRAINED, _fitness_of(self._node, self._node.node_id))
 
     def _why_no_fit_successor(self) -> str | None:
-        """Return why the clients are better off here than at each other node, or None."""
+        """Return why the clients are better off here than on any other node, or None."""
         node = self._node
-        if not self._is_too_unfit(Fitness.UNABLE):  # A node without a gateway need not look at the others.
+        if not self._is_too_unfit(Fitness.UNABLE):  # A node without a gateway need not check the others.
             return None
         fittest = sorted(successors(node, without=node.node_id).weights)
         if not fittest:
@@ -193,7 +195,7 @@ class Drain(DrainBase):
         )
 
     def _why_aborted(self) -> str | None:
-        """Return why no further session shall leave, or None. A drain that is broken off stays so."""
+        """Return why no further session should leave, or None. An aborted drain stays aborted."""
         if not self._is_drained():
             return UNDONE
         self._lacks_successor = self._lacks_successor or self._why_no_fit_successor()
@@ -204,24 +206,24 @@ class Drain(DrainBase):
             raise Unavailable(Reason.CHANGE_REFUSED, why)
 
     async def _roll_back(self, progress: DrainProgress, why: str) -> None:
-        """Let this gateway take clients again. If none has left, the drain has had no effect and is refused."""
+        """Accept clients again. If none has left, the drain had no effect and is refused."""
         try:
             async with self._orders:
                 await self._undrain(self._requests)
         except RaftstoreError as problem:
-            advice = f"Type `raftstore undrain --node {self._node.node_id}` or restart it, to let it take clients again"
-            progress["last_problem"] = f"{why}. The drain could not take itself back ({problem}). {advice}"
+            advice = f"Run `raftstore undrain --node {self._node.node_id}` or restart it to accept clients again"
+            progress["last_problem"] = f"{why}. The drain could not be undone ({problem}). {advice}"
             return
         progress["last_problem"] = f"{why}, so {UNDONE}"
         if not progress["moved"]:
             raise _refusal(why)
 
-    # --- moving them --------------------------------------------------------------------------------------------------
+    # --- moving sessions ----------------------------------------------------------------------------------------------
     async def _move_all(self, progress: DrainProgress) -> None:
         """Move each session, or count it as failed.
 
-        The machine gives a draining node no more sessions. So the list is whole if it is made after that commit. It
-        includes sessions that are just arriving from another node.
+        The machine assigns no more sessions to a draining node, so a list made after that commit is complete. It
+        includes sessions that are still arriving from another node.
         """
         node = self._node
         mine = [record.session_id async for record in living_sessions(node, node.node_id)]
@@ -235,7 +237,7 @@ class Drain(DrainBase):
             await self._let_follow_anchor(progress, mine, node.gateway.steering.anchor)
 
     async def _move_in_parts(self, progress: DrainProgress, mine: list[str]) -> list[str]:
-        """Move the sessions that need no release, without a task for each. Returns those that need more care."""
+        """Move the sessions that need no release, without a task for each. Returns those that need individual moves."""
         left: list[str] = []
 
         async def move(part: list[str]) -> bool:
@@ -249,7 +251,7 @@ class Drain(DrainBase):
         return left
 
     async def _move_part(self, progress: DrainProgress, part: list[str]) -> set[str]:
-        """Move these sessions with one operation for each target. Returns those that are counted as moved or failed."""
+        """Move these sessions with one operation per target. Returns those that were counted as moved or failed."""
         node = self._node
         placement = successors(node)
         if why_not_taken(node.core) or self._why_aborted() or not placement.weights:
@@ -269,7 +271,7 @@ class Drain(DrainBase):
         try:
             await self._bulk.execute(target, candidates)
         except (Rejected, Unavailable):
-            return []  # Nothing has happened, so each session gets its own tries.
+            return []  # Nothing has happened, so each session is retried individually.
         except OutcomeUnknown as unknown:
             progress["failed"] += len(settled)
             progress["last_problem"] = f"{settled[-1]}: {unknown}"
@@ -282,7 +284,8 @@ class Drain(DrainBase):
     async def _let_follow_anchor(self, progress: DrainProgress, mine: list[str], anchor: str) -> None:
         """Move only the anchor. Its next owner fetches the others as soon as it can serve them.
 
-        Those that it does not fetch stay and have failed, because their packets most likely still arrive here.
+        Sessions that it does not fetch stay here and count as failed, because their packets most likely still arrive
+        here.
         """
         left = [session_id for session_id in mine if session_id != anchor]
         if anchor in mine:
@@ -291,13 +294,13 @@ class Drain(DrainBase):
             left = await self._await_fetches(progress, left)
         if left and not progress["failed"]:
             holder = owner_of(self._node, anchor) or "nobody"
-            why = self._why_aborted() or f"{holder} has {anchor} and has not fetched it; see its status"
+            why = self._why_aborted() or f"{holder} holds {anchor} but has not fetched this session; see its status"
             progress["last_problem"] = f"{left[0]}: {why}"
         progress["failed"] += len(left)
         progress["remaining"] -= len(left)
 
     async def _await_fetches(self, progress: DrainProgress, mine: list[str]) -> list[str]:
-        """Give other nodes the time to fetch the sessions for which that is expected. Returns all that are left."""
+        """Wait for other nodes to fetch the sessions that they are expected to. Returns all remaining sessions."""
         node = self._node
         loop = asyncio.get_running_loop()
         if not node.gateway.steering.fetch_timeout_s:
@@ -323,22 +326,23 @@ class Drain(DrainBase):
         except RaftstoreError as problem:
             progress["failed"] += 1
             progress["last_problem"] = f"{session_id}: {problem}"
-            await asyncio.sleep(0)  # All others may fail at once too, and that must not stall the event loop.
+            await asyncio.sleep(0)  # All others may fail immediately too, which must not stall the event loop.
         progress["remaining"] -= 1
         return True
 
     def _was_fetched(self, session_id: str) -> bool:
-        """Return whether a session that has left by itself was fetched, as those are for which the drain has waited.
+        """Return whether a session that left without being moved counts as fetched, like those the drain waited for.
 
-        The wait may end in the middle of the last fetch, because a frozen session has no binding that tells of one.
+        The wait may end in the middle of the last fetch, because a frozen session has no binding that would indicate
+        one.
         """
         return bool(self._node.gateway.steering.fetch_timeout_s) and owner_of(self._node, session_id) is not None
 
     async def _move_away(self, session_id: str) -> bool:
-        """Return True when the session is moved, or False if it has ended or left by itself. Raises if it stays.
+        """Return True once the session has moved, or False if it ended or left on its own. Raises if it stays.
 
-        Its client may change it in the meantime, and its target may begin to drain too. Then this decides anew. Only
-        the first try is in bulk, because a single move tells why it is refused.
+        Its client may change it in the meantime, and its target may start draining too. In that case this starts over.
+        Only the first attempt is in bulk, because a single move reports why it was rejected.
         """
         for tries_left in reversed(range(MOVE_TRIES)):
             record = await self._when_movable(session_id)
@@ -361,24 +365,24 @@ class Drain(DrainBase):
         return False
 
     async def _release_and_join(self, record: SessionRecord, target: str) -> bool:
-        """Have the session released, and move it with all others that are ready then. Returns whether it has left."""
+        """Release the session, and move it with all others that are ready by then. Returns whether it has left."""
         freeze = self._requests.make(ops.freeze, (record.session_id, record.state_version, "DRAIN", target))
         freeze.is_own_version = True
         await self._node.releases.give_up(freeze, self._bulk.join)
         return self._bulk.has_left(record.session_id)
 
     def _successors(self) -> Placement:
-        """Return who gets sessions, as of the last entry. The machine refuses a target whose lease has ended since."""
+        """Return the successors as of the last entry. The machine rejects a target whose lease has expired since."""
         index = self._node.machine.index
         if self._targets is None or self._targets[0] != index:
             self._targets = index, successors(self._node)
         return self._targets[1]
 
     async def _when_movable(self, session_id: str) -> SessionRecord | None:
-        """Return the session as soon as it is not frozen, or None if this node does not have it any more.
+        """Return the session as soon as it is not frozen, or None if this node no longer owns it.
 
-        A frozen session is resumed here, or transferred, or it thaws when its freeze timeout ends. Raises if the drain
-        is broken off.
+        A frozen session is resumed here, is transferred, or thaws when its freeze timeout expires. Raises if the drain
+        is aborted.
         """
         node = self._node
         wait_s = int(node.machine.params["freeze_timeout_ms"]) / 1_000 + THAW_GRACE_S
@@ -389,7 +393,7 @@ class Drain(DrainBase):
             self._check_not_aborted()
             if record.state != FROZEN:
                 return record
-            with node.turns.take_free((session_id,)) as free, suppress(RaftstoreError):  # The next round looks again.
+            with node.turns.take_free((session_id,)) as free, suppress(RaftstoreError):  # The next round checks again.
                 if free and unclaimed_session(node, session_id):
                     await resume_unclaimed(node, self._requests, session_id)
                     continue
@@ -398,7 +402,7 @@ class Drain(DrainBase):
 
 
 def _fitness_of(node: Runtime, node_id: str) -> Fitness:
-    """Return what the present process of a node has reported. A node without a gateway counts as unable."""
+    """Return the fitness that a node's current process reported. A node without a gateway counts as unable."""
     record = node.machine.nodes.get(node_id)
     report = GatewayReport.read(node.machine.table, node_id)
     return report.fitness if record is not None and report.is_from(record.incarnation) else Fitness.UNABLE
@@ -409,20 +413,20 @@ def _refusal(why: str) -> Unavailable:
 
 
 class StickyDrain(DrainBase):
-    """Empties a sticky node. Its sessions cannot move, so they end with their time to live, or at a given time."""
+    """Drains a sticky node. Its sessions cannot move, so they end when their TTL expires, or at a given time."""
 
     def __init__(self, node: Runtime) -> None:
         super().__init__(node)
-        self._has_begun = False  # whether the node takes no new sessions any more
-        self._last_end_ms = 0  # when the last time to live ends, in cluster time
-        self._end_at_ms: int | None = None  # when the node ends the sessions that are left then, in cluster time
+        self._has_begun = False  # whether the node has stopped accepting new sessions
+        self._last_end_ms = 0  # when the last TTL expires, in cluster time
+        self._end_at_ms: int | None = None  # when the node ends the remaining sessions, in cluster time
         self._ending: asyncio.Task[None] | None = None
         self._last_problem: str | None = None
 
     def progress(self) -> DrainProgress | None:
-        """Return how many sessions are left and when the node is empty at the latest, for the node's status.
+        """Return how many sessions remain and when the node will be empty at the latest, for the node's status.
 
-        None means that the node is not being emptied.
+        None means that the node is not draining.
         """
         return self._progress() if self._has_begun else None
 
@@ -437,29 +441,29 @@ class StickyDrain(DrainBase):
         }
 
     async def run(self, requests: Requests, end_in_ms: int | None, *, force: bool = False) -> DrainProgress:
-        """Take no new sessions, and end the others after `end_in_ms` milliseconds.
+        """Stop accepting new sessions, and end the existing ones after `end_in_ms` milliseconds.
 
-        With None the others keep their time to live. Returns at once. It may be called again, and the last call counts.
-        `force` changes nothing, because no other node gets the sessions.
+        With None, they keep their TTL. Returns immediately. It may be called again, and the last call wins. `force` has
+        no effect, because no other node gets the sessions.
         """
         async with self._orders:
             return await self._begin(requests, end_in_ms)
 
     async def undo(self, requests: Requests) -> None:
-        """Take new sessions again, prolong the others, and end none of them early."""
+        """Accept and renew sessions again, and end none of them early."""
         async with self._orders:
             try:
                 await self._undrain(requests)
             except OutcomeUnknown:
-                self.cancel()  # The drain may be taken back, and an ended session cannot be brought back.
+                self.cancel()  # The undrain may have succeeded, and ending a session is irreversible.
                 raise
             self.cancel()
             self._has_begun = self._node.is_draining = False
             self._last_problem = None
 
     async def _begin(self, requests: Requests, end_in_ms: int | None) -> DrainProgress:
-        # From here on no renewal is proposed. Earlier ones stand in the log before the drain. So after the drain no
-        # session gets more time, and the longest time to live can be looked up once.
+        # From here on no renewal is proposed, and earlier ones precede the drain in the log. No session gets more time
+        # after the drain, so the longest TTL needs to be looked up only once.
         self._node.is_draining = True
         try:
             await self._node.execute(requests.make(ops.drain))
@@ -477,7 +481,7 @@ class StickyDrain(DrainBase):
         return self._progress()
 
     def cancel(self) -> None:
-        """End no sessions any more. They keep their time to live."""
+        """Cancel the scheduled end of the sessions. They keep their TTL."""
         self._end_at_ms = None
         if self._ending is not None:
             self._ending.cancel()
@@ -495,16 +499,16 @@ class StickyDrain(DrainBase):
                 await self._node.execute(_end_of(record))
         except RaftstoreError as problem:
             self._last_problem = f"{session_id}: {problem}"
-            return not isinstance(problem, Unavailable)  # Then the others would fail too. `_end_all` tries them again.
+            return not isinstance(problem, Unavailable)  # The others would fail too. `_end_all` retries them.
         return True
 
 
 def _end_of(record: SessionRecord) -> Request:
     """Return the request to end a session.
 
-    A node normally stops acting for a session before it proposes to end it, and the application knows, because it has
-    asked. Here nobody has asked. So the session is not given up before, and the application hears of its end through
-    `on_fenced`. Only a sticky node may do so, because no other one could begin the session again in that moment.
+    A node normally stops acting for a session before it proposes to end it, and the application knows, because it made
+    the request. Here it did not. The session is therefore not given up first, and the application learns of its end
+    through `on_fenced`. Only a sticky node may do this, because no other node could revive the session at that moment.
     """
     request = Request(ops.terminate, (record.session_id, record.state_version, "DRAIN", False))
     request.gives_up = False

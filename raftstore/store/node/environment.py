@@ -1,7 +1,7 @@
-"""The parts of a node that touch the outside: disk, threads, connections, audit files, watchdog and random numbers.
+"""The parts of a node that touch the outside world: disk, threads, connections, audit files, watchdog and randomness.
 
-`Environment` says who makes each of them. `PRODUCTION` makes the real ones. The simulator passes its own, which keep
-the same promises, and then runs the very same node.
+`Environment` holds a factory for each of them. `PRODUCTION` creates the real ones. The simulator passes its own, which
+give the same guarantees, and then runs exactly the same node code.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ from raftstore.system.threads import NodeThread
 
 log = logging.getLogger("raftstore.node")
 
-CHECKS_PER_STALL = 4  # So the watchdog notices a stall at the latest when it has lasted a quarter longer than allowed.
+CHECKS_PER_STALL = 4  # The watchdog detects a stall no later than a quarter of the limit after it is exceeded.
 
 KEEP_ENTRIES = 10_000  # Entries before a snapshot that stay in memory, so that a slow follower need not receive it.
 
 
 class Watchdog:
-    """A thread that calls `on_stall(stalled_ms)` when the node's event loop hangs, once each time.
+    """A thread that calls `on_stall(stalled_ms)` once each time the node's event loop stalls.
 
-    Safety does not depend on this thread. `owns` becomes false by itself when the loop has not turned for too long. But
-    somebody must tell the application, and make sure that the node owns nothing when the loop wakes up.
+    Safety does not depend on this thread: `owns` becomes false on its own when the loop has not run for too long. But
+    something must notify the application, and make sure that the node owns nothing when the loop wakes up.
     """
 
     def __init__(
@@ -59,19 +59,19 @@ class Watchdog:
         self._thread = NodeThread("raftstore-watchdog", self._run)
 
     def start(self) -> None:
-        """Begin to watch."""
+        """Start the watchdog thread."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Watch no more."""
+        """Stop the watchdog thread."""
         self._stop.set()
 
     def set_limit(self, stall_max_ms: int) -> None:
-        """Use this limit from now on, because the timing of the cluster may change."""
+        """Change the limit, because the cluster's timing settings may change."""
         self._stall_max_ns = stall_max_ms * 1_000_000
 
     def check(self) -> None:
-        """Compare the time with the loop's last sign of life."""
+        """Report a stall if the loop's last tick is too long ago."""
         pulse_ns = self._last_tick_ns()
         stalled_ns = self._clock.now_ns() - pulse_ns
         if stalled_ns > self._stall_max_ns and pulse_ns != self._reported_for_ns:
@@ -86,7 +86,7 @@ class Watchdog:
 def make_links(
     config: ClusterConfig, node_id: str, core: Core, *, insecure: bool, wait_for_address: bool = False
 ) -> PeerLinks:
-    """Make the connections of one node, as its cluster.conf says."""
+    """Create a node's peer connections from its cluster.conf."""
     node = config.node(node_id)
     return PeerLinks(
         local=local_identity(config, core),
@@ -104,31 +104,31 @@ def make_links(
 def _revoked_in_log(core: Core) -> Mapping[str, int]:
     """Return the revocations of the newest cluster map in the log, committed or not.
 
-    After a start a node learns only from others what is committed. It must know before that whom to refuse.
+    After a restart, a node learns what is committed only from its peers, but it must know whom to refuse before that.
     """
     newest = core.journal.map
     return NOBODY if newest is None else newest.revoked
 
 
 def local_identity(config: ClusterConfig, core: Core) -> LocalIdentity:
-    """Return what a node says about itself to the others."""
+    """Return the identity that a node presents to its peers."""
     levels = core.levels[core.node_id]
     return LocalIdentity(config.cluster, core.node_id, core.incarnation, core.store_id, core.known_map, levels)
 
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """The functions that make the outer parts of a node. Each is called like the production class that it replaces."""
+    """Factories for the outer parts of a node. Each is called like the production class that it replaces."""
 
     disk: Callable[[], Disk] = OsDisk
-    storage_worker: Callable[..., Any] = StorageWorker  # The simulator's worker is no subclass.
+    storage_worker: Callable[..., Any] = StorageWorker  # The simulator's worker is not a subclass.
     audit_trail: Callable[..., AuditTrail] = AuditTrail
     links: Callable[..., PeerLinks] = make_links
     watchdog: Callable[..., Watchdog] = Watchdog
-    random_bits: Callable[[int], int] = secrets.randbits  # for incarnations, which nobody may guess or repeat
+    random_bits: Callable[[int], int] = secrets.randbits  # for incarnations, which must be unique and unguessable
     entropy: Callable[[int], bytes] = os.urandom  # for the ids of new sessions and the names of log segments
     keep_entries: int = KEEP_ENTRIES
-    queues_log: bool = True  # whether a thread of its own calls the log handlers. Virtual time cannot wait for one.
+    queues_log: bool = True  # whether a separate thread calls the log handlers; virtual time cannot wait for one
 
 
 PRODUCTION = Environment()

@@ -1,14 +1,14 @@
-"""Asks the living owner of a session to hand it over, and finds out what has come of a request without a clear answer.
+"""Asks a session's live owner to hand it over, and resolves requests that got no clear answer.
 
-`attach` may refuse its caller only if no request has had an effect, and none will. Each move begins with a freeze, so
-this node knows the first from its own replica (`Freezes`). A request has no later effect in two cases:
+`attach` may refuse its caller only if no request has had an effect, and none will. Every move starts with a freeze, so
+this node can check the first condition in its own replica (`Freezes`). A request can have no later effect in two cases:
 
-- From protocol level 2 on it has the caller's deadline, and the machine refuses a later freeze. So it is void when the
-  log has passed that deadline.
-- From level 3 on it also names the session's epoch, and the owner obeys it under no other one. Epochs never come back.
-  So it is void as soon as the session has another epoch, has ended, or has spent the request's nonce or token.
+- From protocol level 2 on, it carries the caller's deadline, and the machine rejects a later freeze. It is therefore
+  void once the log has passed that deadline.
+- From level 3 on, it also carries the session's epoch, and the owner honors it only under that epoch. Epochs never
+  repeat, so it is void as soon as the session has another epoch, has ended, or has spent the request's nonce or token.
 
-At level 1 the silence of an owner proves nothing.
+At level 1, an owner's silence proves nothing.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ if TYPE_CHECKING:
     from raftstore.store.node.node import Node
     from raftstore.store.node.runtime import Runtime
 
-# So much longer than its timeout `attach` may take, to learn whether a silent owner has acted. Then the outcome is
+# How long `attach` may exceed its timeout to find out whether a silent owner has acted. After that the outcome is
 # unknown.
 SETTLE_MS = 500
 
-# After these answers another look may help. Either somebody was faster, or a lease has to end first.
+# After these answers, reading again may help: either another request came first, or a lease has to expire.
 TRANSIENT = (BEFORE_PROPOSAL - {Reason.NOT_RELEASED}) | {
     Reason.VERSION_MISMATCH,
     Reason.SESSION_NOT_FOUND,
@@ -66,7 +66,7 @@ def lease_left_ms(runtime: Runtime, owner: str) -> int:
 
 
 def lease_recheck_ms(runtime: Runtime, owner: str) -> int:
-    """Return after how long to look again whether that node may still act, or 0 if it may not.
+    """Return how long to wait before rechecking whether that node may still act, or 0 if it may not.
 
     A lease that can end early may do so at any moment.
     """
@@ -77,13 +77,13 @@ def lease_recheck_ms(runtime: Runtime, owner: str) -> int:
 
 @dataclass
 class FreezeCount:
-    """How often the cluster has frozen one session for a move to this node, while somebody has watched."""
+    """How many times the cluster has frozen a session for a move to this node while it was being watched."""
 
     freezes: int = 0
 
 
 class Freezes:
-    """Watches the audit events for the beginning of moves to this node."""
+    """Watches the audit events for the start of moves to this node."""
 
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
@@ -91,12 +91,12 @@ class Freezes:
         self._watched: WeakValueDictionary[str, FreezeCount] = WeakValueDictionary()
 
     def watch(self, session_id: str) -> FreezeCount:
-        """Count for this session as long as the caller keeps the result. Any thread may call this."""
+        """Count this session's freezes for as long as the caller keeps the result. Any thread may call this."""
         with self._lock:
             return self._watched.setdefault(session_id, FreezeCount())
 
     def note(self, events: Iterable[Event]) -> None:
-        """Take the events of an entry that was applied."""
+        """Process the events of an applied entry."""
         if not self._watched:
             return
         for event in events:
@@ -106,27 +106,27 @@ class Freezes:
 
 
 class Fetch:
-    """The requests that one call sends to owners. Each is `wanted` with a deadline and an epoch of its own."""
+    """The requests that one call sends to owners. Each is a copy of `wanted` with its own deadline and epoch."""
 
     def __init__(self, node: Node, wanted: HandOverRequest) -> None:
         self._node = node
         self._runtime = runtime = node._runtime
         self._wanted = wanted
-        self._is_in_doubt = False  # whether an owner may have frozen the session without saying so
-        self._open: list[HandOverRequest] = []  # those on which an owner may still act
+        self._is_in_doubt = False  # whether an owner may have frozen the session without confirming it
+        self._open: list[HandOverRequest] = []  # requests that an owner may still act on
         self._tally = runtime.freezes.watch(wanted.session_id)
         self._freezes_before = self._tally.freezes
         self._snapshots_before = runtime.core.raft.snapshots_installed
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether an owner has not said for certain that a request had no effect."""
+        """Whether some request may have had an effect that its owner did not rule out."""
         return self._is_in_doubt
 
     async def ask(self, session: Session, left_ms: int) -> None:
-        """Return when the owner has handed the session over. After a reason of TRANSIENT, look again."""
+        """Return when the owner has handed the session over. After a TRANSIENT rejection, read the session again."""
         core = self._runtime.core
-        # A node with a short disk is to get no new sessions, unless nobody else can serve the client.
+        # A node that is low on disk space should get no new sessions, unless no other node can serve the client.
         if not self._wanted.is_certain and (problem := core.why_storage_refuses()):
             raise Unavailable(Reason.OVERLOADED, f"{self._node.node_id}: {problem}")
         level = self._runtime.machine.level
@@ -139,13 +139,13 @@ class Fetch:
         if answer is None or answer.is_undecided:
             self._is_in_doubt = True
             self._open.append(request)
-            detail = f"{session.owner} has not handed the session over in time, and its lease has not ended"
+            detail = f"{session.owner} did not hand the session over in time, and its lease has not expired"
             raise Rejected(Reason.OWNER_STILL_LIVE, session, detail=detail)
         self._is_in_doubt |= answer.may_have_frozen
         raise _refusal_for(answer, session)
 
     async def _answer_to(self, request: HandOverRequest, owner: str, left_ms: int) -> HandOverAnswer | None:
-        """Return the owner's answer, or None if there is none in time, or before the owner's lease has ended."""
+        """Return the owner's answer, or None if the call times out or the owner's lease expires first."""
         core = self._runtime.core
 
         def ask(deliver: Callable[[HandOverAnswer | None], object]) -> None:
@@ -164,9 +164,9 @@ class Fetch:
 
     # --- requests without a clear answer ------------------------------------------------------------------------------
     async def is_over(self, read: Callable[[int], Awaitable[SessionRecord | None]]) -> bool:
-        """Return whether no request can have a later effect, and this replica shows all that they have had.
+        """Return whether no request can have a later effect, and this replica reflects all effects so far.
 
-        `read` makes a linearizable read of the session, within so many milliseconds.
+        `read` performs a linearizable read of the session, with a timeout in milliseconds.
         """
         if not self._is_in_doubt:
             return True
@@ -189,11 +189,11 @@ class Fetch:
         runtime = self._runtime
         while runtime.machine.clock_ms <= time_ms:
             await asyncio.sleep(max(1, time_ms + 1 - runtime.core.cluster_clock.now_ms()) / 1_000)
-            # A sweep of no session changes nothing, and has no audit event. But its entry has the leader's time.
+            # An empty sweep changes nothing and has no audit event, but its entry carries the leader's time.
             await self._node._propose(self._node._opened(), Request(ops.sweep, ([],), SETTLE_MS))
 
     async def may_have_frozen(self) -> bool:
-        """Return whether a move to this node may have begun since the first request. Ask after `is_over`."""
+        """Return whether a move to this node may have started since the first request. Call this after `is_over`."""
         if not self._is_in_doubt:
             return False
 
@@ -205,7 +205,7 @@ class Fetch:
 
 
 def _is_void(request: HandOverRequest, record: SessionRecord | None) -> bool:
-    """Return whether the session has changed so that its owner will never obey the request."""
+    """Return whether the session has changed in such a way that its owner will never honor the request."""
     if request.epoch is None:
         return False
     if record is None or record.state == TERMINATED or record.epoch != request.epoch:
@@ -214,9 +214,9 @@ def _is_void(request: HandOverRequest, record: SessionRecord | None) -> bool:
 
 
 def _refusal_for(answer: HandOverAnswer, session: Session) -> Rejected:
-    """Return what an owner's refusal means for the caller of `attach`."""
+    """Translate an owner's refusal into the error for the caller of `attach`."""
     reason = Reason(answer.reason)
-    has_moved_on = reason is Reason.OWNERSHIP_CONFLICT and answer.may_have_frozen  # The machine has refused the freeze.
+    has_moved_on = reason is Reason.OWNERSHIP_CONFLICT and answer.may_have_frozen  # The machine rejected the freeze.
     if reason in TRANSIENT or reason is Reason.REQUEST_EXPIRED or has_moved_on:
         return Rejected(Reason.OWNER_STILL_LIVE, session, detail=answer.detail)
     if reason in BEFORE_PROPOSAL:

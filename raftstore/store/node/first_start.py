@@ -1,23 +1,25 @@
-"""Bootstraps a cluster that `raftstore init` has made for one machine, so that nobody has to ask for it.
+"""Automatically bootstraps a single-machine cluster that `raftstore init` created.
 
-`init` leaves a mark in the data directory of each node (raftstore/store/storage/start_mark.py). The founder begins the
-cluster when `bootstrap` would be allowed, and when **every** node of cluster.conf runs on a directory with its mark.
-The nodes share one machine, so the founder reads the marks itself. It knows that a node runs on the directory that it
-has read, because the store id in the node's hello is the one in that directory's identity.
+`init` leaves a mark in each node's data directory (raftstore/store/storage/start_mark.py). The bootstrap node starts
+the cluster when `bootstrap` would be allowed and **every** node in cluster.conf is running on a directory with its
+mark. The nodes share one machine, so the bootstrap node reads the marks itself. It knows that a node is running on the
+directory that it read, because the store id in the node's hello matches the one in that directory's identity.
 
-This cannot begin a second cluster, because a directory counts only while it has never belonged to a first one:
+This cannot bootstrap a second cluster, because a directory counts only if it has never belonged to one:
 
-- A node that belongs to a cluster says so in its hello, and then no cluster begins. So a mark that is left over after
-  a crash, or after a release that knows no marks, has no effect. The node removes it when its log has an entry on disk.
+- A node that belongs to a cluster announces that in its hello, which prevents the bootstrap. A mark that is left over
+  after a crash, or from a release that does not know about marks, therefore has no effect. The node removes it once its
+  log has an entry on disk.
 - A wiped disk has lost its mark, and no node ever writes one. A directory from `snapshot restore` or `recover` has none
-  either. One such node is enough to keep the others from beginning.
-- A mark names its node and all the others. So it does not count in the directory of another node, and two parts of an
-  edited cluster.conf cannot both use the marks.
-- A mark grants no seat. A node on a copy of an unused directory gets a new store id, as on an empty one. It could begin
-  a cluster only if all other nodes were put back to such copies too, which is the same as to type `init` again.
+  either. One such node is enough to keep the others from bootstrapping.
+- A mark names its node and all the others, so it is invalid in another node's directory, and two halves of an edited
+  cluster.conf cannot both use the marks.
+- A mark grants no seat. A node on a copy of an unused directory gets a new store id, as on an empty one. It could
+  bootstrap a cluster only if all other nodes were reset to such copies too, which is equivalent to running `init`
+  again.
 
-The founding itself is that of `bootstrap` (raftstore/store/raft/election.py). If the founder crashes before the first
-cluster map is on its disk, nobody has heard of that map, all marks are still there, and it begins again.
+The procedure itself is the same as for `bootstrap` (raftstore/store/raft/election.py). If the bootstrap node crashes
+before the first cluster map is on its disk, no other node has seen that map, all marks still exist, and it starts over.
 """
 
 from __future__ import annotations
@@ -36,12 +38,12 @@ from raftstore.system.threads import in_thread
 
 log = logging.getLogger("raftstore.node")
 
-ASKED_BY = "raftstore init"  # who has bootstrapped the cluster, for the audit trail
-POLL_S = 0.05  # how often the founder looks whether all nodes are connected
+ASKED_BY = "raftstore init"  # who bootstrapped the cluster, for the audit trail
+POLL_S = 0.05  # how often the bootstrap node checks whether all nodes are connected
 
 
 async def begin_if_marked(core: Core, disk: Disk) -> None:
-    """Bootstrap the cluster as soon as all nodes run on their marked directories. Only the founder calls this.
+    """Bootstrap the cluster once all nodes run on their marked directories. Only the bootstrap node calls this.
 
     Returns when this node belongs to a cluster or has stopped.
     """
@@ -52,7 +54,7 @@ async def begin_if_marked(core: Core, disk: Disk) -> None:
             problem = await in_thread("raftstore-marks", partial(_why_unmarked, disk, core.file_config, running))
             if problem is not None:
                 unmarked = running
-                log.info("%s does not bootstrap the cluster by itself, because %s", core.node_id, problem)
+                log.info("%s does not bootstrap the cluster automatically, because %s", core.node_id, problem)
             elif _empty_stores(core) == running:  # A node may have been replaced while the marks were read.
                 core.speak(lambda: core.membership.bootstrap(ASKED_BY))
         await asyncio.sleep(POLL_S)
@@ -75,7 +77,7 @@ def _why_unmarked(disk: Disk, config: ClusterConfig, running: dict[str, int]) ->
         except (OSError, StorageError) as problem:
             return f"it cannot read the data directory of {node.id} ({problem})"
         if mark != StartMark(node.id, tuple(sorted(config.node_ids))):
-            return f"{directory} has no mark of `raftstore init` for the nodes of cluster.conf"
+            return f"{directory} was not marked by `raftstore init` for the nodes in cluster.conf"
         if identity is None or identity.store_id != running[node.id]:
-            return f"{node.id} does not run on {directory}"
+            return f"{node.id} is not running on {directory}"
     return None

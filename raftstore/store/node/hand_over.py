@@ -1,6 +1,8 @@
-"""Hands a session over to the node where its client has arrived. This runs at the owner, and `fetch.py` asks for it.
+"""Hands a session over to the node where its client has arrived. This runs on the owner, at the request of `fetch.py`.
 
-It is an ordinary migration. So the application releases the session first, and only then the cluster can give it away.
+It is an ordinary migration: the application releases the session first, and only then can the cluster reassign it. A
+hand-over waits for its turn like a call to `attach`. A call that has brought the session here therefore spends its
+nonce before the next request is checked, and only one of two concurrent requests interrupts the client.
 
 A hand-over takes its turn like a call of `attach`. So a call that has brought the session here uses its nonce up before
 the next request is judged, and of two requests that come together only one interrupts the client.
@@ -22,15 +24,15 @@ from raftstore.types import Reason
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
 
-# How long a request waits for its turn. Whoever has the turn may be waiting for the node that asks. That one then tries
-# again.
+# How long a request waits for its turn. The call that has the turn may be waiting for the requesting node, which then
+# retries.
 HAND_OVER_TURN_MAX_S = 0.25
 
 
 async def hand_over(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer:
-    """Hand a session of this node over to node `to`, unless something speaks against it.
+    """Hand one of this node's sessions over to node `to`, unless there is a reason to keep it.
 
-    All that can be checked is checked before the application releases the session, because that interrupts its client.
+    All possible checks happen before the application releases the session, because that interrupts its client.
     """
     if refusal := _why_kept(node, to, asked):
         return refusal
@@ -38,7 +40,7 @@ async def hand_over(node: Runtime, to: str, asked: HandOverRequest) -> HandOverA
         async with node.turns.take(asked.session_id, HAND_OVER_TURN_MAX_S, asked.nonce):
             return _why_kept(node, to, asked) or await _move(node, to, asked)
     except TimeoutError:
-        return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} is just binding or moving the session")
+        return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} is currently binding or moving the session")
 
 
 def _why_kept(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer | None:
@@ -51,16 +53,16 @@ def _why_kept(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer 
     is_proven = asked.nonce is not None or asked.token is not None or asked.is_certain
     stays_ms = 0 if is_proven or unclaimed else node.core.stays_ms(record)
     if stays_ms:
-        return HandOverAnswer(Reason.OWNERSHIP_CONFLICT, f"the session has just come to {node.node_id}", stays_ms)
+        return HandOverAnswer(Reason.OWNERSHIP_CONFLICT, f"the session has just moved to {node.node_id}", stays_ms)
     if not node.is_node_live(to):
-        return HandOverAnswer(Reason.NODE_NOT_LIVE, f"{to} takes no sessions now", HAND_OVER_AGAIN_MS)
+        return HandOverAnswer(Reason.NODE_NOT_LIVE, f"{to} is not accepting sessions", HAND_OVER_AGAIN_MS)
     if asked.deadline_ms is not None and asked.deadline_ms < node.core.cluster_clock.now_ms():
         return HandOverAnswer(Reason.REQUEST_EXPIRED, f"the request reached {node.node_id} late", HAND_OVER_AGAIN_MS)
     return None
 
 
 async def _move(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer:
-    """The freeze has the deadline of the request, so no move begins after the caller of `attach` has been refused."""
+    """The freeze carries the request's deadline, so no move starts after the caller of `attach` has been refused."""
     requests = Requests(node.config, node.current_map, f"node:{to}")
     try:
         await resume_unclaimed(node, requests, asked.session_id)

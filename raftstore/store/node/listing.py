@@ -1,12 +1,11 @@
-"""Sessions and audit events for those who read many of them, in slices that do not hold up the node's event loop.
+"""Bulk reads of sessions and audit events, in slices that do not block the node's event loop.
 
-Another thread would not help. While it computes, it holds Python's interpreter lock, and the loop waits for the lock
-each time that it comes back from the operating system. So all work is done on the node's loop, one slice in each turn
-of the loop (`Turns`).
+Another thread would not help: while it computes, it holds the GIL, and the loop must wait for the GIL after every
+system call. All work is therefore done on the node's loop, one slice per loop iteration (`Turns`).
 
-Sessions are listed in the order of their ids. The ids are put in order when somebody first lists, and again after a
-snapshot was installed or when nobody has listed for long. Audit events come from memory while they are recent, and
-otherwise from the audit files.
+Sessions are listed in id order. The ids are sorted on the first listing, and again after a snapshot is installed or
+when there has been no listing for a long time. Recent audit events come from memory, and older ones from the audit
+files.
 """
 
 from __future__ import annotations
@@ -29,9 +28,9 @@ from raftstore.system.threads import DaemonExecutor
 from raftstore.types import Reason, Session, SessionState
 
 LIST_LIMIT_MAX = 1_000  # sessions in one page
-LISTINGS_MAX = 32  # how many callers may list sessions at the same time. The next one is refused with OVERLOADED.
-IDS_AT_ONCE = 512  # how many ids one slice looks at, or sorts
-RECORDS_AT_ONCE = 128  # how many sessions one slice reads, or adds to the order. Each takes several times as long.
+LISTINGS_MAX = 32  # concurrent session listings; further ones are refused with OVERLOADED
+IDS_AT_ONCE = 512  # how many ids one slice scans or sorts
+RECORDS_AT_ONCE = 128  # how many sessions one slice reads or inserts into the order, which is several times slower
 
 EVENTS_AT_ONCE_MAX = 512
 
@@ -39,13 +38,13 @@ STATE = Choice("state", tuple(SessionState.__members__), optional=True)
 
 
 class Turns:
-    """Lets many callers share the event loop. In each turn of the loop one of them does one slice of its work."""
+    """Lets many callers share the event loop. In each loop iteration, one of them does one slice of its work."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
 
     async def next(self) -> None:
-        """Return when the caller may do its next slice. Callers take turns in the order in which they ask."""
+        """Return when the caller may do its next slice. Callers take turns in FIFO order."""
         async with self._lock:
             await asyncio.sleep(0)
 
@@ -57,23 +56,22 @@ class Listings:
         self._machine = machine
         self._turns = Turns()
         self._under_way = 0
-        self._ordering = asyncio.Lock()  # one caller puts the ids in order for all
+        self._ordering = asyncio.Lock()  # one caller sorts the ids for everyone
 
     async def page(
         self, owner: str | None, state: SessionState | str | None, limit: int, after: str | None
     ) -> list[Session]:
         """Return the first `limit` sessions after the id `after` that have this owner and state, ordered by id.
 
-        A page with fewer sessions is the last one. If you ask for page after page, each time with the last id of the
-        page before, you get every session that exists all the while exactly once. A session that is created or removed
-        in the meantime may be missing. Each session is shown as it is when its turn comes, so two sessions of one page
-        may be of different moments.
+        A page with fewer sessions is the last one. If you request page after page, passing the last id of the previous
+        page, you get every session that exists throughout exactly once. A session that is created or removed in the
+        meantime may be missing. Each session is read when the scan reaches it, so a page is not a consistent snapshot.
         """
         if type(limit) is not int or not 1 <= limit <= LIST_LIMIT_MAX:
             raise InvalidArgument("limit", f"must be an integer from 1 to {LIST_LIMIT_MAX}")
         wanted = state_of(state)
         if self._under_way >= LISTINGS_MAX:
-            problem = f"{LISTINGS_MAX} listings of sessions are under way at this node, so try again later"
+            problem = f"{LISTINGS_MAX} session listings are in progress on this node; try again later"
             raise Unavailable(Reason.OVERLOADED, problem)
         self._under_way += 1
         try:
@@ -82,7 +80,7 @@ class Listings:
             self._under_way -= 1
 
     async def _page(self, owner: str | None, state: SessionState | None, limit: int, after: str) -> list[Session]:
-        machine = self._machine()  # The page stays with this one, even if a snapshot replaces it.
+        machine = self._machine()  # The page keeps using this one, even if a snapshot replaces it.
         sessions = machine.sessions
         async with self._ordering:
             order = await self._order_of(sessions)
@@ -94,7 +92,7 @@ class Listings:
             if not ids:
                 break
             enough = min(limit, len(found) + RECORDS_AT_ONCE)
-            for after in ids:  # `after` keeps the last id, and the next slice goes on from there.
+            for after in ids:  # `after` keeps the last id, and the next slice continues from there.
                 record = sessions.get(after) if may_match(after) else None
                 if record is None:
                     continue
@@ -107,7 +105,7 @@ class Listings:
         return found
 
     async def _order_of(self, sessions: Sessions) -> IdOrder:
-        """Return the order of the ids, with every session in it that exists now."""
+        """Return the sorted ids, including every session that currently exists."""
         order = sessions.order
         if order is None or not order.is_complete:
             return await self._sort(sessions)
@@ -122,9 +120,9 @@ class Listings:
     async def _sort(self, sessions: Sessions) -> IdOrder:
         """Sort short runs of ids, and then merge them.
 
-        To sort a million ids at once would take a second, and nothing could interrupt it.
+        Sorting a million ids in one go would take a second, and could not be interrupted.
         """
-        order = sessions.order = IdOrder()  # From now on `sessions` tells it of each session that comes or goes.
+        order = sessions.order = IdOrder()  # From now on, `sessions` reports each addition and removal to it.
         runs: list[tuple[str, ...]] = []
         frozen = sessions.freeze()
         try:
@@ -144,37 +142,37 @@ class Listings:
 
 
 def state_of(state: SessionState | str | None) -> SessionState | None:
-    """Return the state that somebody has named. Raises InvalidArgument if there is no such state."""
+    """Parse a session state. Raises InvalidArgument if there is no such state."""
     name = state.name if isinstance(state, SessionState) else state
     STATE.validate(name)
     return None if name is None else SessionState[name]
 
 
 class EventStream:
-    """Wakes those who wait for new audit events. Only the node's event loop uses it."""
+    """Wakes the readers that are waiting for new audit events. Only the node's event loop uses it."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._arrived = asyncio.Event()
         self._turns = Turns()
         self._reader = DaemonExecutor("raftstore-events")  # If the disk hangs, other work must still find a thread.
-        self._waits: set[asyncio.Timeout] = set()  # one for each reader, by which `close` interrupts it
+        self._waits: set[asyncio.Timeout] = set()  # one per reader, so that `close` can interrupt it
 
     def close(self) -> None:
-        """Let all who wait raise Unavailable, because the node has stopped."""
+        """Make all waiting readers raise Unavailable, because the node has stopped."""
         for wait in self._waits:
             wait.reschedule(self._loop.time())
         self._reader.shutdown()
 
     def wake(self) -> None:
-        """Tell all who wait that there may be new events."""
+        """Notify all waiting readers that there may be new events."""
         self._arrived.set()
 
     async def next(self, after: int, replica: Replica, audit: AuditTrail) -> list[Line]:
         """Return events with numbers above `after`, up to EVENTS_AT_ONCE_MAX. Waits until there is one.
 
-        Events that memory no longer holds come from the audit files, once they are on disk there. If events are missing
-        in the files, one event called "AuditGap" stands for them.
+        Events that are no longer in memory come from the audit files, once they have been written there. Events that
+        are missing from the files are represented by a single "AuditGap" event.
         """
         try:
             async with asyncio.timeout(None) as wait:
@@ -201,7 +199,7 @@ class EventStream:
                 return found
             self._arrived.clear()
             try:
-                async with asyncio.timeout(1.0):  # `wait_for` would lose a cancellation that comes with the event.
+                async with asyncio.timeout(1.0):  # `wait_for` would lose a cancellation that coincides with the event.
                     await self._arrived.wait()
             except TimeoutError:
                 continue  # The files may have the events by now.

@@ -1,12 +1,13 @@
 """Moves a session to another node.
 
-Its owner freezes it and then transfers it to the other node. Each step is a committed transition of its own. So the
-session is in a well-defined state if anything interrupts the procedure. A frozen session becomes usable again
-at its owner after `freeze_timeout_ms`. A transferred one belongs to its new owner.
+The owner freezes the session and then transfers it to the other node. Each step is a separate committed transition, so
+the session is in a well-defined state if anything interrupts the procedure. A frozen session becomes usable again on
+its owner after `freeze_timeout_ms`. A transferred one belongs to its new owner.
 
-The new owner's program resumes the session. One without `on_assigned` never hears of it, so a client that arrives at a
-third node would be locked out until the freeze times out. The node therefore resumes such an *unclaimed* session itself
-when it has to move on. It does not do so earlier, because the program may still call `resume`.
+The new owner's program resumes the session. A program without `on_assigned` is never notified of it, so a client that
+arrives at a third node would be locked out until the freeze times out. The node therefore resumes such an *unclaimed*
+session itself when the session has to move again. It does not do so earlier, because the program may still call
+`resume`.
 """
 
 from __future__ import annotations
@@ -29,20 +30,23 @@ async def migrate(
 ) -> Session:
     """Move a session to node `to`, which must resume it. Returns the session as the transfer left it.
 
-    `requests` knows who wants this.
+    `requests` identifies the requester.
 
-    If the cluster refuses the transfer, the session is thawed and the refusal is raised. The session stays with this
-    node then, but the node has stopped acting for it, so the client must reattach.
+    If the cluster rejects the transfer, the session is thawed and the rejection is raised. The session then stays on
+    this node, but the node has stopped acting for it, so the client must reattach.
 
-    Unavailable can only come before the freeze, so it means that nothing has happened. After that an interruption
-    raises OutcomeUnknown.
+    Unavailable can only be raised before the freeze, so it means that nothing has happened. After the freeze, an
+    interruption raises OutcomeUnknown.
     """
     freeze = requests.make(ops.freeze, (session_id, version, reason, to), timeout_ms)
     return await move(node, requests, freeze, is_own_version=reason == "DRAIN")
 
 
 async def move(node: Runtime, requests: Requests, freeze: Request, *, is_own_version: bool) -> Session:
-    """Do what `migrate` does, beginning with this freeze. `is_own_version` says that no caller has named a version."""
+    """Like `migrate`, starting with this freeze.
+
+    `is_own_version` means that the node, not a caller, chose the version.
+    """
     freeze.is_own_version = is_own_version
     frozen = await node.give_up(freeze)
     step = (freeze.session_id, frozen.record.state_version)
@@ -58,12 +62,12 @@ async def move(node: Runtime, requests: Requests, freeze: Request, *, is_own_ver
 
 
 def unclaimed_session(node: Runtime, session_id: str) -> SessionRecord | None:
-    """Return the session if it was moved here, is still frozen, and no `on_assigned` is there to resume it."""
+    """Return the session if it was moved here, is still frozen, and there is no `on_assigned` to resume it."""
     record = living(node, session_id, node.node_id)
     return record if record is not None and record.transferred and not node.dispatcher.on_assigned else None
 
 
 async def resume_unclaimed(node: Runtime, requests: Requests, session_id: str) -> None:
-    """Resume the session without a binding if it is unclaimed, so that it can move on. Nobody acts for it."""
+    """Resume an unclaimed session without a binding, so that it can move again. No node acts for it."""
     if record := unclaimed_session(node, session_id):
         await node.execute(requests.make(ops.resume, (session_id, record.state_version, None)))

@@ -1,7 +1,7 @@
 """`Node`, the class that an application embeds.
 
-`Node` is the part that callers see. It checks what they ask, passes it to the node's own event loop, and waits for the
-answer. `Runtime` does the work there.
+`Node` is the public facade. It validates requests, passes them to the node's own event loop, and waits for the results.
+`Runtime` does the work on that loop.
 """
 
 from __future__ import annotations
@@ -66,22 +66,28 @@ STOPPED_BEFORE_ANSWER = Answer(False, Reason.NODE_STOPPING)  # what a caller get
 
 
 class Node(SessionOps):
-    """One node of the cluster, inside your program. For example::
+    """One node of the cluster, running inside your program. For example::
 
         async with Node(ClusterConfig.load("cluster.conf"), "vpn-1") as node:
             session = await node.create("alice")
 
-    The node runs on an event loop in a thread of its own. You may await its methods on any loop. Use `BlockingNode` in
-    a program with threads. The node shares the GIL with your program, so a call that holds the GIL for long, such as
-    `json.loads` of a large text, stalls the node and can fence its sessions.
+    Entering the `async with` block starts the node and waits until it is ready. Leaving the block shuts it down
+    gracefully. Most servers then use a `SessionHost` rather than calling the session operations directly. If your
+    program uses threads instead of asyncio, use `BlockingNode`.
 
-    With `insecure` the nodes talk to each other without TLS, which works on loopback addresses only. With
-    `own_thread=False` the node runs on the loop that starts it. Choose that only if nothing else runs there.
+    The node runs its own event loop in a dedicated thread, and you can await its methods from any loop. It still shares
+    the GIL with your program, so a call that holds the GIL for a long time, such as `json.loads` on a large document,
+    stalls the node and can get its sessions fenced.
 
-    With `api` the node serves the HTTP API of `cluster.conf`, so that `raftstore status` and all other commands work.
+    With `insecure`, the nodes talk to each other without TLS. This works only on loopback addresses.
 
-    With `wait_for_address` the node starts although its machine does not have the node's address yet, as after a power
-    cut. It logs that, and listens as soon as the address is there.
+    With `own_thread=False`, the node runs on the loop that starts it. Use this only if nothing else runs on that loop.
+
+    With `api`, the node serves the HTTP API configured in `cluster.conf`, which `raftstore status` and the other
+    commands need.
+
+    With `wait_for_address`, the node starts even if its machine does not have the node's address yet, for example after
+    a power failure. It logs this, and starts listening as soon as the address appears.
     """
 
     def __init__(
@@ -111,9 +117,9 @@ class Node(SessionOps):
         self._server: AdminServer | None = None
         self._runtime = Runtime(config, node_id, insecure, clock or SystemClock(), environment)
         self._requests = self._runtime.requests
-        self._bridge: Bridge  # since the start
+        self._bridge: Bridge  # set by `start`
 
-    # --- life --------------------------------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------------------------
     async def __aenter__(self) -> Self:
         await self.start()
         return self
@@ -124,14 +130,17 @@ class Node(SessionOps):
     async def start(self, *, wait_ms: int | None = START_TIMEOUT_MS) -> None:
         """Start the node, and return when it has caught up with the cluster and holds its lease.
 
-        If that takes longer than `wait_ms` milliseconds, the node stops again, and Unavailable says why. Within that
-        time it waits for a data directory that another process still holds. With None it waits for neither. It raises
-        StorageError, TransportError or ConfigError if the node cannot start at all, for example under gevent.
+        If that takes longer than `wait_ms` milliseconds, the node stops again and raises Unavailable with the reason.
+        The same timeout covers waiting for a data directory that another process still holds. With `wait_ms=None` it
+        waits for neither.
+
+        Raises StorageError, TransportError or ConfigError if the node cannot start at all, for example under gevent. A
+        node can be started only once.
         """
         runtime = self._runtime
         caller_loop = asyncio.get_running_loop()
         if runtime.dispatcher.loop is not None:
-            raise Unavailable(Reason.NODE_STOPPING, f"{self.node_id} was started before, so make a new Node")
+            raise Unavailable(Reason.NODE_STOPPING, f"{self.node_id} was already started once; create a new Node")
         until_ns = runtime.clock.now_ns() + (wait_ms or 0) * 1_000_000
         try:
             if runtime.environment.queues_log:
@@ -150,15 +159,16 @@ class Node(SessionOps):
             raise
 
     async def stop(self, *, drain: bool = False) -> None:
-        """Shut the node down gracefully, so that other nodes can take its sessions over at once.
+        """Shut the node down gracefully, so that other nodes can take over its sessions immediately.
 
-        With `drain` it moves its sessions to them first. It also works in `atexit`, because it starts no thread.
+        With `drain`, the node first moves its sessions to the other nodes. This method starts no threads, so you can
+        also use it in an `atexit` handler.
         """
         runtime = self._runtime
         if runtime.is_forked:
             return
         if runtime.dispatcher.loop is not None and not self._bridge.has_ended:
-            with suppress(Unavailable):  # The node's loop has ended meanwhile, for example by another stop.
+            with suppress(Unavailable):  # The node's loop has already ended, for example in another stop.
                 await self._bridge.run(runtime.stop(drain=drain, may_say_goodbye=runtime.gateway.may_say_goodbye))
             await self._bridge.close()
         await LOG_QUEUE.close(runtime)
@@ -169,9 +179,9 @@ class Node(SessionOps):
         await self._server.start()
 
     def asked_by(self, name: str) -> Self:
-        """Return this running node for somebody else, whom the audit trail will name beside each change.
+        """Return a view of this running node that attributes each change to `name` in the audit trail.
 
-        For example, ``await node.asked_by("alice").drain()``. Without this the trail names the node only.
+        For example, ``await node.asked_by("alice").drain()``. Without this, the trail names only the node.
         """
         ASKED_BY.validate(name)
         same = copy.copy(self)
@@ -179,19 +189,19 @@ class Node(SessionOps):
         return same
 
     def _for_upkeep(self) -> Self:
-        """Return this running node for its gateway, whose operations it takes even while it is overloaded."""
+        """Return a view of this running node for its gateway, whose operations are accepted even under overload."""
         same = copy.copy(self)
         same._requests = self._requests.for_upkeep()
         return same
 
     async def wait_ready(self, wait_ms: int) -> None:
-        """Return when this node can serve. After `wait_ms` milliseconds raise Unavailable, which says why it cannot."""
+        """Wait until this node can serve. After `wait_ms` milliseconds, raise Unavailable with the reason."""
         await self._bridge.run(self._opened().wait_ready(wait_ms))
 
     async def wait_failed(self) -> str:
-        """Return when the node has stopped serving for good, and say why. Until then this method waits.
+        """Wait until the node has failed permanently, and return the reason.
 
-        Raises Unavailable if somebody stops the node first.
+        Raises Unavailable if the node is stopped first.
         """
         return await self._bridge.run(self._opened().wait_failed())
 
@@ -202,14 +212,14 @@ class Node(SessionOps):
         if self._bridge.has_ended:
             raise loop_has_ended()
         if self._bridge.inbox.is_full:
-            problem = f"{INBOX_MAX} requests wait already, because the node's event loop stands still"
+            problem = f"{INBOX_MAX} requests are already waiting, because the node's event loop is stalled"
             raise Unavailable(Reason.OVERLOADED, problem)
         return runtime
 
     def not_running(self) -> Unavailable:
-        """The error for a call while the node does not run in this process."""
+        """Return the error for a call that is made while the node is not running in this process."""
         if self._runtime.is_forked:
-            detail = "runs in the parent process, from which this one was forked; ask it there"
+            detail = "runs in the parent process, from which this one was forked; call it there"
         else:
             detail = "is not running; start it first"
         return Unavailable(Reason.NODE_STOPPING, f"{self.node_id} {detail}")
@@ -221,7 +231,7 @@ class Node(SessionOps):
 
     @property
     def certificates(self) -> TlsContexts:
-        """The certificates with which this node proves who it is. They are read again when they have changed."""
+        """The certificates that this node authenticates with. They are reloaded when the files change."""
         links = self._opened().links
         me = self.config.node(self.node_id)
         if links.certificates is None:
@@ -231,7 +241,10 @@ class Node(SessionOps):
 
     @property
     def is_converted(self) -> bool:
-        """Whether the cluster descends from data format 1. Then a certificate without a role is an operator's."""
+        """Whether the cluster descends from data format 1.
+
+        If so, a certificate without a role counts as an operator.
+        """
         return self._runtime.is_open and is_converted(self._runtime.core.raft.cluster_id)
 
     # --- operations: SessionOps has their methods ----------------------------------------------------------------
@@ -242,7 +255,7 @@ class Node(SessionOps):
         request = self._requests.make(op, fields, timeout_ms)
         runtime = self._opened()
         if op is not ops.attach and releases.is_inside_release(runtime, request.session_id):
-            if op not in releases.WRITES:  # It would wait for the callback that asks, or void the release.
+            if op not in releases.WRITES:  # It would wait for the calling callback, or invalidate the release.
                 detail = "on_release is running for it, and may only call set_value and renew"
                 raise Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=request.session_id)
             request.is_in_release = True
@@ -255,7 +268,7 @@ class Node(SessionOps):
             timeout = self.config.timing.op_timeout_ms if timeout_ms is None else timeout_ms
             return Attachment(self, session_id, Binding(*binding), nonce, AttachOptions(*options)).run(timeout)
         if request.gives_up and (runtime.dispatcher.on_release or runtime.bindings.is_used or request.asked_by):
-            return self._give_up(runtime, request)  # The program must hear of it.
+            return self._give_up(runtime, request)  # The program must be notified.
         if request.gives_up and runtime.promises.would_break(request):
             return self._give_up(runtime, request)
         return self._propose(runtime, request)
@@ -267,8 +280,8 @@ class Node(SessionOps):
         """Propose an operation to the cluster. When it is committed, return its session, or None if it has none."""
         refusal = runtime.core.known_refusal
         if refusal is not None:
-            # Without a majority all callers try again and again. The answer is known, so it is given here, and the
-            # attempts do not fill the node's event loop. The pause keeps them from filling the caller's loop too.
+            # Without a majority, all callers keep retrying. The answer is already known, so give it here and keep the
+            # retries off the node's event loop. Yielding keeps them from starving the caller's loop too.
             runtime.count_refusal(refusal[0])
             await asyncio.sleep(0)
             raise Unavailable(*refusal)
@@ -284,27 +297,28 @@ class Node(SessionOps):
 
     # --- reading ---------------------------------------------------------------------------------------------------
     def owns(self, session_id: str, epoch: int | None = None) -> bool:
-        """Whether this node may act for the session right now. With `epoch`, also whether it does so under that epoch.
+        """Return whether this node may act for the session right now, and under `epoch` if you pass one.
 
-        Ask before each packet. The answer comes from memory, and any thread may ask. It is true only if this process
-        has bound the session, has told its caller so, and holds its lease.
+        Call this before each packet. It only reads memory, and you can call it from any thread. It returns True only if
+        this process has bound the session, has reported that to its caller, and holds its lease.
 
-        Your program may be paused between the answer and the act. So give the epoch to whoever receives the node's
-        actions, as a fencing token.
+        Your program can be paused between this check and the action that it guards. To be safe even then, pass the
+        epoch as a fencing token to any system that receives the node's actions.
         """
         runtime = self._runtime
         return runtime.is_open and runtime.owned.owns(session_id, epoch)
 
     def owned_epoch(self, session_id: str) -> int | None:
-        """The epoch under which this node may act for the session right now, or None if it may not."""
+        """Return the epoch under which this node may act for the session right now, or None if it may not."""
         runtime = self._runtime
         return runtime.owned.epoch(session_id) if runtime.is_open else None
 
     async def promise(self, session_id: str, epoch: int | None = None, *, for_ms: int = PROMISE_MS) -> Ownership:
-        """Answer as `owns` does, and keep other nodes from acting for the session for the answer's `valid_ms`.
+        """Like `owns`, but also guarantee that no other node acts for the session for the returned `valid_ms`.
 
-        This is for a data path in another process. It counts that time from before it has asked. The node waits for so
-        long before it moves or ends the session, and before it leaves the cluster. `for_ms` is the most that you want.
+        Use this for a data path in another process, which cannot call `owns` before each packet. That process must
+        count `valid_ms` from before it sent its request. The node waits for that time to pass before it moves or ends
+        the session, and before it leaves the cluster. `for_ms` is the longest guarantee that you want.
         """
         ops.SESSION_ID.validate(session_id)
         PROMISED_FOR.validate(for_ms)
@@ -315,19 +329,24 @@ class Node(SessionOps):
 
     @property
     def lease_until_ns(self) -> int:
-        """The time on CLOCK_BOOTTIME from which on this node may not act for any session. It is 0 without a lease.
+        """The CLOCK_BOOTTIME time from which this node may no longer act for any session, or 0 without a lease.
 
-        It advances with each renewal, about ten times a second with the shortest lease, so keep polling it. Give it to
-        whatever carries packets without asking `owns`, so that this ends even if your program hangs or is killed. Any
-        thread may read it.
+        Pass this deadline to anything that forwards packets without calling `owns`, so that forwarding stops even if
+        your program hangs or is killed. You can read it from any thread.
+
+        The node keeps extending the deadline, so read it again well before it passes. How often it moves depends on
+        `[timing]`. With a short lease, it is at most `short_lease_ms` away and moves five times in that period: every
+        100 ms for a lease of 500 ms. Otherwise it is at most `lease_ttl_ms` away and moves at least three times in that
+        period: once a second for the default of three seconds.
         """
         runtime = self._runtime
         return runtime.owned.lease_until_ns if runtime.is_open else 0
 
     def preferred_owner(self, session_id: str) -> str | None:
-        """The node that the id names. For any other id it is the node where the session had better begin.
+        """Return the node that the id names or, for any other id, the best node to create the session on.
 
-        With strategy "shared" this is only advice, and `get` says who owns the session now. Any thread may ask.
+        With the "shared" strategy this is only a hint; use `get` to find the current owner. You can call this from any
+        thread.
         """
         ops.SESSION_ID.validate(session_id)
         if self.config.is_sticky and (named := self._runtime.sticky_node(session_id)):
@@ -337,7 +356,7 @@ class Node(SessionOps):
         return placement_of(tuple(weights.items())).preferred_node(session_id)
 
     def public_address(self, node_id: str) -> str | None:
-        """Where the clients of the VPN reach that node, or None if the cluster map does not say. Any thread may ask."""
+        """Return the address at which VPN clients reach that node, or None if the cluster map has none. Thread-safe."""
         return self._runtime.public_address(node_id)
 
     async def get(
@@ -345,9 +364,10 @@ class Node(SessionOps):
     ) -> Session:
         """Read the session.
 
-        With `consistency="linearizable"` the answer holds every change that was finished before this call. With "local"
-        the node answers from its own copy, which may be old, and needs no other node. If there is no such session, it
-        raises Rejected with the reason SESSION_NOT_FOUND.
+        With `consistency="linearizable"`, the result reflects every change that completed before this call. With
+        "local", the node reads its own replica, which may be stale but needs no other node.
+
+        Raises Rejected with SESSION_NOT_FOUND if there is no such session.
         """
         ops.SESSION_ID.validate(session_id)
         self._requests.timeout_ms.validate(timeout_ms)
@@ -359,9 +379,9 @@ class Node(SessionOps):
         )
 
     async def _ready_to_read(self, consistency: str, timeout_ms: int | None = None) -> Runtime:
-        """Return the runtime when its copy holds all that was finished before this call.
+        """Return the runtime once its replica reflects every change that completed before this call.
 
-        With `consistency="local"` return it at once.
+        With `consistency="local"`, return it immediately.
         """
         CONSISTENCY.validate(consistency)
         runtime = self._opened()
@@ -373,12 +393,13 @@ class Node(SessionOps):
         return runtime
 
     async def snapshot(self, *, consistency: str = "linearizable") -> AsyncGenerator[bytes, None]:
-        """Iterate over the bytes of a file that holds the state of the whole cluster, as a backup.
+        """Iterate over the bytes of a backup file that holds the state of the whole cluster.
 
-        `consistency` means the same as for `get`. `raftstore snapshot restore` makes a new cluster from the file. Read
-        it to its end soon, because until then the node needs more memory for each session that changes.
+        `raftstore snapshot restore` creates a new cluster from the file. Read it to the end promptly, because until
+        then the node uses extra memory for each session that changes.
 
-        Without a majority, "local" also has the entries of the node's log that it does not know to be committed.
+        `consistency` is the same as for `get`. Without a majority, a "local" backup also includes the log entries that
+        the node does not know to be committed.
         """
         runtime = await self._ready_to_read(consistency)
         backup = self._bridge.call(lambda: Backup(runtime, is_local=consistency == "local"))
@@ -397,39 +418,40 @@ class Node(SessionOps):
         limit: int = 100,
         after: str | None = None,
     ) -> list[Session]:
-        """A page of sessions from this node's own copy, in the order of their ids.
+        """Return a page of sessions from this node's replica, ordered by id.
 
-        It has at most `limit` sessions, 1 to 1000. For the next page, give the last id as `after`. A page with fewer
-        sessions is the last one. `owner` and `state` select sessions. Unavailable with the reason OVERLOADED means that
-        too many callers list sessions at the same time.
+        A page has at most `limit` sessions (1 to 1000). To get the next page, pass the last id as `after`. A page with
+        fewer than `limit` sessions is the last one. Use `owner` and `state` to filter.
+
+        Raises Unavailable with OVERLOADED if too many listings are in progress.
         """
         return await self._bridge.run(self._opened().listings.page(owner, state, limit, after))
 
     def status(self) -> Status:
-        """What this node knows about itself and the cluster, as plain JSON types."""
+        """Return this node's view of itself and the cluster, as plain JSON types."""
         why_not_serving = self._runtime.gateway.why_not_serving()
         of_node = self._call(lambda runtime: status.node_status(runtime, why_not_serving))
         return {**of_node, **self._runtime.gateway.status()}
 
     def explain(self, session_id: str) -> Explanation:
-        """Who owns the session, since when, and why a reattach at this node would be refused, as plain JSON types."""
+        """Return who owns the session, since when, and why a reattach here would be refused, as plain JSON types."""
         return self._call(lambda runtime: status.explain(runtime, session_id))
 
     def outcome(self, op_id: OpId) -> Outcome | None:
-        """What became of an operation after OutcomeUnknown. `outcome` in the answer is "unknown" until that is decided.
+        """Look up the result of an operation that raised OutcomeUnknown.
 
-        Ask the node that was asked for the operation, because others do not know it and return None. A node forgets
-        outcomes when it is restarted.
+        The `outcome` key stays "unknown" until the operation is decided. Call this on the node that received the
+        operation, because other nodes do not know it and return None. A node forgets all outcomes when it restarts.
         """
         return self._call(lambda runtime: status.outcome(runtime, op_id))
 
     def ready(self) -> list[tuple[str, bool, str]]:
-        """Whether this node can serve now: for each check its name, its result and a detail."""
+        """Check whether this node can serve now. Returns a (name, passed, detail) tuple for each check."""
         why_not_serving = self._runtime.gateway.why_not_serving()
         return self._call(lambda runtime: status.ready(runtime, why_not_serving))
 
     def alive(self) -> list[tuple[str, bool, str]]:
-        """Whether this process works at all, whatever the cluster does. The form is that of `ready`."""
+        """Check whether this process is alive, regardless of the cluster. Returns the same format as `ready`."""
         return self._call(status.alive)
 
     async def events(self, after: int = 0) -> AsyncIterator[Line]:
@@ -442,12 +464,12 @@ class Node(SessionOps):
                 yield event
 
     def audit_end(self) -> int:
-        """The number of the newest audit event at this node."""
+        """Return the number of the latest audit event on this node."""
         return self._opened().audit_end
 
     # --- the table ---------------------------------------------------------------------------------------------------
     def table(self) -> Table:
-        """Return the table that all nodes share, as this node knows it. Ask as often as you like, from any thread."""
+        """Return this node's copy of the shared table. This is cheap, and you can call it from any thread."""
         return self._opened().machine.table
 
     async def read_table(self, *, consistency: str = "linearizable") -> Table:
@@ -455,12 +477,12 @@ class Node(SessionOps):
         return (await self._ready_to_read(consistency)).machine.table
 
     async def change_table(self, expected_version: int, changes: Mapping[str, bytes | None]) -> int:
-        """Give these names new values, all at once, and return the new version of the table. None removes a name.
+        """Atomically set these names to new values, and return the new version of the table. None removes a name.
 
-        Name the version of the table on which you have based the change. If somebody else was faster, you get Rejected
-        with the reason VERSION_MISMATCH. Then read the table and decide again. The sticky strategy has no table.
+        Pass the version of the table that your change is based on. If the table has changed since, you get Rejected
+        with VERSION_MISMATCH; read the table again and retry. The sticky strategy has no table.
 
-        Names that begin with "gateway/" are reserved, because gateways report about themselves there.
+        Names that start with "gateway/" are reserved for the gateways' reports.
         """
         pairs = list(changes.items())
         request = self._requests.make(operation_for(pairs, self._runtime.current_map()), (expected_version, pairs))
@@ -469,44 +491,46 @@ class Node(SessionOps):
         await self._propose(runtime, request)
         return expected_version + 1
 
-    # --- steering ----------------------------------------------------------------------------------------------------
+    # --- administration ----------------------------------------------------------------------------------------------
     async def drain(self, *, end_in_ms: int | None = None, force: bool = False) -> DrainProgress:
-        """Take no new sessions and move all to the other nodes. Returns how many moved and failed.
+        """Stop accepting new sessions, and move all sessions to the other nodes. Returns how many moved and failed.
 
-        A working gateway raises Unavailable (CHANGE_REFUSED) if no other one can serve its clients, unless you `force`
-        it. If that comes about during the drain, the remaining sessions stay, and the drain takes itself back.
+        A working gateway raises Unavailable (CHANGE_REFUSED) if no other gateway can serve its clients, unless you pass
+        `force`. If that situation arises during the drain, the remaining sessions stay, and the drain is undone
+        automatically.
 
-        With strategy "sticky" sessions cannot move. The node prolongs none, so they end with the time to live that they
-        have, or all at once after `end_in_ms` milliseconds. Returns at once: how many remain, and in how many
-        milliseconds the node is empty at the latest (`status` shows both). `undrain` or a restart ends the draining.
+        With the "sticky" strategy, sessions cannot move. The node stops renewing them, so they end when their TTL
+        expires, or all together after `end_in_ms` milliseconds. The call returns immediately, with the number of
+        remaining sessions and the maximum time until the node is empty (`status` shows both). `undrain` or a restart
+        ends the drain.
         """
         ops.Number("end_in_ms", optional=True).validate(end_in_ms)
         ops.Flag("force").validate(force)
         return await self._bridge.run(self._opened().drain.run(self._requests, end_in_ms, force=force))
 
     async def undrain(self) -> None:
-        """Take a drain back, so that the node takes sessions again. Those that have moved stay where they are.
+        """Undo a drain, so that the node accepts sessions again. Sessions that have moved stay where they are.
 
-        A drain that is under way ends first, and counts the sessions that stay as failed. A sticky node prolongs its
-        sessions again. Raises Unavailable below protocol level 3 (CHANGE_REFUSED), and if the node is stopping.
+        A drain in progress is stopped first, and counts the remaining sessions as failed. A sticky node resumes
+        renewing its sessions. Raises Unavailable if the node is stopping, or below protocol level 3 (CHANGE_REFUSED).
         """
         await self._bridge.run(self._opened().drain.undo(self._requests))
 
     async def failover_all(self, owner: str) -> FailoverResult:
-        """Take over all sessions of a node that is gone, and spread them over the living nodes by their weights.
+        """Take over all sessions of a lost node, and distribute them among the live nodes by weight.
 
-        Returns how many each node has taken, how many were refused, and the last problem. With `takeover = "auto"` the
-        nodes do this by themselves. Raises Rejected with OWNER_STILL_LIVE until the lease of `owner` has ended.
+        Returns how many sessions each node took, how many were refused, and the last problem. With `takeover = "auto"`,
+        the nodes do this automatically. Raises Rejected with OWNER_STILL_LIVE until the lease of `owner` has expired.
 
-        This is the operator's order that a gateway without a gate needs. So call it for such a gateway only when you
-        know that its VPN has stopped.
+        A gateway without a gate is never taken over automatically, because it may keep forwarding after its lease
+        expires. Call this for such a gateway only when you know that its VPN has stopped.
         """
         return await self._bridge.run(self._opened().takeovers.order(owner, self._requests.asked_by))
 
     async def bootstrap(self) -> ClusterMap:
-        """Bootstrap the cluster, once in its life, when all nodes of `cluster.conf` run on empty data directories.
+        """Bootstrap a new cluster, once all nodes in `cluster.conf` are running with empty data directories.
 
-        Any node can be asked. Returns the cluster map. A second call changes nothing.
+        You can call this on any node. It returns the cluster map, and calling it again changes nothing.
         """
         return await self._bridge.run(cluster_changes.bootstrap(self._opened().core, self._asked_by()))
 
@@ -514,16 +538,16 @@ class Node(SessionOps):
         return self._requests.asked_by or f"node:{self.node_id}"
 
     def cluster_map(self) -> ClusterMap | None:
-        """Return who belongs to the cluster and the shared settings, as this node has applied them.
+        """Return the cluster's members and shared settings, as this node has applied them.
 
-        The answer is None before the bootstrap.
+        Returns None before the bootstrap.
         """
         return self._opened().machine.cluster_map
 
     async def change_map(self, wanted: ClusterMap) -> ClusterMap:
-        """Bring a changed cluster map into force. Make it with the methods of the present one, such as `with_member`.
+        """Put a changed cluster map into effect. Derive it from the current map with methods such as `with_member`.
 
-        Raises Unavailable with CHANGE_REFUSED if the change is not allowed now, or if somebody else was faster.
+        Raises Unavailable with CHANGE_REFUSED if the change is not allowed now, or if another change came first.
         """
         runtime = self._opened()
         now = runtime.machine.cluster_map
@@ -536,17 +560,17 @@ class Node(SessionOps):
         return await self._bridge.run(cluster_changes.change_map(runtime.core, wanted, self._asked_by()))
 
     async def transfer_leadership(self, to: str | None = None) -> str:
-        """Hand leadership of the cluster to node `to`, or to the best candidate. Returns the id of the new leader."""
+        """Transfer leadership to node `to`, or to the best candidate. Returns the id of the new leader."""
         if self.config.is_sticky:
-            raise InvalidArgument("strategy", "is sticky, and there each node decides alone, so it leads itself")
+            raise InvalidArgument("strategy", "is sticky, so each node is always its own leader")
         if to is not None:
             self._requests.check_node(to)
         return await self._bridge.run(cluster_changes.transfer_leadership(self._opened().core, to))
 
     def successors(self, *, well_for_ms: int | None = None) -> Placement:
-        """Which nodes would get the sessions of a lost one now. All nodes find the same, unless one lags behind.
+        """Return the nodes that would get a lost node's sessions now. All nodes agree on this, unless one is lagging.
 
-        With `well_for_ms` these are the other gateways that have been healthy for so long, and there may be none.
+        With `well_for_ms`, return only the other gateways that have been healthy for that long. There may be none.
         """
         without = "" if well_for_ms is None else self.node_id
         return self._call(lambda runtime: successors(runtime, without, well_for_ms))
@@ -559,50 +583,54 @@ class Node(SessionOps):
     def on_fenced(self, callback: FencedCallback) -> None:
         """Call `callback(session_id, epoch, reason)` when this node may no longer act for a session.
 
-        `owns` is false already. The callback runs on the loop that started the node. A task there that waits for a
-        binding hears of the binding first, and then the callback says that it is over. If the node's event loop has
-        stood still, the callback may come twice for one session.
+        By then `owns` already returns False. Use the callback to stop the session's traffic and drop its state.
 
-        Like every callback, it may be an `async def`, which runs as a task. A node that stops says goodbye only when
-        these tasks have ended.
+        It runs on the loop that started the node. If a task on that loop is waiting for a binding, it gets its result
+        first, and the callback reports the loss afterwards. After a stall of the node's event loop, the callback may be
+        called twice for one session.
+
+        Like every callback, it can be an `async def`, which runs as a task. A stopping node announces that it has left
+        only after these tasks have finished.
         """
         self._runtime.dispatcher.on_fenced.append(checked(callback))
 
     def on_assigned(self, callback: AssignedCallback) -> None:
-        """Call `callback(session)` when a session waits here for your program.
+        """Call `callback(session)` when a session is waiting for your program on this node.
 
-        If it is FROZEN, another node has moved it here. Resume it before `freeze_by_ms`. If `attach` has asked for the
-        move, you hear of the session when that call has ended, and so usually as ATTACHED.
+        If the session is FROZEN, another node has moved it here, and you should resume it before `freeze_by_ms`. If
+        `attach` requested the move, you are notified after that call has finished, so the session is usually ATTACHED
+        by then.
 
-        If its owner is gone and this node has taken it over, it is ATTACHED with the binding that it had, and this node
-        acts for it. If it had none, it is RECOVERING and waits for its client.
+        If this node has taken the session over from a lost owner, it is ATTACHED with its previous binding, and this
+        node acts for it. If it had no binding, it is RECOVERING and waits for its client.
 
-        When a lease comes back, you hear of all sessions that are still here. One that `on_fenced` has taken away is
-        ATTACHED, and this node acts for it again, under the same epoch. So is one whose move has failed.
+        When the node regains its lease, you are notified of all sessions that are still here. A session that
+        `on_fenced` reported as lost is ATTACHED, and this node acts for it again under the same epoch. The same applies
+        to a session whose move failed.
 
-        With `on_release` you also hear of a session that is RECOVERING because it has lost its binding, but not by its
-        client. So reattach it.
+        If you use `on_release`, you are also notified of a RECOVERING session that lost its binding even though its
+        client did not disconnect. Reattach such a session.
 
-        Without this callback, the node resumes a FROZEN session itself as soon as that has to move on.
+        Without this callback, the node resumes a FROZEN session itself as soon as the session has to move again.
         """
         self._runtime.dispatcher.on_assigned.append(checked(callback))
 
     def on_release(self, callback: ReleaseCallback) -> None:
         """Call `callback(session)`, and await what it returns, before this node gives a session up.
 
-        That is so when the session moves to another node, is detached or ended here, or when this node stops. `owns` is
-        false already. Nobody else can act for the session before the callback has ended. If it raises an error or takes
-        longer than three seconds, the session stays with this node.
+        This happens when the session moves to another node, when it is detached or ended here, and when this node
+        stops. By then `owns` already returns False, and no other node can act for the session until the callback has
+        finished. If the callback raises or takes longer than three seconds, the session stays on this node.
 
-        The callback may call `set_value` and `renew` for the session, and the move then follows the new version. Other
-        operations on that session are refused with SESSION_FROZEN.
+        The callback may call `set_value` and `renew` for the session, and the move then uses the new version. Other
+        operations on that session are rejected with SESSION_FROZEN.
         """
         self._runtime.dispatcher.on_release.append(checked(callback))
 
     def on_node_gone(self, callback: NodeCallback) -> None:
-        """Call `callback(node_id)` when another node has left or its lease has ended, so that it acts for no session.
+        """Call `callback(node_id)` when another node has left or its lease has expired, so that it acts for no session.
 
-        At its start this node also tells which nodes are gone already.
+        At startup, the callback is also called for nodes that are already gone.
         """
         self._runtime.dispatcher.on_node_gone.append(checked(callback))
 
@@ -611,19 +639,19 @@ class Node(SessionOps):
         self._runtime.dispatcher.on_node_back.append(checked(callback))
 
     def on_late_commit(self, callback: LateCommitCallback | None) -> None:
-        """Call `callback(op_id, session)` when a session was bound after its caller had given up.
+        """Call `callback(op_id, session)` when a session was bound after its caller had timed out or been cancelled.
 
-        If the callback returns True, the node acts for the session after all. Otherwise the node detaches it. An
-        `async def` has three seconds for its answer, and the node does not act for the session in the meantime.
+        If the callback returns True, the node acts for the session after all. Otherwise the node detaches it. An `async
+        def` has three seconds to decide, and the node does not act for the session in the meantime.
         """
         self._runtime.dispatcher.on_late_commit = None if callback is None else checked(callback)
 
     def on_table_changed(self, callback: TableCallback) -> None:
-        """Call `callback(table)` with the newest table when this node has caught up, and after each change."""
+        """Call `callback(table)` with the latest table when this node has caught up, and after each change."""
         self._runtime.dispatcher.on_table_changed.append(checked(callback))
 
     # --- the gateway in this process ---------------------------------------------------------------------------------
-    # Gateways set these through `raftstore/store/gateway_api.py`. Programs of earlier releases may read and set them.
+    # Gateways set these through `raftstore/store/gateway_api.py`. Older programs may read and set them.
     more_status: Callable[[], GatewayStatus] = of_gateway("status")
     why_not_serving: Callable[[], str | None] = of_gateway("why_not_serving")
     may_say_goodbye: bool = of_gateway("may_say_goodbye")
@@ -634,9 +662,10 @@ class Node(SessionOps):
 
 
 def _import_server() -> type[AdminServer]:
-    """Import the HTTP API. That can take seconds, so it must happen before the node's event loop is watched.
+    """Import the HTTP API. That can take seconds, so it must happen before the watchdog starts.
 
-    This is the only import of an upper layer. It stands here because the API imports `Node`, and few programs need it.
+    This is the only import from a higher layer. It is deferred because the API imports `Node`, and few programs need
+    it.
     """
     from raftstore.store.admin.server import AdminServer
 

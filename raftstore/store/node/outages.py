@@ -1,14 +1,15 @@
-"""Tells how long a node should wait after an outage before it takes over from others by itself.
+"""Computes how long a node should wait after an outage before it automatically takes over from other nodes.
 
-While the cluster commits nothing, no node can renew its lease, and healthy nodes look as gone as dead ones. Afterwards
-they come back one by one. TCP doubles its pause with each retransmission, so a node may be late by as much as the
-outage has lasted. A node knows of an outage because its own renewal was late. It then waits for as long again.
+While the cluster commits nothing, no node can renew its lease, and healthy nodes look just like dead ones. Afterwards
+they come back one by one. TCP doubles its timeout with each retransmission, so a node may be late by as long as the
+outage lasted. A node detects an outage because its own renewal was late, and then waits for the same length of time
+again.
 
-The death of a follower delays no renewal. The death of a leader delays one by an election. After so short a delay a
-node waits only half as long, and the dead leader's lease outlasts the election and that wait together. So neither
-takeover begins later. With a short lease the pulses take the place of the renewals, and no election delays them.
+A follower's crash delays no renewal. A leader's crash delays it by one election. After such a short delay a node waits
+only half as long, and the dead leader's lease outlasts the election and that wait together, so neither takeover is
+delayed. With a short lease, the lease heartbeats take the place of renewals, and no election delays them.
 
-No promise depends on this file.
+No safety guarantee depends on this module.
 """
 
 from __future__ import annotations
@@ -17,15 +18,15 @@ from raftstore.config import ClusterConfig
 from raftstore.config.tables import TimingTable
 from raftstore.store.core.renewals import pulse_interval_ms, renewal_interval_ms
 
-# So long a node waits after an outage for others to renew their leases, before it takes over. An attempt to connect
-# that began in the outage has ended by then, and the next one has begun.
+# The longest that a node waits after an outage for others to renew their leases before it takes over. By then, a
+# connection attempt that started during the outage has ended, and the next one has started.
 WAIT_MAX_MS = 3_500
 WAIT_AT_START_MS = 1_000  # A process that has just started does not know whether there was an outage.
-USUAL_DELAY_MS = 200  # A renewal leaves with the next tick, and a delay up to this one is no outage.
+USUAL_DELAY_MS = 200  # A renewal is sent on the next tick, so a delay up to this long is not an outage.
 
 
 class Outages:
-    """Watches the renewals of this node's lease, by its monotonic clock. Only the node's event loop uses it."""
+    """Watches this node's lease renewals on its monotonic clock. Only the node's event loop uses it."""
 
     def __init__(self) -> None:
         self._lease_until_ms = 0
@@ -38,7 +39,7 @@ class Outages:
         return max(self._wait_until_ms - now_ms, self._wait_for_delay_ms(now_ms))
 
     def note_lease(self, until_ms: int, now_ms: int, config: ClusterConfig) -> None:
-        """Take note of the end of this node's lease, which is 0 without one."""
+        """Record when this node's lease expires, which is 0 without one."""
         if until_ms and until_ms != self._lease_until_ms:
             self._wait_until_ms = now_ms + self.wait_ms(now_ms)
             self._lease_until_ms = until_ms

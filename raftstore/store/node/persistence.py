@@ -1,18 +1,18 @@
-"""A node's disk as the node uses it: recover, write the log, take and install snapshots, and watch the disk itself.
+"""A node's use of its disk: recovery, writing the log, taking and installing snapshots, and monitoring the disk.
 
-`Persistence` brings together the storage, which knows files, and Raft, which knows what must be in them. Everything
-here runs on the node's loop. What blocks is done by the threads of the storage worker, which come back by posting.
+`Persistence` connects the storage layer, which handles files, with Raft, which determines their contents. Everything
+here runs on the node's loop. Blocking work is done by the storage worker's threads, which post their results back.
 
-`DiskWatch` watches whether what waits for the disk becomes durable, and how much space is left. A leader whose disk is
-in trouble hands leadership to a follower whose disk is fine, and goes on as a follower. Followers say whether their
-disk is fine whenever they answer the leader. Where no disk is fine, leadership stays where it is, because moving it
-would help nobody. `DiskState` says what each state of the disk forbids. Why this is safe, and why the cluster goes on:
+`DiskWatch` monitors whether pending writes become durable, and how much space is left. A leader with an unhealthy disk
+transfers leadership to a follower with a healthy one, and continues as a follower. Followers report the state of their
+disk in every response to the leader. If no disk is healthy, leadership stays where it is, because moving it would not
+help. `DiskState` defines what each state forbids. Why this is safe, and why the cluster keeps making progress:
 
-- A follower that takes no more entries behaves like one that did not receive them. It acknowledges nothing that is not
-  durable, the leader sends the entries again, and the majority that commits them is made of other nodes.
-- The follower needs no help to come back. As soon as its disk has written what waits, the answers that waited for it
-  leave, and the leader goes on from the last entry that they acknowledge.
-- A node that does not campaign while its disk stands still could not have won, because its own vote must be durable
+- A follower that stops accepting entries behaves like one that did not receive them. It acknowledges nothing that is
+  not durable, the leader resends the entries, and the majority that commits them consists of other nodes.
+- The follower recovers without help. As soon as its disk has written the backlog, the pending responses are sent, and
+  the leader continues from the last entry that they acknowledge.
+- A node that does not campaign while its disk is stalled could not have won, because its own vote must be durable
   first.
 """
 
@@ -54,31 +54,31 @@ T = TypeVar("T")
 
 log = logging.getLogger("raftstore.node")
 
-# Entries before a snapshot stay in memory for slow followers, up to so many bytes and `Environment.keep_entries`.
+# Entries before a snapshot stay in memory for slow followers, up to this many bytes and `Environment.keep_entries`.
 KEEP_BYTES = 32 << 20
-AUDIT_WAIT_S = 10.0  # how long a snapshot waits for the audit files before it is put off
-SNAPSHOT_AGAIN_S = 30  # how long the node waits after a snapshot that has failed, because the next one may fail, too
-PUT_OFF_FACTOR = 8  # After so many times the usual interval a snapshot is not put off any more, to bound the memory.
+AUDIT_WAIT_S = 10.0  # how long a snapshot waits for the audit files before it is postponed
+SNAPSHOT_AGAIN_S = 30  # how long to wait after a failed snapshot, because the next one may fail too
+PUT_OFF_FACTOR = 8  # After this many snapshot intervals, a snapshot is no longer postponed, to bound memory use.
 
 # From PACKED_LEVEL on snapshots are cheap, so a node writes extra ones that shorten the replay at its next start.
 EXTRA_LOG_BYTES_MIN = 2 << 20  # A shorter log is replayed within a second, so it gets no extra snapshot.
 EARLY_DIVISOR = 4  # An early snapshot is due after a quarter of the configured interval.
-EARLY_SIZE_FACTOR = 8  # It may be so many times as large as the log that it covers, which bounds the extra writes.
+EARLY_SIZE_FACTOR = 8  # It may be this many times larger than the log it covers, which bounds the extra writes.
 STOP_SIZE_FACTOR = 16  # Up to this ratio, writing a snapshot at a stop takes less time than replaying the log would.
 STOP_SNAPSHOT_MAX_S = 3.0  # how long a graceful shutdown waits for its snapshot
 
-LOCK_AGAIN_S = 0.05  # how often a start tries to lock a data directory that is in use, until its `wait_ms` is over
-REOPENS_MAX = 3  # how often a start opens the data directory again because it was replaced meanwhile
-POLLS_PER_S = 2  # how often the disk is looked at
-STALLED_AFTER_S = 5  # after how long without progress the disk counts as stalled, long before the backlog is full
-HAND_OVER_EVERY_S = 2  # A leader takes no operations while it asks a follower to take over, so it pauses between tries.
+LOCK_AGAIN_S = 0.05  # how often startup retries the lock on a busy data directory, until `wait_ms` has passed
+REOPENS_MAX = 3  # how many times startup reopens a data directory that was replaced in the meantime
+POLLS_PER_S = 2  # how often the disk is checked
+STALLED_AFTER_S = 5  # without progress for this long, the disk counts as stalled, well before the backlog is full
+HAND_OVER_EVERY_S = 2  # A leader accepts no operations during a leadership transfer, so it pauses between attempts.
 
 
 class Persistence:
     """The storage of one running node. Only the node's event loop uses it."""
 
     watch: DiskWatch
-    files: Disk  # through which the node reaches its data directory and its audit files
+    files: Disk  # for access to the data directory and the audit files
 
     def __init__(self, node: Runtime) -> None:
         self._node = node
@@ -86,21 +86,21 @@ class Persistence:
         self._directory = str(node.config.node(node.node_id).data_dir)
         self._loop = asyncio.get_running_loop()
         self._store: Store | None = None
-        self.conversion: Conversion | None = None  # set if `raftstore upgrade` has made this data directory
+        self.conversion: Conversion | None = None  # set if `raftstore upgrade` created this data directory
         self._writing_snapshot = False
         self._is_worth_waiting_for = False  # whether a graceful shutdown lets the current snapshot finish
         self._snapshot_ended = asyncio.Event()
-        self._snapshot_again_ns = 0  # no snapshot before that time, because the last one has failed
-        # (number of a job, when it was submitted) for all that is not on disk yet. The worker's backlog is the bound.
+        self._snapshot_again_ns = 0  # no snapshot before this time, because the last one failed
+        # (job number, submission time) for everything that is not on disk yet. Bounded by the worker's backlog.
         self._appended: deque[tuple[int, int]] = deque()
         self.sync_latency = Histogram()  # from when entries are appended to when they are on disk
         self.snapshots_written = 0
         self.bytes_since_snapshot = 0
 
     async def open(self, until_ns: int) -> StateMachine:
-        """Recover the data directory, and return the ownership machine as the newest snapshot has it.
+        """Recover the data directory, and return the ownership machine from the latest snapshot.
 
-        The entries after the snapshot are applied later, when the cluster says that they are committed. Raises
+        The entries after the snapshot are applied later, when the cluster confirms that they are committed. Raises
         StorageError or CorruptionError if the directory cannot be used, or is still in use at `until_ns`.
         """
         node = self._node
@@ -113,12 +113,12 @@ class Persistence:
                 if node.clock.now_ns() >= until_ns:
                     raise
                 if not has_logged:
-                    log.warning("%s waits for %s, which is %s", node.node_id, self._directory, problem.holder)
+                    log.warning("%s is waiting for %s, which is %s", node.node_id, self._directory, problem.holder)
                     has_logged = True
             except (StorageError, OSError):
                 if not (reopens_left and isinstance(self.files, PinnedDisk) and self.files.has_changed):
                     raise
-                reopens_left -= 1  # A volume was mounted just now. The node has not acted yet, so it uses that.
+                reopens_left -= 1  # A volume was just mounted. The node has not acted yet, so it can use it.
             await asyncio.sleep(LOCK_AGAIN_S)
             if node.is_stop_wanted:
                 raise Unavailable(Reason.NODE_STOPPING, f"{node.node_id} was stopped while it waited for its directory")
@@ -134,7 +134,7 @@ class Persistence:
                 self._node.report(event.kind, f"{event.file}, at offset {event.offset}: {event.detail}")
             machine = await self._in_thread(lambda: self._restore(recovered.snapshot))
         except BaseException:
-            # If this start was cancelled, the other thread goes on, and the next attempt needs what it has locked.
+            # If this start was cancelled, the other thread keeps running, and the next attempt needs its locks.
             await asyncio.wait((opening,), timeout=CLOSE_MAX_S)
             if self._store is not None:
                 await self._in_thread(self._store.close)
@@ -198,23 +198,23 @@ class Persistence:
             return restore(self._store.snapshot_reader().chunks(snapshot))
         except (ValueError, OSError) as problem:
             raise StorageError(
-                f"{snapshot.path}: the snapshot cannot be restored: {problem}. If another release has written it, "
-                "start that one"
+                f"{snapshot.path}: the snapshot cannot be restored: {problem}. If another release wrote it, "
+                "use that release"
             ) from None
 
     async def close(self) -> None:
         """Write what is queued, and release the data directory.
 
-        A disk that fails or hangs now is reported, but it does not keep the node from stopping, because everything that
-        was acknowledged is on disk already. If the disk hangs, the directory stays locked, because a write may still be
-        under way.
+        A disk that fails or hangs now is reported, but does not keep the node from stopping, because everything that
+        was acknowledged is already on disk. If the disk hangs, the directory stays locked, because a write may still be
+        in progress.
         """
         store, self._store = self._store, None
         if store is None:
             return
         self.keeper.stop_loading()
         if not await self._in_thread(self._worker.close):
-            detail = f"{self._directory} stays locked until this process ends, because the disk does not answer"
+            detail = f"{self._directory} stays locked until this process exits, because the disk is not responding"
             self._node.report("STORAGE_FAILED", detail)
             return
         try:
@@ -230,25 +230,25 @@ class Persistence:
     # --- the journal's storage (LogStorage) ----------------------------------------------------------------------
     @property
     def disk(self) -> DiskState:
-        """How far the disk can be relied on now."""
+        """The current health of the disk."""
         return self.watch.state
 
     def append(self, entries: Sequence[Entry]) -> int:
-        """Queue entries for the log, and return the number of the job."""
+        """Queue entries for the log, and return the job number."""
         self.bytes_since_snapshot += sum(len(entry[0]) for entry in entries)
         job = self._worker.append(entries)
         self._appended.append((job, self._node.clock.now_ns()))
         return job
 
     def truncate_from(self, index: int) -> int:
-        """Queue the removal of the entries from `index` on, and return the number of the job."""
+        """Queue the removal of the entries from `index` on, and return the job number."""
         return self._worker.submit(lambda store: store.truncate_from(index))
 
     def set_hard_state(self, term: int, voted_for: str | None) -> int:
-        """Queue a new term and vote, and return the number of the job."""
+        """Queue a new term and vote, and return the job number."""
         return self._worker.submit(lambda store: store.set_hard_state(HardState(term, voted_for)))
 
-    # --- news from the worker ----------------------------------------------------------------------------------
+    # --- events from the worker --------------------------------------------------------------------------------
     def _on_durable(self, job: int) -> None:
         now = self._node.clock.now_ns()
         while self._appended and self._appended[0][0] <= job:
@@ -261,9 +261,9 @@ class Persistence:
     def _on_failure(self, error: Exception) -> None:
         self._node.fail_soon("STATE_DIVERGENCE" if isinstance(error, ReplicaDiverged) else "STORAGE_FAILED", str(error))
 
-    # --- house-keeping -------------------------------------------------------------------------------------------
+    # --- housekeeping --------------------------------------------------------------------------------------------
     def tick(self) -> None:
-        """Look at the disk, and write a snapshot if it is time. The node calls this POLLS_PER_S times a second."""
+        """Check the disk, and write a snapshot if one is due. The node calls this POLLS_PER_S times a second."""
         core = self._node.core
         if core.stopped is not None:
             return
@@ -279,7 +279,7 @@ class Persistence:
             self._write_snapshot()
 
     def counters(self) -> dict[str, int]:
-        """Return the figures about storage for the node's status."""
+        """Return the storage counters for the node's status."""
         return {
             "storage_backlog_bytes": self._worker.backlog_bytes,
             "storage_jobs": self._worker.submitted,
@@ -317,8 +317,9 @@ class Persistence:
     async def write_last_snapshot(self) -> None:
         """Write a snapshot at a graceful shutdown, if that saves the next start more time than it takes now.
 
-        Call this after the core has closed, when no client or peer waits for this node, and while the audit files are
-        open. After STOP_SNAPSHOT_MAX_S it returns, and `close` abandons the snapshot. The log still has everything.
+        Call this after the core has closed, when no client or peer is waiting for this node, and while the audit files
+        are still open. It returns after STOP_SNAPSHOT_MAX_S at the latest, and `close` then abandons the snapshot. The
+        log still has everything.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(STOP_SNAPSHOT_MAX_S):
@@ -329,7 +330,7 @@ class Persistence:
                     await self._snapshot_ended.wait()
 
     def freeze(self) -> tuple[int, int, FrozenState]:
-        """Return index and term of the last entry that was applied, and the state after it, for a snapshot."""
+        """Return the index and term of the last applied entry, and the state after it, for a snapshot."""
         index = self._node.core.raft.last_applied
         term = self.journal.term_at(index)
         assert term is not None
@@ -351,14 +352,14 @@ class Persistence:
     def _behind_audit(self, frozen: FrozenState) -> Iterator[bytes]:
         """Yield the state in pieces, as soon as the audit files hold every event that led to it.
 
-        The snapshot lets the log be cut, and after a crash the log is the only source for events that are missing in
-        the files. Runs on the snapshot thread.
+        The snapshot allows the log to be compacted, and after a crash the log is the only source for events that are
+        missing from the files. Runs on the snapshot thread.
         """
         entries = frozen.index - self._last_snapshot_index
         must = entries >= PUT_OFF_FACTOR * self._config.storage.snapshot_every_entries
         if not must and not self._node.audit.wait_durable(frozen.event_seq, AUDIT_WAIT_S):
             raise StorageError(
-                f"the snapshot was put off, because the audit files are more than {AUDIT_WAIT_S:g} s behind and need "
+                f"the snapshot was postponed, because the audit files are more than {AUDIT_WAIT_S:g} s behind and need "
                 "the log; check the disk of the audit directory"
             )
         yield from frozen.chunks()
@@ -376,10 +377,10 @@ class Persistence:
         self._cut_log(info)
 
     def _cut_log(self, info: SnapshotInfo) -> None:
-        """Forget the entries that the new snapshot covers.
+        """Drop the entries that the new snapshot covers.
 
-        Memory keeps some of them for slow followers. The disk keeps everything after the snapshot before this one, so
-        that the older snapshot and the log can replace a damaged newer one.
+        Some of them stay in memory for slow followers. The disk keeps everything after the previous snapshot, so that
+        the older snapshot plus the log can replace a corrupt newer one.
         """
         previous, self._last_snapshot_index = self._last_snapshot_index, info.index
         covered = min(info.index, self._node.core.raft.last_applied)
@@ -407,16 +408,16 @@ class DiskWatch:
         self._directory = directory
         self._free_bytes_min = free_bytes_min
         self._report = report
-        self._durable = 0  # the last job that was on disk at the last look
-        self._idle_polls = 0  # how many looks in a row found jobs that waited and no progress
+        self._durable = 0  # the last job that was on disk at the last poll
+        self._idle_polls = 0  # consecutive polls that found pending jobs and no progress
         self._is_stalled = False
         self._is_short = False
-        self._pause_polls = 0  # how many looks must pass before leadership may be handed over again
+        self._pause_polls = 0  # how many polls must pass before the next leadership transfer
         self.free_bytes: int | None = None
 
     @property
     def state(self) -> DiskState:
-        """How far this node can rely on its disk now."""
+        """The current health of the disk."""
         if self._worker.is_full:
             return DiskState.FULL
         if self._is_stalled:
@@ -424,41 +425,41 @@ class DiskWatch:
         return DiskState.SHORT if self._is_short else DiskState.FINE
 
     def why_refused(self) -> str | None:
-        """Return why the disk does not allow new operations of callers, or None if it is fine."""
+        """Return why the disk cannot accept new operations from callers, or None if it is healthy."""
         state = self.state
         if state is DiskState.FINE:
             return None
         if state is DiskState.SHORT:
-            return f"disk space is short ({self.free_bytes} bytes free in {self._directory})"
-        advice = ADVICE if RESERVE.is_exhausted else "it is too slow or hangs, so look at it and at the kernel's log"
-        return f"{self._worker.backlog_bytes} bytes wait for the disk of {self._directory}; {advice}"
+            return f"disk space is low ({self.free_bytes} bytes free in {self._directory})"
+        advice = ADVICE if RESERVE.is_exhausted else "it is too slow or hung, so check the disk and the kernel log"
+        return f"{self._worker.backlog_bytes} bytes are waiting for the disk of {self._directory}; {advice}"
 
     def health(self) -> tuple[bool, str]:
-        """Return whether the disk answers at all, and a detail for people."""
+        """Return whether the disk is responding at all, and a human-readable detail."""
         worker = self._worker
         if worker.failure is not None:
             return False, f"failed: {worker.failure}"
         if self._idle_polls >= STALLED_AFTER_S * POLLS_PER_S:
-            waiting = counted(worker.submitted - worker.durable, "write waits", "writes wait")
+            waiting = counted(worker.submitted - worker.durable, "write pending", "writes pending")
             return False, f"{waiting} for more than {STALLED_AFTER_S} s"
         return True, "ok"
 
     def on_space(self, free_bytes: int) -> None:
-        """Take note of how much space is free. Reports when it becomes too little, and when there is enough again."""
+        """Record the free space. Reports an event when it drops below the minimum, and when it recovers."""
         self.free_bytes = free_bytes
         was_short, self._is_short = self._is_short, free_bytes < self._free_bytes_min
         found = f"{self._directory}: {free_bytes} bytes free"
         if self._is_short and not was_short:
-            limit = f"but storage.disk_free_min_bytes asks for {self._free_bytes_min}"
-            self._report("DISK_SHORT", f"{found}, {limit}; this node refuses new sessions until you make room")
+            limit = f"but storage.disk_free_min_bytes is {self._free_bytes_min}"
+            self._report("DISK_SHORT", f"{found}, {limit}; this node refuses new sessions until you free up space")
         elif was_short and not self._is_short:
-            self._report("DISK_SHORT_OVER", f"{found}, so this node takes operations again")
+            self._report("DISK_SHORT_OVER", f"{found}, so this node accepts operations again")
 
     def poll(self) -> None:
-        """Find out whether the disk makes progress. The node calls this POLLS_PER_S times a second.
+        """Check whether the disk is making progress. The node calls this POLLS_PER_S times a second.
 
-        It counts looks and not seconds. If this process is paused, nobody looks, so the pause does not count as a stall
-        of the disk.
+        It counts polls rather than seconds. No polls happen while this process is paused, so a pause does not count as
+        a disk stall.
         """
         worker = self._worker
         stands_still = worker.durable == self._durable and worker.submitted > worker.durable
@@ -470,14 +471,14 @@ class DiskWatch:
                 self._report("DISK_STALLED", f"this node refuses new sessions, because {self.why_refused()}")
         elif not stands_still and worker.backlog_bytes <= worker.backlog_bytes_max // 2:
             self._is_stalled = False
-            detail = f"{self._directory}: the disk answers, so this node takes operations again"
+            detail = f"{self._directory}: the disk is responding, so this node accepts operations again"
             self._report("DISK_STALLED_OVER", detail)
 
     def hand_over(self, raft: HardenedSyncObj) -> bool:
-        """Ask a fit follower to take over, if this node leads and its disk is in trouble.
+        """Ask a healthy follower to take over, if this node is the leader and its disk is unhealthy.
 
-        Call this after each `poll`. It tries again for as long as this node leads. Returns whether it has asked. The
-        Raft node needs a step then.
+        Call this after each `poll`. It keeps trying for as long as this node is the leader. Returns whether it started
+        a transfer, in which case the Raft node needs a step.
         """
         self._pause_polls = max(0, self._pause_polls - 1)
         if self.state is DiskState.FINE or raft.role != LEADER or raft.is_transferring or self._pause_polls:

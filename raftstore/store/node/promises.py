@@ -1,21 +1,22 @@
-"""Promises to a program in another process that no other node acts for a session for some milliseconds.
+"""Promises a program in another process that no other node will act for a session for a given time.
 
-Such a program cannot ask `owns()` before each packet, and it hears no callback. The lease alone would not protect it,
-because an owner may give a session away long before its lease ends. So the node keeps each promise by waiting.
+Such a program cannot call `owns()` before each packet, and receives no callbacks. The lease alone would not protect it,
+because an owner may give a session away long before its lease expires. The node therefore keeps each promise by
+waiting.
 
-**Why nobody else acts while a promise runs.** The session was on the list of `Owned` when the promise was made, so
-`raftstore/store/core/lease.py` names all ways to another owner.
+**Why no other node acts while a promise is valid.** The session was on the `Owned` list when the promise was made, so
+`raftstore/store/core/lease.py` lists every way in which it can get another owner.
 
-- A takeover, a new process of this node, and a new beginning after somebody else has ended the session all wait for the
-  end of this node's lease. No promise reaches beyond that. So a crash, a pause and a partition do not break it.
+- A takeover, a new process of this node, and a revival after another node has ended the session all wait until this
+  node's lease expires. No promise extends beyond that, so a crash, a pause or a partition cannot break it.
 - This process may freeze the session for a transfer, or end it. `Releases.give_up` first takes the session off the
-  list, so that no further promise is made, and then waits for the last one. `Runtime.submit` refuses what has not.
-  `Releases.give_up_at_once` leaves out each session with a promise that still runs.
-- This process may leave, which ends its lease at once. Before that it empties the list, and waits for all promises.
+  list, so that no further promise is made, and then waits for the last one. `Runtime.submit` refuses any operation that
+  has not waited. `Releases.give_up_at_once` skips every session with an unexpired promise.
+- This process may leave, which ends its lease immediately. Before that it empties the list, and waits for all promises.
 
-Promises are made and looked up on the node's event loop, so none comes between a look and the proposal. The caller
-counts from before it has sent its request, and gets a time that is shorter by the largest drift of the clocks. So
-neither a delay of the answer nor a slow clock lets it act for longer than this node waits.
+Promises are made and checked on the node's event loop, so none can be made between a check and the proposal. The caller
+counts from before it sent its request, and gets a duration that is reduced by the maximum clock drift. Neither a
+delayed response nor a slow clock can therefore let it act for longer than this node waits.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
 
 PROMISED = Answer(
-    True, Reason.NOT_RELEASED, detail="a program has just been told that this node keeps the session, so try again"
+    True, Reason.NOT_RELEASED, detail="this node has just promised a program to keep the session; try again"
 )
 
 _NS_PER_MS = 1_000_000
@@ -41,11 +42,12 @@ _MILLION = 1_000_000
 
 
 class Promises:
-    """The promises of one process that may still run. For the node's event loop, unless a method says otherwise."""
+    """The promises of one process that may still be valid. For the node's event loop, unless noted otherwise."""
 
     def __init__(self, node: Runtime) -> None:
         self._node = node
-        # The newest come last. An entry goes when a promise is made more than PROMISE_MAX_MS after it, or sooner.
+        # Ordered oldest first. An entry is removed at the latest when a promise is made more than PROMISE_MAX_MS after
+        # it.
         self._until_ns: OrderedDict[str, int] = OrderedDict()
 
     async def make(self, session_id: str, epoch: int | None, for_ms: int) -> Ownership:
@@ -55,7 +57,7 @@ class Promises:
         return {"owns": owns, "epoch": owned_epoch, "valid_ms": self._keep_ms(session_id, for_ms) if owns else 0}
 
     def _keep_ms(self, session_id: str, for_ms: int) -> int:
-        """Note a promise, and return for how long a caller may rely on it."""
+        """Record a promise, and return how long a caller may rely on it."""
         node = self._node
         now_ns = node.clock.now_ns()
         until_ns = min(now_ns + for_ms * _NS_PER_MS, node.owned.ends_ns(session_id))
@@ -70,13 +72,13 @@ class Promises:
     def would_break(self, request: Request) -> bool:
         """Return whether the operation must not be proposed yet. From another thread the answer is only a hint.
 
-        One that the cluster will refuse in any case gives nothing away, and its caller should hear the real reason.
+        An operation that the cluster will reject anyway gives nothing away, and its caller should get the real reason.
         """
         node = self._node
         return node.clock.now_ns() < self._earliest_ns(request) and not node.core.replica.will_refuse(request)
 
     def is_running(self, session_id: str) -> bool:
-        """Return whether a promise for this session has not ended yet."""
+        """Return whether a promise for this session has not expired yet."""
         return session_id in self._until_ns and self._node.clock.now_ns() < self._until_ns[session_id]
 
     async def wait_for(self, request: Request) -> None:
@@ -84,11 +86,11 @@ class Promises:
         await self._sleep_until(self._earliest_ns(request))
 
     async def wait_for_all(self) -> None:
-        """Return when no promise runs any more. The list must be empty."""
+        """Return when all promises have expired. The list must be empty."""
         await self._sleep_until(max(self._until_ns.values(), default=0))
 
     def _earliest_ns(self, request: Request) -> int:
-        """Return from when on the operation may be proposed. A detach leaves the session with this node."""
+        """Return the earliest time at which the operation may be proposed. A detach leaves the session on this node."""
         if not request.gives_up or request.op is ops.detach or request.session_id is None:
             return 0
         return self._until_ns.get(request.session_id, 0)

@@ -1,24 +1,24 @@
 """Lets the application release a session before this node gives the session up.
 
-The data path of a gateway is often outside this process, for example in the kernel. Then it is not enough
-that `owns()` becomes false. So each operation that ends this node's right to a session goes through `Releases.give_up`,
-which does this in order:
+A gateway's data path is often outside this process, for example in the kernel. It is then not enough for `owns()` to
+become false. Every operation that ends this node's right to a session therefore goes through `Releases.give_up`, which
+takes these steps:
 
-1. It waits for its turn, if the application can release only so many sessions at once. RELEASE_MAX_S begins after that.
+1. It waits for its turn, if the application limits concurrent releases. RELEASE_MAX_S starts after that.
 2. `owns()` becomes false, so that the data path is not set up again.
-3. The application's `on_release` callbacks run to their end.
+3. The application's `on_release` callbacks run to completion.
 4. The operation is proposed. Only its commit can give the session to another node.
 
-If step 3 fails, nothing is proposed, and the session stays. It also stays if the cluster refuses the operation. In both
-cases this node acts for it again, and `on_assigned` tells the application (`Replica.end_giving_up`).
+If step 3 fails, nothing is proposed, and the session stays. It also stays if the cluster rejects the operation. In both
+cases this node acts for it again, and notifies the application through `on_assigned` (`Replica.end_giving_up`).
 
 A drain skips steps 1 and 3 if the application releases nothing, and then needs no task for each session
 (`Releases.give_up_at_once`).
 
-**Writes during step 3.** `on_release` is the natural place to save a last value. That raises the session's version, so
-the cluster would refuse the operation each time, and the session could never leave. Therefore the node waits for such
-writes, and lets the operation name the version that they have left. A version that a caller has named follows only the
-callback's own writes, so it still guards against everybody else's. These writes change neither owner nor binding.
+**Writes during step 3.** `on_release` is the natural place to save a last value. That increases the session's version,
+so the cluster would reject the operation every time, and the session could never leave. The node therefore waits for
+such writes, and updates the operation's expected version to match. A version that a caller supplied is advanced only by
+the callback's own writes, so it still guards against all other writes. These writes change neither owner nor binding.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftstore.callbacks")
 
-UNRELEASED_SHOWN_MAX = 256  # how many sessions that could not be released the status names
+UNRELEASED_SHOWN_MAX = 256  # how many unreleased sessions the status lists
 WRITES = (ops.renew, ops.set_value)  # what a program may do with a session while it releases it
 
 Propose = Callable[[Request], Awaitable[Answer]]
 
 
 class Release:
-    """One release that is under way, with the writes that its operation has to follow."""
+    """One release in progress, with the writes that its operation must account for."""
 
     def __init__(self, node: Runtime, session_id: str, follows_any_write: bool) -> None:
         self.node = node
@@ -64,7 +64,7 @@ class Release:
         self.writes: list[Ticket] = []
 
     async def version_after_writes(self, version: int) -> int:
-        """Wait for the writes, and return the version to which they have taken the session from `version`."""
+        """Wait for the writes, and return the version that they advanced the session to from `version`."""
         core = self.node.core
         await waiting.becomes_true(core, self._are_answered, core.config.timing.op_timeout_ms)
         for write in self.writes:
@@ -82,13 +82,13 @@ _current: ContextVar[Release | None] = ContextVar("release", default=None)  # se
 
 
 def is_inside_release(node: Runtime, session_id: str | None) -> bool:
-    """Return whether the caller is an `on_release` callback for this session. Any thread may ask."""
+    """Return whether the caller is an `on_release` callback for this session. Any thread may call this."""
     release = _current.get()
     return release is not None and release.is_running and release.node is node and release.session_id == session_id
 
 
 class Releases:
-    """The sessions that the application is releasing, and those that it could not. For the node's event loop only."""
+    """Tracks releases that are in progress or have failed. Only the node's event loop uses it."""
 
     def __init__(self, node: Runtime) -> None:
         self._node = node
@@ -99,7 +99,7 @@ class Releases:
         self._upkeep_turns: asyncio.Semaphore | None = None
 
     def limit(self, at_once: int) -> None:
-        """Give up only so many sessions at once, because the application cannot release more. Call this before use."""
+        """Limit concurrent releases to what the application can handle. Call this before use."""
         self._turns = asyncio.Semaphore(at_once)
         self._upkeep_turns = asyncio.Semaphore(at_once)
 
@@ -107,7 +107,8 @@ class Releases:
     async def _turn(self, request: Request) -> AsyncIterator[None]:
         """Wait until the application has room for one more release. The session is served until then.
 
-        A drain asks for many releases at once. They queue up apart, so that a caller does not wait behind all of them.
+        A drain requests many releases at once. They use a separate queue, so that a caller does not wait behind all of
+        them.
         """
         queue = self._upkeep_turns if request.is_upkeep else None
         async with queue or nullcontext(), self._turns or nullcontext():
@@ -120,16 +121,17 @@ class Releases:
         return [{"session_id": session_id, "problem": why} for session_id, why in self._problems.items()]
 
     async def give_up(self, request: Request, propose: Propose | None = None) -> Answer:
-        """Carry out an operation that ends this node's right to a session, after the application has released it.
+        """Execute an operation that ends this node's right to a session, after the application has released it.
 
-        Raises Unavailable (NOT_RELEASED) if the application could not do that. Nothing has happened then.
-        `propose` is called in place of `Runtime.execute` when the session is released.
+        Raises Unavailable (NOT_RELEASED), with no effect, if the application could not release it. If `propose` is
+        given, it is called instead of `Runtime.execute` once the session is released.
         """
         session_id = request.session_id
         assert session_id is not None
         async with self._turn(request):
             lock = self._lock(session_id)  # A second proposal must wait for the release, too.
-            # For a caller, the wait for earlier ones counts as part of its own release. Otherwise the waits add up.
+            # For a caller, waiting for earlier releases counts toward its own timeout. Otherwise the waits would add
+            # up.
             timeout = asyncio.timeout(dispatch.RELEASE_MAX_S if lock.locked() and not request.is_upkeep else None)
             try:
                 async with timeout, lock:
@@ -172,7 +174,7 @@ class Releases:
 
     @contextmanager
     def give_up_at_once(self, session_ids: Iterable[str]) -> Iterator[list[str]]:
-        """Give up those of the sessions for which there is nothing to wait, while the block runs, and name these.
+        """Give up those sessions that need no waiting for the duration of the block, and yield their ids.
 
         The block proposes their operation. All other sessions need `give_up`.
         """
@@ -200,7 +202,7 @@ class Releases:
             del self._running[session_id]
 
     def note_write(self, ticket: Ticket) -> None:
-        """Let the operation of a running release follow this write, if it may."""
+        """Let the operation of a running release account for this write, if allowed."""
         request = ticket.request
         release = self._running.get(request.session_id or "")
         if release is not None and (request.is_in_release or release.follows_any_write):
@@ -212,14 +214,14 @@ class Releases:
     async def _release(self, session_id: str) -> None:
         """Return when the application has released the session. One without `on_release` releases nothing.
 
-        The application is asked even if this node does not act for the session now. The node may have lost its lease
-        for a moment, or have just started, while the data path goes on.
+        The application is asked even if this node is not currently acting for the session. The node may have briefly
+        lost its lease, or have just started, while the data path kept running.
         """
         node = self._node
         try:
             await node.bindings.unreleased.release(session_id)
             if not node.dispatcher.on_release:
-                return  # It hears with `on_fenced` that the session is lost, unless the cluster refuses the operation.
+                return  # `on_fenced` reports the loss, unless the cluster rejects the operation.
             record = node.machine.sessions.get(session_id)
             await node.dispatcher.release(None if record is None else to_session(record))
         except Exception as problem:
@@ -228,11 +230,11 @@ class Releases:
         self._problems.pop(session_id, None)
 
     def failure(self, session_id: str, problem: Exception) -> Unavailable:
-        """Record that the application could not release the session, and return the error for whoever wanted that."""
+        """Record that the application could not release the session, and return the error for the requester."""
         node = self._node
         why = f"on_release: {problem!r}"
         if isinstance(problem, TimeoutError):
-            why = f"on_release did not end within {dispatch.RELEASE_MAX_S:g} s"
+            why = f"on_release did not finish within {dispatch.RELEASE_MAX_S:g} s"
         log.warning("%s keeps session %s, because %s", node.node_id, session_id, why)
         self._problems[session_id] = why
         if len(self._problems) > UNRELEASED_SHOWN_MAX:
@@ -242,17 +244,17 @@ class Releases:
         return Unavailable(Reason.NOT_RELEASED, detail)
 
     async def release_all(self) -> bool:
-        """Let the application release all sessions, because the node stops. Returns whether it has.
+        """Ask the application to release all sessions, because the node is stopping. Returns whether it did.
 
-        If it has not, the node says no goodbye, and `on_fenced` tells of the sessions that are left.
+        If not, the node does not announce that it has left, and `on_fenced` reports the remaining sessions.
         """
         if not self._node.dispatcher.on_release and self._node.bindings.unreleased.on_release is None:
             return True
-        # The node may have lost its lease for a moment and not act for all of them, while the data path goes on.
+        # The node may have briefly lost its lease and not be acting for all of them, while the data path keeps running.
         mine = living_sessions(self._node, self._node.node_id)
         sessions = {record.session_id async for record in mine if record.state == ATTACHED}
         sessions |= {session_id for session_id, lock in self._locks.items() if lock.locked()}
-        # Bindings that were on their way may have been committed in the meantime, so look again and again.
+        # In-flight bindings may have been committed in the meantime, so repeat until none is left.
         while sessions := sessions | {session_id for session_id, _ in self._node.core.owned.held()}:
             if not await for_each(sorted(sessions), self._release_for_good):
                 return False
@@ -269,7 +271,7 @@ class Releases:
                     self._node.bindings.end(session_id, reason)
                     await self._release(session_id)
                 if self._node.dispatcher.on_release:
-                    owned.strike(session_id)  # It is not among those that the application must still hear of.
+                    owned.strike(session_id)  # The application needs no further notification about it.
         except Unavailable:
             return False
         return True

@@ -1,12 +1,12 @@
-"""Puts one node together: storage, audit files, connections and the core. Starts and stops them in the right order.
+"""Assembles a node from storage, audit files, connections and the core, and starts and stops them in the right order.
 
-`Runtime` also carries news between these parts. What the parts do is explained in their own modules. Everything here
-runs on the event loop that calls `open`. The storage worker, the audit writer and the watchdog have threads of their
-own, and give their news to the event loop.
+`Runtime` also passes events between these components, which are explained in their own modules. Everything here runs on
+the event loop that calls `open`. The storage worker, the audit writer and the watchdog have their own threads, and post
+their events to that loop.
 
-The order at the end matters for "never two owners". A node that stops first owns nothing any more, then makes sure that
-the application knows this, and only then tells the cluster that it has left (`_stop`). From that moment on other nodes
-may take its sessions over, without waiting for its lease.
+The shutdown order matters for "never two owners". A stopping node first gives up all sessions, then makes sure that the
+application knows this, and only then tells the cluster that it has left (`_stop`). From that moment on, other nodes may
+take over its sessions without waiting for its lease to expire.
 """
 
 from __future__ import annotations
@@ -64,20 +64,20 @@ from raftstore.system.threads import DaemonExecutor
 from raftstore.system.wording import counted
 from raftstore.types import Reason
 
-# Any other loss is a move, an end or a stop that somebody wants, or a failure of the node, which has its own line.
+# Any other loss is a requested move, end or stop, or a node failure, which is logged separately.
 _UNWANTED_LOSSES = ("LEASE_LAPSED", "LOOP_STALLED", "SNAPSHOT_INSTALLED", "OWNER_CHANGED", LATE_COMMIT)
 
 log = logging.getLogger("raftstore.node")
 
 SECURITY_EVENTS_MAX = 256  # how many the status shows. The log has all of them.
 STOP_STEP_MS = 1_500  # how long each step of a graceful shutdown may take
-FILE_THREADS_MAX = 2  # for opening and closing files. The second one cleans up after an opening that hangs.
+FILE_THREADS_MAX = 2  # for opening and closing files; the second cleans up after an open that hangs
 
-_RUNTIMES: WeakSet[Runtime] = WeakSet()  # all that this process has, so that a forked child can disable its copies
+_RUNTIMES: WeakSet[Runtime] = WeakSet()  # all runtimes in this process, so that a forked child can disable its copies
 
 
 class Runtime(Admission):
-    """A running node. `Node` makes it. The methods run on the node's event loop, unless they say otherwise."""
+    """A running node, created by `Node`. The methods run on the node's event loop, unless they say otherwise."""
 
     def __init__(
         self, config: ClusterConfig, node_id: str, insecure: bool, clock: Clock, environment: Environment
@@ -91,9 +91,9 @@ class Runtime(Admission):
         self.last_event_ms: dict[str, int] = {}  # the Unix time of the last event of each kind
         self.last_fenced_ms: int | None = None  # and of the last unwanted loss of a session
         self.failed: tuple[str, str] | None = None
-        self.answers_ready: Callable[[], None] = lambda: None  # sends the answers that have gathered to the callers
+        self.answers_ready: Callable[[], None] = lambda: None  # sends the queued answers to the callers
         self.stop_api: Callable[[], Awaitable[None]] | None = None  # set if the node serves the HTTP API itself
-        self.file_threads = DaemonExecutor("raftstore-files", FILE_THREADS_MAX)  # They stay, so a stop starts none.
+        self.file_threads = DaemonExecutor("raftstore-files", FILE_THREADS_MAX)  # They persist, so a stop starts none.
         self.is_stop_wanted = False
         self._handing_over: set[asyncio.Task[None]] = set()
         self._insecure = insecure
@@ -114,9 +114,9 @@ class Runtime(Admission):
         self.is_forked = False  # whether this is the copy in a forked child
         _RUNTIMES.add(self)
 
-    # --- life ----------------------------------------------------------------------------------------------------
+    # --- lifecycle -----------------------------------------------------------------------------------------------
     async def open(self, until_ns: int = 0) -> None:
-        """Recover the storage, open the audit files, connect to the others and begin to work.
+        """Recover the storage, open the audit files, connect to the peers and start running.
 
         Waits until `until_ns` for a data directory that is in use. Raises StorageError, TransportError or ConfigError
         if this node cannot start.
@@ -125,7 +125,7 @@ class Runtime(Admission):
             await self._open(until_ns)
 
     async def _open(self, until_ns: int) -> None:
-        # Not before the start. If the program forks first, parent and child must not have the same one.
+        # Chosen only at startup, so that parent and child get different ones if the program forks first.
         self.incarnation = self.environment.random_bits(INCARNATION_BITS) | 1
         loop = self._loop = asyncio.get_running_loop()
         node = self.config.node(self.node_id)
@@ -152,7 +152,7 @@ class Runtime(Admission):
             self.audit.skip_to(machine.event_seq, machine.index, machine.head)
             await self._open_core(machine)
         except BaseException:
-            await asyncio.wait((opening,), timeout=CLOSE_MAX_S)  # If this start was cancelled, that thread goes on.
+            await asyncio.wait((opening,), timeout=CLOSE_MAX_S)  # After a cancellation, that thread still runs.
             await self._close_files()
             raise
 
@@ -188,7 +188,7 @@ class Runtime(Admission):
             last_tick_ns=lambda: self.core.last_tick_ns,
             on_stall=self._stalled,
         )
-        if not self.config.is_sticky:  # A sticky node has nothing to say to others, so it needs no port.
+        if not self.config.is_sticky:  # A sticky node never talks to its peers, so it needs no port.
             await self.links.start()
         self.is_open = True
         self.core.start()
@@ -202,7 +202,7 @@ class Runtime(Admission):
         return self.links
 
     async def _run_housekeeping(self) -> None:
-        """Twice a second, look after the audit writer, the disk, the snapshots, and sessions that wait."""
+        """Twice a second, service the audit writer, the disk, the snapshots, and waiting sessions."""
         while self.core.stopped is None:
             await asyncio.sleep(1 / POLLS_PER_S)
             try:
@@ -212,15 +212,15 @@ class Runtime(Admission):
                 self.takeovers.tick()
                 self.comeback.tick()
                 self.bindings.unreleased.tick()
-            except Exception as problem:  # This is a bug. Without snapshots, the node would run out of memory one day.
-                log.exception("%s cannot look after its files", self.node_id)
+            # This is a bug. Without snapshots, the node would eventually run out of memory.
+            except Exception as problem:
+                log.exception("%s: housekeeping failed", self.node_id)
                 self.core.fail("INTERNAL_ERROR", repr(problem))
 
     async def wait_ready(self, wait_ms: int) -> None:
         """Return when this node has caught up and holds its lease.
 
-        After `wait_ms` milliseconds it raises Unavailable, which says why not. Raises StorageError if the node has
-        failed.
+        After `wait_ms` milliseconds, raises Unavailable with the reason. Raises StorageError if the node has failed.
         """
         await waiting.becomes_true(self.core, lambda: self.core.why_refused() is None, wait_ms)
         if self.failed is not None:
@@ -230,7 +230,10 @@ class Runtime(Admission):
             raise Unavailable(refusal.reason, f"{refusal.detail} (waited {wait_ms} ms)")
 
     async def wait_failed(self) -> str:
-        """Return when the node has stopped serving for good, and say why. Raises Unavailable if it is stopped first."""
+        """Wait until the node has failed permanently, and return the reason.
+
+        Raises Unavailable if it is stopped first.
+        """
         await self._has_ended.wait()
         if self.failed is None:
             raise Unavailable(Reason.NODE_STOPPING, f"{self.node_id} was stopped")
@@ -238,7 +241,7 @@ class Runtime(Admission):
 
     async def stop(self, *, drain: bool, may_say_goodbye: bool = True) -> None:
         """Shut the node down gracefully. A second call waits for the first."""
-        self.is_stop_wanted = True  # A start that waits for the data directory gives up.
+        self.is_stop_wanted = True  # A start that is waiting for the data directory gives up.
         async with self._opening:  # A start that was cancelled releases everything first.
             if self._stop_task is None:
                 self._stop_task = asyncio.get_running_loop().create_task(self._stop(drain, may_say_goodbye))
@@ -257,27 +260,27 @@ class Runtime(Admission):
         if core.stopped is None:
             if drain and not self.config.is_sticky:  # a sticky node keeps its sessions while it is stopped
                 await self._drain_before_stop()
-            # Nobody serves the sessions from their release to the goodbye, and an election would add to that time.
+            # The sessions are not served between their release and the `leave`, and an election would add to that time.
             await cluster_changes.give_up_leadership(core, STOP_STEP_MS)
             await waiting.regains_quorum(core, STOP_STEP_MS)
             core.stop_taking()
             self.comeback.cancel()
             self.takeovers.cancel()
             has_released = await self.releases.release_all() and may_say_goodbye
-            # From here on this node owns nothing. Only after that may it say goodbye, because the next owner may act as
-            # soon as the cluster has heard it. If any step fails, the node leaves silently, and the others wait until
-            # its lease has ended.
+            # From here on this node owns nothing. Only now may it announce that it has left, because the next owner may
+            # act as soon as that is committed. If any step fails, the node exits silently, and the others wait until
+            # its lease expires.
             self.fenced(core.owned.give_up_all(), "NODE_STOPPING")
             has_released &= await self.bindings.stop(STOP_STEP_MS)
             await self.promises.wait_for_all()
             can_leave = has_released and core.replica.is_joined and await waiting.regains_quorum(core, STOP_STEP_MS)
-            # A binding may still be on its way. The application must hear of it, and that it is over already.
+            # A binding may still be in flight. The application must learn of it, and that it has already ended.
             if (
                 can_leave
                 and await waiting.has_answered_all(core, STOP_STEP_MS)
                 and await self._on_fenced_has_finished()
             ):
-                with suppress(RaftstoreError):  # Then the others take the sessions over when the lease has ended.
+                with suppress(RaftstoreError):  # The others then take over when the lease expires.
                     await self.execute(self.requests.make(ops.leave, (), STOP_STEP_MS))
             core.close("stopped")
         await self.bindings.stop(STOP_STEP_MS)  # A node that has failed still owes its program the last `on_release`.
@@ -287,7 +290,7 @@ class Runtime(Admission):
         self._watchdog.stop()
         self.events_stream.close()
         await self.links.close()
-        if self.stop_api is not None:  # before the directory is free, because a successor then needs the API's address
+        if self.stop_api is not None:  # before unlocking the directory: the next process needs the API's address
             await self.stop_api()
         if self.failed is None:
             await self.persistence.write_last_snapshot()
@@ -295,10 +298,10 @@ class Runtime(Admission):
         self.file_threads.shutdown()
 
     async def _on_fenced_has_finished(self) -> bool:
-        """Return whether `on_fenced` has run to its end for every session that was owned here.
+        """Return whether `on_fenced` has finished for every session that was owned here.
 
-        The application may use the callback to stop the session's traffic. If its event loop hangs, the traffic may go
-        on. Then the node says no goodbye, and the others wait until its lease has ended.
+        The application may use the callback to stop the session's traffic. If its event loop hangs, the traffic may
+        continue. The node then does not announce that it has left, and the others wait until its lease expires.
         """
         heard = asyncio.Event()
         if not self.dispatcher.after_fenced(lambda: self.post(heard.set)):
@@ -308,8 +311,8 @@ class Runtime(Admission):
                 await heard.wait()
         except TimeoutError:
             log.warning(
-                "%s stops, but on_fenced does not end, or the event loop that started it does not answer, so other "
-                "nodes can take its sessions over only when its lease has ended",
+                "%s is stopping, but on_fenced has not finished or the event loop that started it is blocked, so other "
+                "nodes can take over its sessions only when its lease has expired",
                 self.node_id,
             )
             return False
@@ -332,20 +335,20 @@ class Runtime(Admission):
         await self.persistence.close()
 
     def forget_after_fork(self) -> None:
-        """Do nothing any more, because this is the copy in a forked child, which has none of the node's threads.
+        """Disable this copy of the node in a forked child, which has none of the node's threads.
 
-        The node in the parent process notices nothing.
+        The node in the parent process is unaffected.
         """
         self.is_forked = self.dispatcher.loop is not None  # Otherwise the child may start this node itself.
         if self.is_open:
             self.is_open = False
             self.core.forget_after_fork()
 
-    # --- steering --------------------------------------------------------------------------------------------------
+    # --- operations ------------------------------------------------------------------------------------------------
     def submit(self, ticket: Ticket) -> None:
-        """Propose a caller's operation, unless it breaks a promise or takes a client from somebody who still serves it.
+        """Propose a caller's operation, unless it would break a promise or take a client that is still being served.
 
-        That is a worker, or a gateway without a gate. Never raises.
+        A worker or a gateway without a gate may still be serving it. Never raises.
         """
         is_taking = ticket.request.op in TAKES and why_not_taken(self.core, ticket.request) is None
         refusal = why_held(self, ticket.request) if is_taking else None
@@ -362,16 +365,16 @@ class Runtime(Admission):
             self.releases.note_write(ticket)
         core = self.core
         if ticket.request.is_in_release and core.is_stopping and core.stopped is None and core.raft.has_quorum:
-            core.submit(ticket)  # A node that stops takes no other operations, but it waits for a last value.
+            core.submit(ticket)  # A stopping node accepts no other operations, but it waits for a last value.
         else:
             super().submit(ticket)
 
     def submit_ordered(self, ticket: Ticket) -> None:
-        """Propose a failover that an operator has ordered. The order is committed, but this replica may lack it yet."""
+        """Propose a failover that an operator has ordered. The order is committed, but may not be applied here yet."""
         super().submit(ticket)
 
     def is_node_live(self, node_id: str) -> bool:
-        """Return whether that node can be given sessions: it has joined, holds its lease and is not being emptied."""
+        """Return whether that node can be given sessions: it has joined, holds its lease and is not draining."""
         machine = self.machine
         node = machine.nodes.get(node_id)
         if node is None or node.left or node.draining:
@@ -379,7 +382,7 @@ class Runtime(Admission):
         return bool(node.lease_until_ms > self.core.cluster_clock.now_ms())
 
     def _hand_over(self, to: str, request: HandOverRequest, answer: Callable[[HandOverAnswer], None]) -> None:
-        """Hand a session over to another node, because that has asked for it."""
+        """Hand a session over to another node at its request."""
 
         async def work() -> None:
             refusal = await hand_over(self, to, request)
@@ -392,52 +395,55 @@ class Runtime(Admission):
         self._handing_over.add(task)
         task.add_done_callback(self._handing_over.discard)
 
-    # --- news: what the core tells (Observer) --------------------------------------------------------------------
+    # --- events from the core (Observer) -------------------------------------------------------------------------
     def fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
-        """Tell the application that this node may not act for these (session id, epoch) any more."""
+        """Notify the application that this node may no longer act for these (session id, epoch) pairs."""
         if lost:
-            self.answers_ready()  # A caller must hear that it has a session before it hears that the session is lost.
+            self.answers_ready()  # A caller must learn that it has a session before it learns that it has lost it.
             self._notify_fenced(lost, reason)
             if reason in (LOOP_STALLED, TTL_EXPIRED):
                 self._loop.call_soon(self.comeback.note_lost, lost, reason)
 
     def _notify_fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
-        """Do the same from any thread."""
+        """Log and deliver the loss of sessions. Any thread may call this."""
         if lost:
             is_unwanted = reason in _UNWANTED_LOSSES
             if is_unwanted:
                 self.counters["fenced_sessions"] += len(lost)
                 self.last_fenced_ms = self.clock.wall_ms()
             level = logging.WARNING if is_unwanted else logging.INFO
-            log.log(level, "%s may not act for %s any more: %s", self.node_id, counted(len(lost), "session"), reason)
+            log.log(level, "%s may no longer act for %s: %s", self.node_id, counted(len(lost), "session"), reason)
             self.bindings.lost(lost, reason)
             self.dispatcher.fenced(lost, reason)
 
     def _stalled(self, stalled_ms: int) -> None:
-        """Own nothing any more and say so, because the event loop hangs. The watchdog's thread calls this."""
+        """Fence all sessions and notify the application, because the event loop is stalled.
+
+        Runs on the watchdog thread.
+        """
         lost = self.core.owned.fence()
         self._notify_fenced(lost, "LOOP_STALLED")
-        detail = f"the node's event loop stood still for more than {stalled_ms} ms, so the node gave up its sessions"
+        detail = f"the node's event loop stalled for more than {stalled_ms} ms, so the node gave up its sessions"
         self.post(lambda: self._stall_ended(lost, detail))
 
     def _stall_ended(self, lost: Sequence[tuple[str, int]], detail: str) -> None:
-        """Tell of the losses again, because a caller may have heard only after the first time that it has a session."""
+        """Report the losses again, because a caller may have learned of its session only after the first report."""
         self.report("LOOP_STALLED", detail)
         self.answers_ready()
         held = self.core.owned.epoch_held
         self.dispatcher.fenced([(s, epoch) for s, epoch in lost if held(s) != epoch], "LOOP_STALLED")
 
     def assigned(self, record: SessionRecord) -> None:
-        """Tell the application that a session waits for it here.
+        """Notify the application that a session is waiting for it here.
 
-        If `attach` is fetching the session, it resumes it too. So the application hears of it after that.
+        If `attach` is fetching the session, it also resumes it, so the application is notified after that.
         """
         later = partial(self.post, partial(self._arrived, record))
         if record.state != FROZEN or not self.turns.defer(record.session_id, later):
             self.dispatcher.assigned(to_session(record))
 
     def _arrived(self, moved: SessionRecord) -> None:
-        """Tell the application of a session that was moved here, as it is now, unless it has gone on since."""
+        """Notify the application of a session that was moved here, in its current state, unless it has moved on."""
         record = living(self, moved.session_id, self.node_id) if self.is_open else None
         if record is None or record.epoch != moved.epoch:
             return
@@ -448,7 +454,7 @@ class Runtime(Admission):
             self.dispatcher.assigned(to_session(record), taken_over=True)
 
     def node_seen(self, node_id: str, is_gone: bool) -> None:
-        """Tell the application that another node is gone or back, and take over from it if that is wanted."""
+        """Notify the application that another node is gone or back, and take over from it if configured to."""
         self.dispatcher.node_seen(node_id, is_gone)
         self._loop.call_soon(self.takeovers.tick)  # Not now, because the entry is still being applied.
 
@@ -464,11 +470,11 @@ class Runtime(Admission):
         self.dispatcher.committed_late(op_id, to_session(record), decide)
 
     def caller_left(self, ticket: Ticket) -> None:
-        """Take note that a caller was cancelled, so it will never get its answer.
+        """Handle a caller that was cancelled and will never get its answer.
 
-        A session that is bound for it must not be owned. If it is owned already, it is taken off the list again. If the
-        caller has given a session up, the program hears that it is lost, because it may have been told the opposite
-        between the cancellation and this node's first sight of the operation.
+        A session that is bound for this caller must not be owned. If it already is, it is taken off the list again. If
+        the caller was giving a session up, the program is notified of the loss, because it may have been told the
+        opposite between the cancellation and the moment this node first saw the operation.
         """
         ticket.deliver = None
         session_id = ticket.request.session_id
@@ -479,7 +485,7 @@ class Runtime(Admission):
         elif ticket.request.binds and ticket.answer.decided and ticket.answer.reason is None:
             record = ticket.answer.record
             if self.core.owned.strike(record.session_id):
-                # Others may know that it was owned. They have bound or renewed it since, or `attach` has found it here.
+                # Other callers may know that it was owned: they bound or renewed it since, or `attach` found it here.
                 self.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
             self.committed_late(ticket.seq, record)
 
@@ -501,32 +507,32 @@ class Runtime(Admission):
         self.events_stream.wake()
         self.freezes.note(events)
         self._follow_lease()
-        if self.core.replica.is_joined:  # Before that, this node goes through old entries and shows old tables.
+        if self.core.replica.is_joined:  # Until then, this node is replaying old entries with old tables.
             self.dispatcher.table_changed(self.machine.table)
 
     def _follow_lease(self) -> None:
-        """Tell all parts that depend on the end of the lease, because it may have moved."""
+        """Notify all components that depend on the lease's expiry time, because it may have changed."""
         self.takeovers.note_lease()
         self.comeback.tick()
         self.dispatcher.lease_seen(self.owned.lease_until_ns)
 
     @property
     def audit_end(self) -> int:
-        """The number of the newest audit event that this node knows. Any thread may ask.
+        """The number of the newest audit event that this node knows. Any thread may read it.
 
-        After a start the audit files know more than the machine, until it has applied the log again.
+        After a restart, the audit files are ahead of the machine until it has replayed the log.
         """
         return max(self.machine.event_seq, self.audit.durable_number)
 
     def report(self, kind: str, detail: str) -> None:
-        """Tell an operator about something unusual, in the log, in the status and in the metrics."""
+        """Report an unusual event to the operator, in the log, the status and the metrics."""
         self.counters[f"event:{kind}"] += 1
         self.last_event_ms[kind] = wall_ms = self.clock.wall_ms()
         self.security_events.append({"kind": kind, "detail": detail, "wall_ms": wall_ms})
         log.warning("%s: %s: %s", self.node_id, kind, detail)
 
     def failed_for_good(self, reason: str, detail: str) -> None:
-        """Take note that the core serves no longer. `wait_failed` returns now, and says why."""
+        """Record that the core has stopped serving. `wait_failed` now returns the reason."""
         if self.failed is None:
             self.failed = (reason, detail)
             self.report(reason, detail)
@@ -534,7 +540,7 @@ class Runtime(Admission):
             self._has_ended.set()
 
     def fail_soon(self, reason: str, detail: str) -> None:
-        """Stop serving at the next turn of the event loop. Any thread may call this."""
+        """Stop serving on the next iteration of the event loop. Any thread may call this."""
         self.post(lambda: self.core.fail(reason, detail) if self.is_open else self.failed_for_good(reason, detail))
 
     def post(self, task: Callable[[], object]) -> None:

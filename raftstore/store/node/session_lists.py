@@ -1,4 +1,4 @@
-"""Finds the sessions of one owner, and works on many of them without holding callers up."""
+"""Finds the sessions of one owner, and processes many of them without blocking callers."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from raftstore.types import SessionState
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
 
-SESSIONS_AT_ONCE = 1_024  # how many sessions one procedure works on. Callers' operations still find room.
-SCAN_BATCH = 512  # how many sessions are looked at before callers' operations get their turn
+SESSIONS_AT_ONCE = 1_024  # how many sessions one procedure handles concurrently, leaving room for callers
+SCAN_BATCH = 512  # how many sessions are scanned before yielding to callers' operations
 MOVABLE = (SessionState.ATTACHED, SessionState.RECOVERING)
 
 T = TypeVar("T")
@@ -35,7 +35,7 @@ def usable(node: Runtime, session_id: str) -> SessionRecord | None:
 async def living_sessions(node: Runtime, owner: str) -> AsyncIterator[SessionRecord]:
     """Iterate over all sessions of that owner that have not ended.
 
-    There may be millions, so callers' operations get their turn in between.
+    There may be millions, so this regularly yields to callers' operations.
     """
     sessions = node.machine.sessions
     may_match = sessions.may_match(owner, None)
@@ -53,10 +53,10 @@ async def living_sessions(node: Runtime, owner: str) -> AsyncIterator[SessionRec
 
 
 async def for_each(sessions: Collection[T], work: Callable[[T], Awaitable[bool]], at_once: int | None = None) -> bool:
-    """Do this work for all sessions or parts of them, with up to `at_once` or SESSIONS_AT_ONCE at the same time.
+    """Run `work` on each session or batch, with up to `at_once` (default SESSIONS_AT_ONCE) running concurrently.
 
-    That many workers share the sessions. One whose work returns False stops, and then this returns False, too. So if no
-    session can be worked on now, not all of them are tried in vain.
+    That many tasks share the sessions. A task stops when its work returns False, and this function then returns False
+    too. That avoids trying every session when none can currently be processed.
     """
     queue = iter(sessions)
 

@@ -1,11 +1,11 @@
 """Keeps a node from racing with itself for a session.
 
-`attach`, a hand-over, the resume of a session that was moved here, and a takeover may all want the same session at this
-node. The machine would let one of them win, so "never two owners" does not depend on this file. But it would refuse the
-others, and the audit trail would show refusals that nobody has caused. So they take turns, and each looks at the
-session when it has its own.
+`attach`, a hand-over, the resume of a session that was moved here, and a takeover may all want the same session on this
+node. The machine would let only one of them win, so "never two owners" does not depend on this module. But it would
+reject the others, and the audit trail would show rejections that no caller caused. They therefore take turns, and each
+reads the session only once it has the turn.
 
-Among those who wait with a nonce, the highest one goes first, because it knows best where the client is now.
+Among waiters with a nonce, the highest goes first, because it has the latest information on where the client is.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from functools import partial
 
 @dataclass
 class _Queue:
-    """Those who have or want the turn for one session."""
+    """The holder of the turn for one session, and its waiters."""
 
     is_taken: bool = False
-    waiting: list[int | None] = field(default_factory=list)  # the nonce of each one who waits
-    to_wake: list[Callable[[], object]] = field(default_factory=list)  # called when somebody leaves
+    waiting: list[int | None] = field(default_factory=list)  # the nonce of each waiter
+    to_wake: list[Callable[[], object]] = field(default_factory=list)  # called when the holder or a waiter leaves
 
     def has_higher(self, nonce: int | None) -> bool:
         return nonce is not None and any(other is not None and other > nonce for other in self.waiting)
 
 
 class SessionTurns:
-    """A lock for each session, which tasks of all event loops share. Any thread may use it."""
+    """A per-session lock that tasks on all event loops share. Any thread may use it."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -41,7 +41,7 @@ class SessionTurns:
     async def take(
         self, session_id: str, timeout_s: float | None = None, nonce: int | None = None
     ) -> AsyncIterator[None]:
-        """Have the turn for this session while the block runs. Raises TimeoutError if it does not come in time."""
+        """Hold the turn for this session for the duration of the block. Raises TimeoutError if the wait times out."""
         with self._lock:
             queue = self._queues.setdefault(session_id, _Queue())
             queue.waiting.append(nonce)
@@ -59,7 +59,7 @@ class SessionTurns:
 
     @contextmanager
     def take_free(self, session_ids: Iterable[str]) -> Iterator[set[str]]:
-        """Have the turns for those of the sessions that nobody has or wants while the block runs, and name these."""
+        """Hold the turns of the uncontended sessions for the duration of the block, and yield their ids."""
         with self._lock:
             queues = {one: _Queue(is_taken=True) for one in session_ids if one not in self._queues}
             self._queues.update(queues)
@@ -96,13 +96,13 @@ class SessionTurns:
                 wake()
 
     def is_overtaken(self, session_id: str, nonce: int | None) -> bool:
-        """Return whether somebody with a higher nonce waits for the turn."""
+        """Return whether a call with a higher nonce is waiting for the turn."""
         with self._lock:
             queue = self._queues.get(session_id)
             return queue is not None and queue.has_higher(nonce)
 
     def defer(self, session_id: str, callback: Callable[[], object]) -> bool:
-        """Call `callback`, on any thread, when the next turn has ended. Returns False if nobody has or wants one."""
+        """Call `callback`, on any thread, when the next turn has ended. Returns False if the session is idle."""
         with self._lock:
             queue = self._queues.get(session_id)
             if queue is not None:

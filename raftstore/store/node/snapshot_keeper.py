@@ -22,7 +22,7 @@ Report = Callable[[str, str], None]
 
 
 class SnapshotKeeper:
-    """Gives Raft this node's newest snapshot to send, and takes the one that this node receives."""
+    """Provides this node's latest snapshot for Raft to send, and stores the one that this node receives."""
 
     def __init__(
         self,
@@ -46,11 +46,11 @@ class SnapshotKeeper:
         return self._store.latest_snapshot
 
     def read(self, snapshot: SnapshotInfo, offset: int, size: int) -> bytes:
-        """Return a piece of a snapshot, or nothing if its file has been deleted in the meantime."""
+        """Return a piece of a snapshot, or empty bytes if its file has been deleted in the meantime."""
         return self._reader.read(snapshot, offset, size)
 
     def receive(self, snapshot: SnapshotInfo, offset: int, data: bytes) -> int:
-        """Take a piece of an incoming snapshot. Returns how many bytes from its start have been taken.
+        """Accept a piece of an incoming snapshot. Returns how many bytes have been accepted so far.
 
         That number only tells the leader what to send next. It promises nothing about the disk.
         """
@@ -74,9 +74,9 @@ class SnapshotKeeper:
         return taken
 
     def install(self, snapshot: SnapshotInfo, done: Callable[[ClusterMap | None], None]) -> None:
-        """Check the received snapshot, make it durable, and go on from its state. `done` gets the cluster map in it."""
+        """Check the received snapshot, make it durable, and continue from its state. `done` gets its cluster map."""
         receiver, self._receiver = self._receiver, None
-        assert receiver is not None  # `receive` has returned the full size before.
+        assert receiver is not None  # `receive` has already returned the full size.
         loaded: list[tuple[StateMachine, DueIndex]] = []
 
         def finished(info: SnapshotInfo | Exception | None) -> None:
@@ -84,7 +84,7 @@ class SnapshotKeeper:
                 self._failed(
                     "SNAPSHOT_UNREADABLE",
                     f"the snapshot of entry {snapshot.index} from the leader has format version {info.version}, which "
-                    "this raftstore does not read; run the same release on all nodes",
+                    "this release cannot read; run the same release on all nodes",
                 )
                 return
             if isinstance(info, ValueError):  # The checksum is right, so this is a bug.
@@ -104,10 +104,12 @@ class SnapshotKeeper:
         self._worker.finish_receiving(receiver, finished, lambda chunks: loaded.append(self._load(snapshot, chunks)))
 
     def _load(self, snapshot: SnapshotInfo, chunks: Iterator[bytes]) -> tuple[StateMachine, DueIndex]:
-        """Restore the state on another thread. Raises ValueError if the node could not go on from it."""
+        """Restore the state on another thread. Raises ValueError if the node could not continue from it."""
         machine = restore(self._until_closed(chunks))
         if machine.index > snapshot.index:
-            raise ValueError(f"it holds the state after entry {machine.index}, which is a later one")
+            raise ValueError(
+                f"it holds the state after entry {machine.index}, which is later than the snapshot's index"
+            )
         if machine.cluster_map is None:
             raise ValueError("it holds no cluster map")
         return machine, DueIndex(machine)
@@ -123,11 +125,11 @@ class SnapshotKeeper:
             self._report("SNAPSHOT_NOT_RECEIVED", str(receiver.problem))
 
     def stop_loading(self) -> None:
-        """Give up a load that is under way, because the node stops."""
+        """Abort a load in progress, because the node is stopping."""
         self._is_closed = True
 
     def close(self) -> None:
-        """Close the files, and remove an incomplete snapshot. This blocks, and the worker must have ended before."""
+        """Close the files, and remove an incomplete snapshot. This blocks, and the worker must have exited first."""
         if self._receiver is not None:
             self._receiver.abort()
         self._reader.close()

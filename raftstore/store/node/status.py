@@ -1,7 +1,7 @@
-"""What a node says about itself: its status, whether it is ready, and who owns a session.
+"""What a node reports about itself: its status, its readiness, and who owns a session.
 
-Nothing here changes anything. All answers consist of plain JSON types, so that the HTTP API, the command line and the
-application see the same. The functions run on the node's event loop, unless they say otherwise.
+Everything here is read-only. All results consist of plain JSON types, so that the HTTP API, the command line and the
+application see the same data. The functions run on the node's event loop, unless they say otherwise.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ if TYPE_CHECKING:
 EXPLANATIONS: dict[Reason, str] = {
     Reason.OWNERSHIP_CONFLICT: "another node owns it; reattach there, or fail over here when its lease has expired",
     Reason.SESSION_NOT_FOUND: "no session has this id, or it ended so long ago that the cluster has forgotten it",
-    Reason.SESSION_EXPIRED: "its time is over, and the cluster is about to end it; create a new session",
-    Reason.SESSION_TERMINATED: "it has ended; create a new session, or name its version to begin it again",
+    Reason.SESSION_EXPIRED: "it has expired, and the cluster is about to end it; create a new session",
+    Reason.SESSION_TERMINATED: "it has ended; create a new session, or pass its version to revive it",
     Reason.SESSION_FROZEN: "it is being moved, and its new owner must resume it first; try again in a moment",
     Reason.NODE_NOT_LIVE: "the lease of this node has expired, or the node has left the cluster",
-    Reason.NODE_FENCED: "a newer process runs under the id of this node",
+    Reason.NODE_FENCED: "a newer process is running with this node's id",
     Reason.OWNER_STILL_LIVE: "an older process of this node may still act for it; wait until its lease has expired",
 }
 
@@ -62,7 +62,7 @@ def peek_session(runtime: Runtime, session_id: str) -> Session | None:
 
 
 async def get_session(runtime: Runtime, session_id: str) -> Session:
-    """Return the session as this replica has it. This is a coroutine only so that it can run on the node's loop.
+    """Return the session from this replica. This is a coroutine only so that it can run on the node's loop.
 
     Raises Rejected (SESSION_NOT_FOUND) if there is none, or Unavailable if this node cannot know that yet.
     """
@@ -74,7 +74,7 @@ async def get_session(runtime: Runtime, session_id: str) -> Session:
 
 def _missing(runtime: Runtime, session_id: str) -> Rejected | Unavailable:
     if not runtime.core.replica.is_joined:
-        detail = f"{runtime.node_id} has not caught up since its start, so it cannot tell whether the session exists"
+        detail = f"{runtime.node_id} has not caught up since it started, so it does not know whether the session exists"
         return Unavailable(Reason.NO_QUORUM, detail)
     return Rejected(Reason.SESSION_NOT_FOUND, session_id=session_id)
 
@@ -82,7 +82,7 @@ def _missing(runtime: Runtime, session_id: str) -> Rejected | Unavailable:
 def role(runtime: Runtime) -> Role:
     """Return "leader", "follower" or "candidate", or "learner" for a node whose vote does not count.
 
-    A node that belongs to no cluster yet is "new".
+    A node that does not belong to a cluster yet is "new".
     """
     raft = runtime.core.raft
     if not raft.cluster_id:
@@ -95,9 +95,9 @@ def role(runtime: Runtime) -> Role:
 
 
 def _why_unready(runtime: Runtime) -> Unavailable | None:
-    """Return the refusal that callers get, unless it is about a disk in spite of which a gateway serves.
+    """Return the refusal that callers get, unless it is a disk problem that does not stop the gateway from serving.
 
-    That gateway counts the disk among its own troubles, and knows whether another one is fitter.
+    Such a gateway includes the disk in its own health, and knows whether another gateway is fitter.
     """
     core = runtime.core
     refusal = core.why_refused()
@@ -106,7 +106,7 @@ def _why_unready(runtime: Runtime) -> Unavailable | None:
 
 
 def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
-    """Return everything that an operator asks first. `why_not_serving` is what a gateway in this process says."""
+    """Return the node's status. `why_not_serving` comes from the gateway in this process."""
     core = runtime.core
     raft = runtime.core.raft
     machine = runtime.machine
@@ -184,7 +184,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
 
 
 def _unseated(runtime: Runtime) -> list[str]:
-    """Return the voters, of this node and its connected peers, whose seats belong to other data directories."""
+    """Return the voters, among this node and its connected peers, whose seats belong to other data directories."""
     raft = runtime.core.raft
     running = {peer: raft.peers[peer].store_id for peer in raft.peer_ids if raft.is_connected(peer)}
     running[runtime.node_id] = raft.store_id
@@ -271,7 +271,7 @@ def _counters(runtime: Runtime) -> dict[str, int]:
 def explain(runtime: Runtime, session_id: str) -> Explanation:
     """Return who owns the session, and why a reattach at this node would be refused now.
 
-    This replica answers, without asking the other nodes.
+    The answer comes from this replica, without contacting other nodes.
     """
     SESSION_ID.validate(session_id)
     core = runtime.core
@@ -309,11 +309,11 @@ def explain(runtime: Runtime, session_id: str) -> Explanation:
 def _about_lost_owner(runtime: Runtime, owner: str) -> str:
     if may_serve(runtime.machine, owner):
         return holds.advice(Hold(owner, Reason.OWNERSHIP_CONFLICT))
-    return f"its owner {owner} is gone and has no lease; start it, or type: raftstore failover --from {owner}"
+    return f"its owner {owner} is gone and has no lease; start it, or run: raftstore failover --from {owner}"
 
 
 def _why_unserved(runtime: Runtime, record: SessionRecord) -> str | None:
-    """Return why nobody acts for a session that is bound. Of another owner this node knows only the lease."""
+    """Return why no node acts for a bound session. For another owner, this node knows only the lease."""
     owner = record.owner
     if record.state != ATTACHED:
         return None
@@ -325,12 +325,12 @@ def _why_unserved(runtime: Runtime, record: SessionRecord) -> str | None:
     if not runtime.core.lease.is_held:
         return f"its owner {owner} has no lease"
     if record.owner_inc != runtime.incarnation:
-        return f"a previous process of {owner} has bound it; its client has to attach again"
+        return f"a previous process of {owner} bound it; its client has to attach again"
     return f"{owner} has stopped acting for it, for example in an outage; its program or its client has to attach again"
 
 
 def outcome(runtime: Runtime, op_id: OpId) -> Outcome | None:
-    """Return what became of an operation of this very process. None means that it is another one's, or forgotten."""
+    """Return the outcome of one of this process's operations, or None if it is another process's or was forgotten."""
     if (op_id.node_id, op_id.incarnation) != (runtime.node_id, runtime.incarnation):
         return None
     answer = runtime.core.proposals.outcome(op_id.seq)
@@ -348,7 +348,7 @@ def outcome(runtime: Runtime, op_id: OpId) -> Outcome | None:
 
 
 def ready(runtime: Runtime, why_not_serving: str | None = None) -> list[tuple[str, bool, str]]:
-    """Return whether this node can take operations now. Each check has a name, a result and a detail."""
+    """Return whether this node can accept operations now. Each check has a name, a result and a detail."""
     core = runtime.core
     raft = runtime.core.raft
     refusal = _why_unready(runtime)
@@ -371,13 +371,13 @@ def ready(runtime: Runtime, why_not_serving: str | None = None) -> list[tuple[st
 
 
 def alive(runtime: Runtime) -> list[tuple[str, bool, str]]:
-    """Return whether this process works at all, whatever the cluster does: its event loop and its disk answer."""
+    """Return whether this process is alive, regardless of the cluster: its event loop and its disk respond."""
     stall_ms = (runtime.clock.now_ns() - runtime.core.last_tick_ns) // 1_000_000
     limit_ms = runtime.core.config.timing.loop_stall_max_ms
     failed = runtime.failed
     disk_ok, disk_detail = runtime.persistence.watch.health()
     return [
-        ("loop", stall_ms <= limit_ms, f"last turn {stall_ms} ms ago"),
+        ("loop", stall_ms <= limit_ms, f"last tick {stall_ms} ms ago"),
         ("disk", disk_ok, disk_detail),
         ("node", failed is None, "ok" if failed is None else f"{failed[0]}: {failed[1]}"),
     ]

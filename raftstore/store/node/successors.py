@@ -1,4 +1,4 @@
-"""Chooses the nodes that get the sessions of one that stops or is gone."""
+"""Chooses the nodes that receive the sessions of a stopping or lost node."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 
 
 def successors(node: Runtime, without: str = "", well_for_ms: int | None = None) -> Placement:
-    """Return who gets the sessions of a node that stops or is gone. All nodes find the same, unless one lags behind.
+    """Return the nodes that get the sessions of a stopping or lost node. All nodes agree, unless one is lagging.
 
-    These are the nodes that can be given sessions now, with their weights. If all weights are 0, the shares are equal.
-    If there are gateways among them, only the fittest count. With `well_for_ms` there must be some that have been
-    healthy for so long, or nobody is returned.
+    These are the nodes that can currently accept sessions, with their weights. If all weights are 0, the shares are
+    equal. If there are gateways among them, only the fittest count. With `well_for_ms`, only gateways that have been
+    healthy for that long count, so the result may be empty.
     """
     if well_for_ms is not None:
         return fittest(node, (without,), lambda report: 0 < report.well_since_ms <= node.machine.clock_ms - well_for_ms)
@@ -29,7 +29,7 @@ def successors(node: Runtime, without: str = "", well_for_ms: int | None = None)
 def fittest(node: Runtime, without: Container[str], counts: Callable[[GatewayReport], bool]) -> Placement:
     """Return the fittest of the nodes that can be given sessions now, and whose reports count.
 
-    Only the report of a node's present process tells something. A node without one ranks last.
+    Only the report of a node's current process is meaningful. A node without one ranks last.
     """
     machine = node.machine
     members = () if machine.cluster_map is None else machine.cluster_map.members
@@ -47,7 +47,7 @@ def fittest(node: Runtime, without: Container[str], counts: Callable[[GatewayRep
 
 
 def successor_rule(node: Runtime, placement: Placement) -> Callable[[str], str | None]:
-    """Return what tells the successor of each session. With an anchor it is the same for all (`Steering`)."""
+    """Return a function that gives each session's successor. With an anchor it is the same for all (`Steering`)."""
     anchor = node.gateway.steering.anchor
     if anchor is None:
         return placement.preferred_node

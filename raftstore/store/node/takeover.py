@@ -1,21 +1,21 @@
-"""Takes over the sessions of a node that is gone.
+"""Takes over the sessions of a lost node.
 
-`Takeovers` leaves nobody behind when a gateway dies. With `takeover = "auto"` every node begins by itself as soon as
-another one is gone, unless an outage may be the cause (`outages.py`). With "manual" an operator orders it (`raftstore
-failover`). Both do the same, and it is nothing but many failovers at once. All nodes compute the same successor for
-each session, and each proposes the failovers of its own share. If nobody makes progress for a while, a successor may
-hang. Then every node takes what is left. No two nodes ever act for a session because of this (`_successor` in
+`Takeovers` makes sure that no client is stranded when a gateway dies. With `takeover = "auto"`, every node starts as
+soon as another one is gone, unless an outage may be the cause (`outages.py`). With "manual", an operator orders it
+(`raftstore failover`). Either way, a takeover is just many concurrent failovers. All nodes compute the same successor
+for each session, and each proposes the failovers for its own share. If there is no progress for a while, a successor
+may be hung, so every node takes what is left. This never makes two nodes act for one session (`_successor` in
 `raftstore/store/ownership/transitions.py`):
 
-- **The former owner** has stopped. The machine refuses the failover unless, at the time of its entry, all leases of all
-  processes of that node have ended (`is_lost`). `raftstore/store/core/lease.py` explains why the node noticed that
-  earlier.
-- **Another successor** may ask for the same session. Both name its version, and the first failover changes that. So the
-  machine refuses the second.
+- **The previous owner** has stopped. The machine rejects the failover unless, at the time of its entry, all leases of
+  all processes of that node have expired (`is_lost`). `raftstore/store/core/lease.py` explains why the node noticed
+  that earlier.
+- **Another successor** may request the same session. Both expect the same version, and the first failover changes it,
+  so the machine rejects the second.
 - **This node** acts only when its own replica has applied its failover while it holds its lease.
 
-If all sessions follow an anchor, one node gets them all. From protocol level 3 on it names hundreds in one operation.
-The machine makes a failover of each (`failover_in_bulk`), so the same holds for them.
+If all sessions follow an anchor, one node gets them all. From protocol level 3 on, it takes hundreds in one operation
+(`failover_in_bulk`). The machine applies an ordinary failover to each, so the same argument holds.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ from raftstore.types import Reason
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
 
-STALLED_TAKEOVER_S = 1.0  # When nobody has taken a session for so long, any node takes what is left.
-POLL_S = 0.1  # how often a node that waits after an outage looks whether it may begin
-BULKS_AT_ONCE = 2  # With more on their way, they would gather in one entry, which takes long to apply.
-TABLE_TRIES = 20  # how often an order changes the shared table at most, because others may change it each time
+STALLED_TAKEOVER_S = 1.0  # When no session has been taken for this long, any node takes what is left.
+POLL_S = 0.1  # how often a node that is waiting after an outage checks whether it may start
+BULKS_AT_ONCE = 2  # With more in flight, they would be batched into one entry, which is slow to apply.
+TABLE_TRIES = 20  # maximum attempts to change the shared table, which others may be changing concurrently
 
 
 class Takeovers:
@@ -59,19 +59,19 @@ class Takeovers:
     def __init__(self, node: Runtime) -> None:
         self._node = node
         self._under_way: dict[str, asyncio.Task[None]] = {}
-        self._asked_by: dict[str, str | None] = {}  # who has ordered the last takeover from each node
+        self._asked_by: dict[str, str | None] = {}  # who ordered the last takeover from each node
         self._last_problem: str | None = None
-        self.taking = 0  # from how many nodes this one is taking sessions at this moment
+        self.taking = 0  # how many nodes this one is currently taking sessions from
         self._outages = Outages()
         self._next_tick: asyncio.TimerHandle | None = None
 
     def note_lease(self) -> None:
-        """Take note of this node's lease, because a late renewal tells of an outage. Call this after each entry."""
+        """Record this node's lease, because a late renewal indicates an outage. Call this after each entry."""
         node = self._node
         self._outages.note_lease(node.owned.lease_until_ns // 10**6, node.clock.now_ns() // 10**6, node.core.config)
 
     def tick(self) -> None:
-        """Begin what is to be done automatically. Call this when a node is gone, and now and then."""
+        """Start any automatic takeover that is due. Call this when a node is gone, and periodically."""
         core = self._node.core
         machine = self._node.machine
         if core.config.takeover != "auto" or core.stopped is not None:
@@ -92,11 +92,11 @@ class Takeovers:
         self._next_tick = asyncio.get_running_loop().call_later(delay_s, self.tick)
 
     def is_gone(self, node_id: str) -> bool:
-        """Return whether all leases of that node have ended. The cluster forgets a removed node only after that."""
+        """Return whether all leases of that node have expired. The cluster forgets a removed node only after that."""
         return node_id in self._node.core.replica.gone or node_id not in self._node.machine.nodes
 
     def begin(self, gone: str, *, automatic: bool, asked_by: str | None = None) -> asyncio.Task[None] | None:
-        """Take over from this node, unless that is under way. Returns None if nothing can be taken now."""
+        """Start taking over from `gone`, unless that is in progress. Returns None if nothing can be taken now."""
         task = self._under_way.get(gone)
         if task is None and self._left(gone) and why_not_taken(self._node.core) is None:
             self._asked_by[gone] = asked_by if ops.is_id(asked_by) else None
@@ -105,12 +105,12 @@ class Takeovers:
         return task
 
     def cancel(self) -> None:
-        """Take nothing more, because this node stops."""
+        """Cancel all takeovers, because this node is stopping."""
         for task in self._under_way.values():
             task.cancel()
 
     async def order(self, gone: str, asked_by: str | None) -> FailoverResult:
-        """Let all nodes take over from this one, because an operator wants that. See `Node.failover_all`."""
+        """Make all nodes take over from `gone`, at an operator's request. See `Node.failover_all`."""
         core = self._node.core
         machine = self._node.machine
         if gone not in machine.nodes and GATEWAYS + gone not in machine.table.entries:
@@ -118,18 +118,18 @@ class Takeovers:
         if refusal := why_not_taken(core):
             raise refusal
         for left in reversed(range(TABLE_TRIES)):
-            # Ask before each attempt. The node may have come back meanwhile, and then its report must not be deleted.
+            # Check before each attempt. The node may have come back, and its report must then not be deleted.
             if not self.is_gone(gone):
-                raise Rejected(Reason.OWNER_STILL_LIVE, detail=f"the lease of {gone} has not ended yet")
+                raise Rejected(Reason.OWNER_STILL_LIVE, detail=f"the lease of {gone} has not expired yet")
             if GatewayReport.read(self._node.machine.table, gone).has_gate:
                 break
-            # The operator says that nobody has to wait.
+            # The operator vouches that there is no need to wait.
             fields = self._node.machine.table.version, [(GATEWAYS + gone, None)]
             try:
                 await self._node.execute(self._node.requests.for_upkeep().make(ops.change_table, fields))
             except Rejected as problem:
                 if problem.reason is not Reason.VERSION_MISMATCH or not left:
-                    raise  # Otherwise somebody else has changed the table in the meantime.
+                    raise  # Otherwise the table was changed concurrently, so retry.
         sessions = [record.session_id async for record in self._waiting(gone)]
         core.ask_step()  # This sends the message.
         core.exchange.broadcast({"type": "take_over", "node": gone.encode(), "asked_by": (asked_by or "").encode()})
@@ -143,11 +143,11 @@ class Takeovers:
         return {"taken": dict(sorted(owners.items())), "refused": refused, "last_problem": self._last_problem}
 
     def _left(self, gone: str) -> int:
-        """Return how many sessions wait for a new owner."""
+        """Return how many sessions are waiting for a new owner."""
         return self._node.machine.tally.owned.get(gone, 0) if gone in self._node.core.replica.gone else 0
 
     async def _waiting(self, gone: str) -> AsyncIterator[SessionRecord]:
-        """Iterate over the sessions that wait for a new owner. The others end by themselves at this very moment."""
+        """Iterate over the sessions that need a new owner. The others have just ended together with their owner."""
         async for record in living_sessions(self._node, gone):
             if record.policy != "terminate":
                 yield record
@@ -183,13 +183,13 @@ class Takeovers:
             self.taking -= 1
 
     def _in_parts(self, session_ids: list[str]) -> list[list[str]]:
-        """Divide the sessions among operations. The first one goes alone, so that the anchor is here early."""
+        """Divide the sessions among operations. The first goes alone, so that the anchor arrives early."""
         group_bytes = self._node.core.config.limits.entry_bytes_max // 2
         size = min(ops.SWEEP_MAX, group_bytes // ops.CANDIDATE_BYTES_MAX)
         return [session_ids[:1], *(session_ids[at : at + size] for at in range(1, len(session_ids), size))]
 
     async def _take_part(self, gone: str, automatic: bool, session_ids: list[str]) -> bool:
-        """Take these sessions with one operation. Those for which somebody else has the turn follow one by one."""
+        """Take these sessions with one operation. Those whose turn another call holds follow one by one."""
         if len(session_ids) == 1:
             return await self._take_one(gone, automatic, session_ids[0])
         with self._node.turns.take_free(session_ids) as free:
@@ -210,7 +210,7 @@ class Takeovers:
 
     async def _take_one(self, gone: str, automatic: bool, session_id: str) -> bool:
         async with self._node.turns.take(session_id):
-            record = living(self._node, session_id, gone)  # Somebody may have taken it since the list was made.
+            record = living(self._node, session_id, gone)  # It may have been taken since the list was made.
             if record is None:
                 return True
             answer = await self._failover(record, automatic)
@@ -219,14 +219,14 @@ class Takeovers:
         return self._may_go_on(gone, answer)
 
     def _may_go_on(self, gone: str, answer: Answer) -> bool:
-        """If this node takes no operations now, or the other one is back, the rest would fail too."""
+        """If this node accepts no operations now, or the other node is back, the rest would fail too."""
         return answer.reason not in BEFORE_PROPOSAL and self._left(gone) > 0
 
     def _failover(self, record: SessionRecord, automatic: bool) -> asyncio.Future[Answer]:
         """Propose the failover of one session. The future gets its answer.
 
-        A client that was attached is most likely still there, and the new owner can call it. So its binding stays. All
-        other sessions wait for their clients.
+        A client that was attached is most likely still reachable, and the new owner can contact it, so its binding is
+        kept. All other sessions wait for their clients.
         """
         binding = to_session(record).binding if record.state == ATTACHED else None
         request = self._request(
@@ -235,7 +235,7 @@ class Takeovers:
         return self._propose(request, automatic, lambda answer: [answer.record])
 
     def _request(self, gone: str, op: ops.Operation, fields: tuple[Any, ...]) -> Request:
-        # The node waits as long as it may. If the leader is lost, the next one gets the same operation.
+        # Use the maximum timeout. If the leader is lost, the next one gets the same operation.
         request = self._node.requests.for_upkeep().make(op, fields, self._node.config.timing.op_timeout_max_ms)
         request.asked_by = self._asked_by.get(gone)
         return request
@@ -243,12 +243,12 @@ class Takeovers:
     def _propose(
         self, request: Request, automatic: bool, taken: Callable[[Answer], list[SessionRecord]]
     ) -> asyncio.Future[Answer]:
-        """Propose it, and tell the application of the sessions that `taken` finds when it is committed."""
+        """Propose the request. On commit, notify the application of the sessions that `taken` returns."""
         future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
 
         def deliver(answer: Answer) -> None:
-            # The application must hear of the session in this very moment. If the session is lost again or given up a
-            # moment later, the application hears that afterwards.
+            # Notify the application right now, so that if the session is lost or given up a moment later, the
+            # notifications arrive in the right order.
             if answer.decided and answer.reason is None:
                 self._node.dispatcher.arrived([to_session(record) for record in taken(answer)])
             settle(future, answer)

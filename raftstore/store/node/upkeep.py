@@ -1,16 +1,17 @@
-"""Lets a node do the work that goes with its lease, even while it refuses callers with OVERLOADED.
+"""Lets a node do the work that its lease obliges it to do, even while it refuses callers with OVERLOADED.
 
-As long as a node has a lease, no other node may touch its sessions. If it refused to renew or move them, they would end
-there although healthy nodes are ready. So an overloaded node makes two exceptions:
+As long as a node holds a lease, no other node may touch its sessions. If it refused to renew or move them, they would
+expire there even though healthy nodes are available. An overloaded node therefore makes two exceptions:
 
-- **Its disk is short of space, or slow.** It takes every operation on a session that it has already, and a drain. They
-  need little space, and the node stores the entries of all other nodes anyway. It takes no new sessions from callers.
-  It takes a change of the shared table that adds no entry, so that a client can still be disabled or removed.
-- **Callers have filled its queue.** What a gateway, a drain or a takeover asks for (`Request.is_upkeep`) has a reserve
-  beyond `limits.pending_ops_max`, which callers cannot use. Such requests pass a short disk too. A gateway with a
-  short disk reports that it is unhealthy, so it is given clients only if no other gateway is fitter.
+- **Its disk is low on space, or slow.** It accepts every operation on a session that it already owns, and a drain.
+  These need little space, and the node stores all other nodes' entries anyway. It accepts no new sessions from callers.
+  It accepts a change to the shared table that adds no entry, so that a client can still be disabled or removed.
+- **Callers have filled its queue.** Requests from a gateway, a drain or a takeover (`Request.is_upkeep`) have a reserve
+  beyond `limits.pending_ops_max`, which callers cannot use. Such requests are also accepted when disk space is low. A
+  gateway that is low on disk space reports itself as unhealthy, so it is given clients only if no other gateway is
+  fitter.
 
-A node without a majority or without a lease makes no exception. The machine judges these operations like all others.
+A node without a majority or without a lease makes no exception. The machine validates these operations like all others.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ DESPITE_THE_DISK = (
 
 
 def why_not_taken(core: Core, request: Request | None = None) -> Unavailable | None:
-    """Return why the node refuses this request now, or None if it takes it. Without one, this is about any upkeep."""
+    """Return why the node refuses this request now, or None if it accepts it. No request means any upkeep."""
     refusal = core.why_not_taken()
     if refusal is not None and refusal.reason is Reason.OVERLOADED and passes_overload(core, request):
         return None
@@ -49,7 +50,7 @@ def why_not_taken(core: Core, request: Request | None = None) -> Unavailable | N
 
 
 def passes_overload(core: Core, request: Request | None) -> bool:
-    """Return whether a node that holds its lease takes this request although it is overloaded."""
+    """Return whether a node that holds its lease accepts this request even though it is overloaded."""
     if request is None or request.is_upkeep:
         return core.proposals.has_reserve
     return not core.proposals.is_full and (request.op in DESPITE_THE_DISK or _adds_no_entry(core, request))

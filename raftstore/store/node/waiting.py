@@ -1,4 +1,4 @@
-"""Waits for states of a node that have no event, by looking again and again."""
+"""Polls for node states that have no event to wait on."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from raftstore.store.core.core import Core
 if TYPE_CHECKING:
     pass
 
-POLL_S = 0.02  # how often a procedure looks whether what it waits for has happened
+POLL_S = 0.02  # how often a condition is checked
 
 
 async def has_answered_all(core: Core, within_ms: int) -> bool:
-    """Wait until no caller waits for an operation any more. Returns False if that takes longer than `within_ms`.
+    """Wait until no operation is pending. Returns False if that takes longer than `within_ms`.
 
-    The caller has made sure that no new operations are taken.
+    The caller has made sure that no new operations are accepted.
     """
     return await becomes_true(core, lambda: not len(core.proposals), within_ms)
 
 
 async def regains_quorum(core: Core, within_ms: int) -> bool:
-    """Wait for a leader, if an election may be under way. Returns whether there is one.
+    """Wait for a leader, if an election may be in progress. Returns whether there is one.
 
-    A node that stops needs a leader to say goodbye.
+    A stopping node needs a leader to announce that it has left.
     """
     raft = core.raft
     await becomes_true(core, lambda: raft.leader_id is not None or not raft.sees_majority(), within_ms)

@@ -1,4 +1,4 @@
-"""`SessionHost`, the two calls that give a server a handle for a client, in an async and a blocking form."""
+"""`SessionHost` and `BlockingSessionHost`, which give a server a handle for each of its clients."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftstore.types import Binding, Session
 
 
 class _Host(HandleHolder):
-    """The holder in the node's own process, which both forms use."""
+    """The handle holder in the node's own process, shared by the async and the blocking host."""
 
     def __init__(
         self,
@@ -44,7 +44,10 @@ class _Host(HandleHolder):
         self._runtime.dispatcher.notify(self._call_on_arrival, handle)
 
     async def _call_on_arrival(self, handle: BaseHandle) -> None:
-        """If the callback fails, nobody holds the handle, and the host would keep its session alive."""
+        """Drop the handle if the callback fails.
+
+        Otherwise the host would keep renewing a session that no one serves.
+        """
         assert self._on_arrival is not None
         try:
             result = self._on_arrival(handle)
@@ -57,33 +60,40 @@ class _Host(HandleHolder):
 
 
 class SessionHost:
-    """Gives a server a handle for each client that logs in or comes back. For example::
+    """Gives your server a handle for each client that logs in or reconnects. For example::
 
         host = SessionHost(node, keep_alive=True)
         async with await host.login("alice", binding=binding, value=sealed_key) as handle:
             while (packet := await receive()) and handle:
                 forward(packet)
 
-    A node has one host, which you may create before or after its start. The cluster needs protocol level 4.
+    Call `login` when a client has authenticated, and `get` followed by `reconnect` when it returns, to this node or any
+    other. You get a `SessionHandle`, which is true for as long as you may serve that client. **Never serve a client
+    without a live handle.**
 
-    `ttl_ms` is the time to live of its sessions, by default `sessions.ttl_default_ms`. With `keep_alive` the host
-    renews it for as long as a handle is live, so close the handles of clients that have gone silent.
+    A node has one host, which you can create before or after starting the node. The cluster must be at protocol level
+    4.
 
-    `on_arrival(handle)` is for a server that can reach its clients. It gets a new handle, with the client's last
-    binding, for each session that is moved here, is taken over, or is still here after an outage or a failed move.
-    If it raises, the handle is closed. Leave it out if only the client can open a connection. Such sessions then wait
-    for `reconnect`.
+    `ttl_ms` is the time to live (TTL) of the host's sessions, and defaults to `sessions.ttl_default_ms`. With
+    `keep_alive`, the host renews the TTL for as long as a handle is live, so remember to close the handles of clients
+    that have gone silent.
 
-    `on_release(handle)` is called for each handle that has ended. Stop the traffic there that does not ask the handle.
-    The node waits for it before the session moves, ends, or is bound again here, and saves any bytes that it returns as
-    the session's last value. If it raises or takes longer than three seconds, the session stays, and the next attempt
-    calls it again. It also stays until the last value is saved. No one waits when the node has lost its lease.
+    Pass `on_arrival(handle)` if your server can initiate contact with its clients. It receives a new handle, with the
+    client's last binding, for each session that is moved here, is taken over, or is still here after an outage or a
+    failed move. If it raises, the handle is closed. Omit it if only the client can open a connection; such sessions
+    then wait for `reconnect`.
 
-    Both callbacks may be plain functions or `async def`, and run where the node's callbacks run.
+    `on_release(handle)` is called for each handle that has ended. Use it to stop any traffic that does not check the
+    handle. If it returns bytes, they are saved as the session's last value. The node waits for the callback, and for
+    that value to be saved, before the session moves, ends, or is bound again here. If the callback raises or takes
+    longer than three seconds, the session stays here, and the next attempt calls it again. If this node loses its
+    lease, however, other nodes take over without waiting for the callback.
 
-    Calls wait out an election or the lease of a dead owner for up to `timeout_ms`, by default a lease plus twice
-    `timing.op_timeout_ms`. A node that is cut off from the majority refuses at once. They raise `Rejected` or
-    `Unavailable` if nothing has happened, and `OutcomeUnknown` otherwise. Without a handle, serve nobody.
+    Both callbacks can be plain functions or `async def`, and run in the same place as the node's callbacks.
+
+    Calls wait out an election or a dead owner's lease for up to `timeout_ms`, which defaults to one lease plus twice
+    `timing.op_timeout_ms`. A node that is cut off from the majority refuses immediately. A call that fails raises
+    `Rejected` or `Unavailable` if it had no effect, and `OutcomeUnknown` otherwise.
     """
 
     def __init__(
@@ -109,14 +119,14 @@ class SessionHost:
         policy: str | None = None,
         timeout_ms: int | None = None,
     ) -> SessionHandle:
-        """Begin a new life of the session for a client that has just proven who it is, and return its handle.
+        """Start a new life of the session for a client that has just authenticated, and return its handle.
 
-        The life has this `value`, a new epoch and time to live, and no spent counter or token. A previous life ends
-        first, wherever it is. So **make sure that the login is fresh,** for example with a challenge, and put a new key
-        into each value.
+        The new life has this `value`, a new epoch and TTL, and no spent counter or token. Any previous life ends first,
+        on whichever node it is. A replayed login would therefore disconnect the real client, so **make sure that the
+        login is fresh,** for example with a challenge, and put a new key into each value.
 
-        The id must name whatever two clients may not share, such as an account or an inner address. Without one the
-        node makes an id, as the sticky strategy requires. `policy` means the same as for `Node.create`.
+        Choose an id that names whatever two clients must not share, such as an account or a tunnel address. If you omit
+        it, the node generates one, as the sticky strategy requires. `policy` is the same as for `Node.create`.
         """
         handle: SessionHandle = await self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
         return handle
@@ -124,7 +134,7 @@ class SessionHost:
     async def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
         """Return the session, so that you can verify a returning client against its `value`.
 
-        Raises Rejected with SESSION_NOT_FOUND or SESSION_TERMINATED unless it lives.
+        Raises Rejected with SESSION_NOT_FOUND if there is no such session, or with SESSION_TERMINATED if it has ended.
         """
         return await self._host.get(session_id, timeout_ms)
 
@@ -139,17 +149,18 @@ class SessionHost:
         ttl_ms: int | None = None,
         timeout_ms: int | None = None,
     ) -> SessionHandle:
-        """Continue the life that you have verified with `get`, and return a handle that replaces the previous one.
+        """Continue the life that you verified with `get`, and return a handle that replaces the previous one.
 
-        If that life has ended, the answer is SESSION_TERMINATED. This never creates or revives a session.
+        If that life has ended, this raises Rejected with SESSION_TERMINATED. It never creates or revives a session.
 
-        Give one proof of freshness that the client has authenticated: a `counter` that grows with each request, from 1
-        to below 2**53, or a `token` that counts only once, such as a random nonce or a ticket. A spent proof gets
-        REPLAY_DETECTED and disturbs nobody, so a client that repeats a request needs a new one. The loser of a race
-        gets OWNERSHIP_CONFLICT. After 128 tokens the answer is TOKENS_EXHAUSTED, and the client must log in again.
+        Pass exactly one proof of freshness that the client has authenticated: either a `counter` that increases with
+        each request, from 1 to below 2**53, or a single-use `token`, such as a random nonce or a ticket. A spent proof
+        is rejected with REPLAY_DETECTED and does not disturb the current connection, so a client that retries a request
+        needs a new proof. The loser of a race gets OWNERSHIP_CONFLICT. After 128 tokens you get TOKENS_EXHAUSTED, and
+        the client must log in again.
 
-        The transition that binds the session also sets `value` and `ttl_ms`, if you give them. That `value` replaces a
-        last value from the previous handle's `on_release`.
+        If you pass `value` or `ttl_ms`, they are set atomically with the new binding. That `value` replaces any last
+        value from the previous handle's `on_release`.
         """
         handle: SessionHandle = await self._host.reconnect(
             checked_life(session), binding, counter, token, value, ttl_ms, timeout_ms
@@ -158,7 +169,7 @@ class SessionHost:
 
 
 class BlockingSessionHost:
-    """`SessionHost` for a `BlockingNode`. Any thread may call it, and each call blocks until it is done."""
+    """A `SessionHost` for a `BlockingNode`. You can call it from any thread, and each call blocks until it is done."""
 
     def __init__(
         self,
@@ -185,14 +196,14 @@ class BlockingSessionHost:
         policy: str | None = None,
         timeout_ms: int | None = None,
     ) -> BlockingSessionHandle:
-        """Begin a new life of the session. See `SessionHost.login`."""
+        """Start a new life of the session. See `SessionHost.login`."""
         handle: BlockingSessionHandle = self._run(
             self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
         )
         return handle
 
     def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
-        """Return the living session. See `SessionHost.get`."""
+        """Return the session if it has not ended. See `SessionHost.get`."""
         return self._run(self._host.get(session_id, timeout_ms))
 
     def reconnect(

@@ -1,4 +1,4 @@
-"""Checks of a host's arguments that need no node, so that a worker makes them too."""
+"""Validation of a host's arguments. It needs no node, so workers use it too."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _COUNTER = ops.Number("counter", 1)
 
 
 def checked_life(session: Session) -> tuple[str, int]:
-    """Return what names the life that a caller has verified: the session's id and the time of its creation."""
+    """Return the identity of the life that a caller has verified: the session id and its creation time."""
     if not isinstance(session, Session):
         raise InvalidArgument("session", "must be the Session whose value you have verified; `get` returns it")
     return session.session_id, session.created_at_ms
@@ -26,7 +26,7 @@ def checked_life(session: Session) -> tuple[str, int]:
 def checked_proof(counter: int | None, token: bytes | None) -> bytes | None:
     """Return the digest of the token, or None for a counter. Raises InvalidArgument unless exactly one is valid."""
     if (counter is None) == (token is None):
-        raise InvalidArgument("counter", "give either a counter or a token, to prove that the request is no replay")
+        raise InvalidArgument("counter", "pass either a counter or a token, to prove that the request is not a replay")
     if token is None:
         if type(counter) is int and counter > ops.NUMBER_MAX:
             raise InvalidArgument("counter", f"{_COUNTER.problem}; pass a random nonce as `token`, in bytes")

@@ -1,4 +1,4 @@
-"""Finds a holder for each session that is here without a handle: it has arrived, has come back, or lost its worker."""
+"""Finds a holder for each session that is here without a handle, because it arrived, came back, or lost its worker."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftstore.store.node.host.bindings import Bindings
     from raftstore.store.node.host.holder import HandleHolder
 
-# With these reasons a session has lost its binding, although its client may still be there.
+# For these reasons, a session has lost its binding even though its client may still be connected.
 _CLIENT_MAY_STAY = LEFT_OVER | {None, "FAILOVER", "AUTOMATIC_FAILOVER", WORKER_LOST}
 
 
@@ -35,7 +35,7 @@ class Arrivals:
         self._scan: asyncio.Task[None] | None = None
 
     def add_taker(self, holder: HandleHolder) -> None:
-        """Give this holder its share of the arrivals. Any thread may add the first one, even before the start."""
+        """Give this holder a share of the arrivals. Any thread may add the first one, even before the node starts."""
         if holder in self._takers:
             return
         self._takers.append(holder)
@@ -45,19 +45,19 @@ class Arrivals:
                 self._runtime.post(self._offer_all)
 
     def remove_taker(self, holder: HandleHolder) -> None:
-        """Give this holder no more arrivals."""
+        """Stop giving arrivals to this holder."""
         if holder in self._takers:
             self._takers.remove(holder)
         if not self._takers:
             self._runtime.dispatcher.take_up = None
 
     def offer(self, session_id: str) -> None:
-        """Queue a session for a new handle, if anybody takes arrivals."""
+        """Queue a session for a new handle, if any holder accepts arrivals."""
         if self._takers and not self._runtime.core.is_stopping:
             self._offered.add(session_id)
 
     def orphan(self, handle: BaseHandle) -> None:
-        """Pass on the session of an ended handle whose worker serves it no longer, or detach it if nobody takes it."""
+        """Reassign the session of an ended handle that its worker no longer serves, or detach it without a taker."""
         if self._takers:
             self._bindings.offer(handle.session_id)
         elif not self._runtime.core.is_stopping:
@@ -73,7 +73,7 @@ class Arrivals:
         return record.transferred if record.state == FROZEN else record.reason in _CLIENT_MAY_STAY
 
     def stop(self) -> None:
-        """Cancel all work, because the node stops."""
+        """Cancel all work, because the node is stopping."""
         self._offered.cancel()
         self._orphans.cancel()
         if self._scan is not None:
@@ -88,7 +88,7 @@ class Arrivals:
             self._bindings.writes.detach_later(record, WORKER_LOST)
 
     def _taker_of(self, session_id: str) -> HandleHolder:
-        """The takers take turns. But one that has not released the session yet gets it back."""
+        """Choose a taker round-robin, except that one that has not released the session yet gets it back."""
         previous = self._bindings.unreleased.holder_of(session_id)
         if previous is not None and previous in self._takers:
             return previous
@@ -102,10 +102,10 @@ class Arrivals:
         except RaftstoreError:
             writes.drop(handle, WORKER_LOST)
         else:
-            self._bindings.offer(handle.session_id)  # A taker may have come meanwhile.
+            self._bindings.offer(handle.session_id)  # A taker may have been added in the meantime.
 
     def _offer_all(self) -> None:
-        """Catch up with the sessions that have arrived while there was no taker."""
+        """Offer the sessions that arrived while there was no taker."""
 
         async def scan() -> None:
             async for record in living_sessions(self._runtime, self._runtime.node_id):

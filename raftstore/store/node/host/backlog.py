@@ -1,4 +1,4 @@
-"""Works through sessions in the background, a bounded number at a time."""
+"""Processes sessions in the background, with bounded concurrency."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 log = logging.getLogger("raftstore.node")
 
-# A host takes up, renews or releases so many sessions at once. The others wait in line, each of them once.
+# How many sessions a host takes up, renews or releases concurrently. The others are queued, at most once each.
 BACKLOG_WORKERS_MAX = 256
 
 
@@ -49,6 +49,6 @@ class Backlog(Generic[T]):
                 try:
                     await self._work(session)
                 except Exception:  # One session's problem must not hold up the others.
-                    log.exception("Background work for session %s has failed. The node goes on.", session)
+                    log.exception("Background work for session %s failed. The node keeps running.", session)
         finally:
             self._workers.pop(asyncio.current_task(), None)

@@ -1,13 +1,13 @@
 """The three ways in which a `SessionHost` binds a session: a login, a reconnect, and taking up one that has arrived.
 
-They run on the node's event loop, and consist of ordinary operations that each name a version. So like `attach`, they
-add no way to own a session, and a step that loses a race is refused.
+They run on the node's event loop, and consist of ordinary operations that each expect a version. Like `attach`, they
+add no new way to own a session, and a step that loses a race is rejected.
 
-**One call binds at most once.** Each operation gets all the time that the call has left, and the node itself sends it
-again to a new leader. So the call retries only what was certainly refused. It ends with the first operation that has
-bound the session, or whose outcome is unknown.
+**One call binds at most once.** Each operation gets all of the call's remaining time, and the node itself resends it to
+a new leader. The call therefore retries only operations that were definitely refused. It ends with the first operation
+that binds the session, or whose outcome is unknown.
 
-**A stale proof evicts nobody.** It is checked here before each step, by the owner before it releases the session, and
+**A stale proof evicts no one.** It is checked here before each step, by the owner before it releases the session, and
 by the machine in the transition that spends it. Calls and hand-overs take turns, so no check goes stale before its
 release.
 """
@@ -36,11 +36,11 @@ from raftstore.types import Binding, Reason
 if TYPE_CHECKING:
     from raftstore.store.node.host.holder import HandleHolder
 
-NEW_LOGIN = "NEW_LOGIN"  # why a life has ended that a login has replaced
+NEW_LOGIN = "NEW_LOGIN"  # the termination reason of a life that a login replaced
 
 
 class Binder(Claim[BaseHandle]):
-    """One call that ends with a handle. It rides out elections, and waits for lost owners, until its time is up."""
+    """One call that produces a handle. It waits out elections and the leases of lost owners until it times out."""
 
     def __init__(self, holder: HandleHolder, request: HandOverRequest) -> None:
         super().__init__(holder.node, request)
@@ -52,11 +52,11 @@ class Binder(Claim[BaseHandle]):
 
     @abstractmethod
     def _check(self, record: SessionRecord | None) -> None:
-        """Raise the refusal that no later look would change, if there is one."""
+        """Raise a rejection if no later read could change it."""
 
     @abstractmethod
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
-        """Take the next step for a session that no other node owns. Returns its record if that has bound it."""
+        """Take the next step for a session that no other node owns. Returns its record if the step bound it."""
 
     def abandon(self) -> None:
         """Close the handle, now or as soon as it exists, because the caller was cancelled and will never get it."""
@@ -88,7 +88,7 @@ class Binder(Claim[BaseHandle]):
         self._check(await self._read(self._left_ms()))
 
     async def _in_turn(self) -> BaseHandle | None:
-        """Return the handle, or None if `_obstacle` is in the way for now."""
+        """Return the handle, or None if `_obstacle` currently prevents that."""
         async with AsyncExitStack() as stack:
             try:
                 turn = self._runtime.turns.take(self._session_id, self._left_ms() / 1_000, self._nonce)
@@ -134,14 +134,14 @@ class Binder(Claim[BaseHandle]):
         return None if cluster_map is None else why_level_too_low(cluster_map, ops.HANDLES_LEVEL, "SessionHost")
 
     def _check_takes_sessions(self) -> None:
-        """Refuse before anybody's client is interrupted for a session that this node could not get."""
+        """Refuse early, so that no client is interrupted for a session that this node could not accept."""
         if refusal := self._runtime.core.why_not_taken():
             raise refusal
         me = self._runtime.machine.nodes.get(self._node.node_id)
         if me is not None and me.draining:
             record = self._record()
             session = None if record is None or record.state == TERMINATED else to_session(record)
-            detail = f"{me.node_id} is being drained, so ask another node"
+            detail = f"{me.node_id} is being drained; try another node"
             raise Rejected(Reason.NODE_DRAINING, session, detail=detail, session_id=self._session_id)
 
     def _request(self, op: ops.Operation, *fields: Any) -> Request:
@@ -168,11 +168,11 @@ class Binder(Claim[BaseHandle]):
         except Exception as problem:
             raise self._runtime.releases.failure(self._session_id, problem) from None
         finally:
-            self._bindings.offer(self._session_id)  # It gets a new handle if this call does not bind it after all.
+            self._bindings.offer(self._session_id)  # It gets a new handle if this call ends up not binding it.
         return True
 
     async def _handle_of(self, bound: SessionRecord) -> BaseHandle:
-        """Return a live handle. The node may have lost its lease while the binding was on its way."""
+        """Return a live handle. The node may have lost its lease while the binding was in flight."""
         core = self._runtime.core
         while not core.is_stopping and (record := self._record()) is not None and is_same_binding(record, bound):
             if (
@@ -191,7 +191,7 @@ class Binder(Claim[BaseHandle]):
 
 
 class Login(Binder):
-    """Begins a new life. A living session is brought here and ended first, so that its owner releases it."""
+    """Starts a new life. A live session is first brought here and ended, so that its owner releases it."""
 
     def __init__(
         self,
@@ -208,10 +208,10 @@ class Login(Binder):
         self._value = value
 
     def _check(self, record: SessionRecord | None) -> None:
-        """Nothing about the session can refuse a login for good."""
+        """No state of the session rejects a login permanently."""
 
     async def _first_read(self) -> None:
-        if not self._runtime.config.is_sticky:  # There the id is new.
+        if not self._runtime.config.is_sticky:  # On a sticky node the id is new.
             await super()._first_read()
 
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
@@ -229,7 +229,7 @@ class Login(Binder):
 
     async def _end_life(self, record: SessionRecord) -> None:
         if record.owner_inc != self._runtime.incarnation:
-            # If a session of a previous process is ended as it is, its id stays reserved for a whole lease.
+            # If a previous process's session is ended directly, its id stays reserved for a whole lease.
             op = ops.resume if record.state == FROZEN else ops.reattach
             await self._commit(self._request(op, record.state_version, self._binding))
             return
@@ -239,7 +239,7 @@ class Login(Binder):
 
 
 class Reconnect(Binder):
-    """Continues the life that began at `created_at_ms`. `request` has the proof of freshness."""
+    """Continues the life that started at `created_at_ms`. `request` carries the proof of freshness."""
 
     def __init__(
         self,
@@ -256,7 +256,7 @@ class Reconnect(Binder):
         self._binding = binding
         self._ttl_ms = ttl_ms
         self._value = value
-        self._was_fresh = False  # whether an earlier look has found the proof unspent
+        self._was_fresh = False  # whether an earlier read found the proof unspent
 
     def _check(self, record: SessionRecord | None) -> None:
         if record is None or record.created_at_ms != self._created_at_ms:
@@ -269,7 +269,7 @@ class Reconnect(Binder):
         if stale is Reason.TOKENS_EXHAUSTED:
             raise Rejected(stale, session, detail=TOKENS_EXHAUSTED)
         if stale is not None and self._was_fresh:
-            raise Rejected(Reason.OWNERSHIP_CONFLICT, session, detail="another request of the client was faster")
+            raise Rejected(Reason.OWNERSHIP_CONFLICT, session, detail="another request from the client came first")
         if stale is not None:
             detail = "the token is spent" if self._nonce is None else f"the last counter was {record.nonce}"
             raise Rejected(stale, session, detail=detail)

@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
 
 SERVED_BY_A_WORKER = Answer(
-    True, Reason.NOT_RELEASED, detail="a worker of this node has the session; reconnect at a worker, or detach it first"
+    True,
+    Reason.NOT_RELEASED,
+    detail="a worker of this node has the session; reconnect through a worker, or detach it first",
 )
 
 
@@ -37,20 +39,20 @@ class Bindings:
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
         self.is_used = False  # whether the node has a host, or has had a worker
-        self.has_workers = False  # whether it is the latter
+        self.has_workers = False  # whether it has had a worker
         self.unreleased = Unreleased(self)
         self.writes = HandleWrites(self)
         self.keep_alive = KeepAlive(self)
         self.arrivals = Arrivals(self)
-        self.workers: dict[HandleHolder, None] = {}  # those that are connected, or whose deadline may still run
+        self.workers: dict[HandleHolder, None] = {}  # those that are connected, or whose deadline may not have passed
         self.workers_connected = 0
-        self.workers_lost = 0  # how often a worker's deadline has passed while it had sessions
+        self.workers_lost = 0  # how many times a worker's deadline passed while it had sessions
         self._live: dict[str, BaseHandle] = {}
 
     def serve_host(self, node: Node, release: Release | None) -> None:
-        """Serve an embedded host from now on. Any thread may call this, before or after the node's start."""
+        """Serve an embedded host from now on. Any thread may call this, before or after the node starts."""
         if self.is_used or self.runtime.gateway.is_attached:
-            problem = "already has a SessionHost, workers or a gateway; serve all its sessions in one way"
+            problem = "already has a SessionHost, workers or a gateway; a node can serve its sessions in only one way"
             raise InvalidArgument("node", problem)
         self._serve(node, release)
 
@@ -71,7 +73,7 @@ class Bindings:
         self.is_used = True
 
     def current(self, session_id: str) -> BaseHandle | None:
-        """Return the session's handle, or None. It may have turned false a moment ago."""
+        """Return the session's handle, or None. It may have become false a moment ago."""
         return self._live.get(session_id)
 
     def open(self, record: SessionRecord, holder: HandleHolder) -> BaseHandle:
@@ -89,21 +91,22 @@ class Bindings:
         self.end(session_id, REPLACED)
 
     def would_bypass_worker(self, request: Request) -> bool:
-        """Return whether the operation would bind a session again that a worker has not released.
+        """Return whether the operation would rebind a session that a worker has not released.
 
-        The calls of workers wait for the release. Other callers do not, and would serve the session beside the worker.
+        Workers' calls wait for the release. Other callers do not, and would serve the session at the same time as the
+        worker.
         """
         if not self.has_workers or (request.op is not ops.attach and request.op is not ops.reattach):
             return False
         return request.session_id is not None and self.unreleased.must_release(request.session_id)
 
     def is_taken(self, session_id: str) -> bool:
-        """Return whether the session has a handle, or the program is just closing one."""
+        """Return whether the session has a handle, or the program is currently closing one."""
         handle = self._live.get(session_id)
         return (handle is not None and handle.reason is None) or self.writes.is_leaving(session_id)
 
     def end(self, session_id: str, reason: str) -> bool:
-        """End the session's handle. Returns whether it had one that had not ended before."""
+        """End the session's handle. Returns whether there was one that had not already ended."""
         handle = self._live.get(session_id)
         if handle is None:
             return False
@@ -113,9 +116,9 @@ class Bindings:
         return was_live
 
     def why_lapsed(self, session_id: str) -> str | None:
-        """Return why a session that is still on the node's list may not be served any more, or None if it may.
+        """Return why a session that is still on the node's list may no longer be served, or None if it may.
 
-        Its handle has turned false for this reason, whichever call ends it before the node has reported the loss.
+        This is why its handle became false, regardless of which call ends it before the node has reported the loss.
         """
         owned = self.runtime.owned
         if session_id not in owned or owned.owns(session_id):
@@ -147,7 +150,7 @@ class Bindings:
         self.arrivals.offer(session_id)
 
     async def stop(self, within_ms: int) -> bool:
-        """End the background work, because the node stops. Returns whether all `on_release` calls have ended."""
+        """Stop the background work, because the node is stopping. Returns whether all `on_release` calls finished."""
         if not self.is_used:
             return True
         for session_id in list(self._live):

@@ -1,12 +1,12 @@
-"""The handle of one binding of a session: what a program asks before each packet.
+"""The handle for one binding of a session, which a program checks before each packet.
 
-**Why no two handles of a session are live at once.** A handle is live only while `Owned.owns` says yes, so handles at
-different nodes exclude each other (raftstore/store/core/lease.py). Within a node, `Bindings` keeps one handle for each
-session, and ends it before the session is put on the list again, whoever binds it. A reader asks the list first and the
-handle second. So if it finds the next binding on the list, it also finds that the handle has ended.
+**Why no two handles of a session are live at once.** A handle is live only while `Owned.owns` is true, so handles on
+different nodes exclude each other (raftstore/store/core/lease.py). Within a node, `Bindings` keeps one handle per
+session, and ends it before the session is put on the list again, regardless of who binds it. A reader checks the list
+first and the handle second, so if it finds the next binding on the list, it also finds that the handle has ended.
 
-A worker has the same handles. They ask its deadline instead of the list (raftstore/store/node/workers/deadline.py). It
-imports this file, so nothing here may import the node.
+A worker uses the same handles, which check its deadline instead of the list (raftstore/store/node/workers/deadline.py).
+Workers import this module, so nothing here may import the node.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ if TYPE_CHECKING:
     from raftstore.store.node.host.holder import HandleHolder
     from raftstore.store.ownership import SessionRecord
 
-REPLACED = "REPLACED"  # why a handle has ended whose session was bound again at the same node
-WORKER_LOST = "WORKER_LOST"  # why one has ended whose worker has left, has died, or has missed its deadline
+REPLACED = "REPLACED"  # the end reason when the session was bound again on the same node
+WORKER_LOST = "WORKER_LOST"  # the end reason when the worker disconnected, died or missed its deadline
 
-Run = Callable[[Coroutine[object, None, None]], None]  # runs a coroutine, and blocks until it has ended
+Run = Callable[[Coroutine[object, None, None]], None]  # runs a coroutine, and blocks until it finishes
 Owns = Callable[[str, int], bool]  # whether this process may act now for a session under an epoch
 
 
 class Writes(Protocol):
-    """Carries out what a handle changes in its session."""
+    """Performs the writes that a handle makes to its session."""
 
     async def save(self, handle: Any, value: bytes, timeout_ms: int | None) -> None: ...
 
@@ -47,13 +47,13 @@ MakeHandle = Callable[[Session, Owns, Writes], "BaseHandle"]
 
 
 class BaseHandle:
-    """The part of a handle that never waits. Any thread may use it."""
+    """The non-blocking part of a handle. Any thread may use it."""
 
     session_id: str  #: The id of the session.
-    epoch: int  #: The epoch of this binding. Pass it to receivers as a fencing token.
+    epoch: int  #: The epoch of this binding. Pass it to downstream systems as a fencing token.
     binding: Binding  #: The connection to the client.
     session: Session  #: The session as it was bound, or as this handle last saved or renewed it.
-    #: Why the handle has ended, or None. After a pause of the process, it is set a moment after the handle turns false.
+    #: Why the handle ended, or None. After a process pause, it is set shortly after the handle becomes false.
     reason: str | None
 
     # Only the handles in a node's process have these. `Bindings.open` sets them.
@@ -70,7 +70,7 @@ class BaseHandle:
         self._writes = writes
         self._owns = owns
         self._is_live = True
-        self._last_value: bytes | None = None  # what its `on_release` has returned
+        self._last_value: bytes | None = None  # what its `on_release` returned
         self._waiters: list[Callable[[], object]] = []
 
     def __bool__(self) -> bool:
@@ -81,15 +81,15 @@ class BaseHandle:
 
     @property
     def is_live(self) -> bool:
-        """Whether you may serve this binding right now. `if handle:` means the same. Once false, it stays false.
+        """Whether you may serve this binding right now. `if handle:` is equivalent. Once false, it stays false.
 
-        Ask before each packet. The answer comes from memory.
+        Check this before each packet. It only reads memory and never blocks, and you can do it from any thread.
         """
         return self.__bool__()
 
     @property
     def value(self) -> bytes | None:
-        """What the session carries for its next owner."""
+        """The data that the session carries to its next owner."""
         return self.session.value
 
     def __repr__(self) -> str:
@@ -106,7 +106,7 @@ class BaseHandle:
 
     @contextmanager
     def _watched(self, wake: Callable[[], object]) -> Iterator[None]:
-        """Call `wake` when the handle ends. Check `reason` inside the block, because it may have ended before."""
+        """Call `wake` when the handle ends. Check `reason` inside the block, because it may already have ended."""
         self._waiters.append(wake)
         try:
             yield
@@ -115,10 +115,13 @@ class BaseHandle:
 
 
 class SessionHandle(BaseHandle):
-    """Your right to serve one session over one connection. `SessionHost` and `WorkerHost` return it.
+    """Your permission to serve one session over one connection. You get it from `SessionHost` or `WorkerHost`.
 
-    It is true until the session leaves, the node's lease lapses, or a newer binding replaces it, also on the same node.
-    Leaving `async with handle:` closes it.
+    A handle is true until the session leaves this node, the node's lease lapses, or a newer binding replaces it, even
+    on the same node. Check it before each packet, and drop the connection once it is false: a handle never becomes true
+    again. To react without waiting for the next packet, use `wait_ended`.
+
+    Use `async with handle:` to close it automatically.
     """
 
     async def __aenter__(self) -> Self:
@@ -142,10 +145,10 @@ class SessionHandle(BaseHandle):
         await self._writes.save(self, value, timeout_ms)
 
     async def close(self) -> None:
-        """End the handle, because its connection is gone. The client may reconnect within `reattach_window_ms`.
+        """End the handle when its connection is gone. The client can reconnect within `reattach_window_ms`.
 
-        This does nothing if the handle has ended, and never fails. If the cluster cannot record it now, the node tries
-        again in the background.
+        This never fails, and does nothing if the handle has already ended. If the cluster cannot record the change now,
+        the node retries in the background.
         """
         await self._writes.close(self)
 
@@ -158,7 +161,7 @@ class SessionHandle(BaseHandle):
 
 
 class BlockingSessionHandle(BaseHandle):
-    """`SessionHandle` for programs with threads. Leaving `with handle:` closes it."""
+    """A `SessionHandle` for programs that use threads. Use `with handle:` to close it automatically."""
 
     def __init__(self, run: Run, session: Session, owns: Owns, writes: Writes) -> None:
         super().__init__(session, owns, writes)
@@ -183,7 +186,7 @@ class BlockingSessionHandle(BaseHandle):
         self._run(self._writes.save(self, value, timeout_ms))
 
     def close(self) -> None:
-        """End the handle, because its connection is gone. See `SessionHandle.close`."""
+        """End the handle when its connection is gone. See `SessionHandle.close`."""
         if self.reason is None:
             with suppress(Unavailable):  # The node has stopped, which has ended the handle.
                 self._run(self._writes.close(self))

@@ -1,4 +1,4 @@
-"""Whoever holds handles at a node, with its options and its calls: an embedded host, or one of several workers."""
+"""The holder of handles on a node, with its options and its calls: an embedded host, or one of several workers."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ log = logging.getLogger("raftstore.node")
 
 
 class HandleHolder(ABC):
-    """Any event loop may await `login`, `get` and `reconnect`. The rest is for the node's."""
+    """Any event loop may await `login`, `get` and `reconnect`. All other methods run on the node's loop."""
 
     def __init__(self, node: Node, ttl_ms: int | None, keep_alive: bool) -> None:
         TTL_MS.validate(ttl_ms)
         KEEP_ALIVE.validate(keep_alive)
         self.node = node
-        self.requests = node._requests  # They name the holder in the audit trail.
+        self.requests = node._requests  # They identify the holder in the audit trail.
         self._runtime = node._runtime
         self.bindings = self._runtime.bindings
         self._ttl_ms = ttl_ms or node.config.sessions.ttl_default_ms
         self.keep_alive_ms = self._ttl_ms if keep_alive else None
-        self._calls = 0  # logins and reconnects under way
+        self._calls = 0  # logins and reconnects in progress
 
     @abstractmethod
     def make_handle(self, session: Session) -> BaseHandle:
@@ -52,8 +52,8 @@ class HandleHolder(ABC):
     def forget(self, handle: BaseHandle) -> None:  # noqa: B027 - only a worker keeps anything
         """Drop an ended handle, because the node will not ask for its release again."""
 
-    async def wait_stopped(self) -> None:  # noqa: B027 - an embedded handle asks the node itself
-        """Return when none of this holder's handles can be true any more. The node has ended them all."""
+    async def wait_stopped(self) -> None:  # noqa: B027 - an embedded handle checks the node directly
+        """Return when none of this holder's handles can still be true. The node has already ended them all."""
 
     async def login(
         self,
@@ -64,7 +64,7 @@ class HandleHolder(ABC):
         policy: str | None,
         timeout_ms: int | None,
     ) -> Any:
-        """Begin a new life of the session, and return its handle."""
+        """Start a new life of the session, and return its handle."""
         session_id = self._runtime.id_of_new_session(session_id, self._runtime.environment.entropy)
         ttl_ms = self._ttl_ms if ttl_ms is None else ttl_ms
         self.requests.make(ops.create, (session_id, binding, ttl_ms, policy))
@@ -74,7 +74,7 @@ class HandleHolder(ABC):
         return await self._bind(Login(self, session_id, binding, ttl_ms, policy, value), timeout_ms)
 
     async def get(self, session_id: str, timeout_ms: int | None) -> Session:
-        """Return the living session."""
+        """Return the session if it has not ended."""
         clock = self._runtime.clock
         until_ns = clock.now_ns() + self.bindings.writes.checked_timeout(timeout_ms) * 1_000_000
         while True:
@@ -102,7 +102,7 @@ class HandleHolder(ABC):
         ttl_ms: int | None,
         timeout_ms: int | None,
     ) -> Any:
-        """Continue a life, which the session's id and the time of its creation name. Returns the new handle."""
+        """Continue a life, identified by the session id and its creation time. Returns the new handle."""
         session_id, created_at_ms = life
         digest = checked_proof(counter, token)
         timeout_ms = self.bindings.writes.checked_timeout(timeout_ms)
@@ -123,7 +123,7 @@ class HandleHolder(ABC):
         runtime = self._runtime
         if self._calls >= runtime.config.limits.pending_ops_max:
             runtime.count_refusal(Reason.OVERLOADED)
-            detail = f"{self._calls} logins and reconnects are under way; try again, or raise limits.pending_ops_max"
+            detail = f"{self._calls} logins and reconnects are in progress; try again, or raise limits.pending_ops_max"
             raise Unavailable(Reason.OVERLOADED, detail)
         self._calls += 1
         try:
@@ -132,12 +132,12 @@ class HandleHolder(ABC):
             self._calls -= 1
 
     async def take_up(self, session_id: str) -> None:
-        """Bind a session that waits here, and announce its handle."""
+        """Bind a session that is waiting here, and announce its handle."""
         try:
             handle = await TakeUp(self, session_id).run(self.bindings.writes.default_timeout_ms())
         except NothingToTakeUp:
             return
         except RaftstoreError as problem:  # It is offered again when the lease is back, or its freeze has timed out.
-            log.info("%s has not taken up session %s: %s", self.node.node_id, session_id, problem)
+            log.info("%s could not take up session %s: %s", self.node.node_id, session_id, problem)
             return
         self.announce(handle)

@@ -1,4 +1,4 @@
-"""Renews the time to live of each session whose handle is live, when half of it is left."""
+"""Renews the TTL of each session with a live handle when half of the TTL remains."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftstore.node")
 
-RENEW_AGAIN_S = 0.5  # how long a host waits after a renewal of a time to live has failed
+RENEW_AGAIN_S = 0.5  # how long a host waits after a failed renewal
 
 
 class KeepAlive:
@@ -30,7 +30,7 @@ class KeepAlive:
         self._backlog = Backlog(self._renew)
 
     def ttl_ms(self, holder: HandleHolder) -> int | None:
-        """Return the time to live that the holder's renewals give, or None. Any thread may call this."""
+        """Return the TTL that the holder's renewals set, or None. Any thread may call this."""
         if holder.keep_alive_ms is None:
             return None
         return min(holder.keep_alive_ms, int(self._runtime.machine.params["ttl_max_ms"]))
@@ -52,7 +52,7 @@ class KeepAlive:
             timer.cancel()
 
     def stop(self) -> None:
-        """Cancel the renewals that are under way."""
+        """Cancel the renewals in progress."""
         self._backlog.cancel()
 
     async def _renew(self, session_id: str) -> None:

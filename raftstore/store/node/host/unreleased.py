@@ -1,11 +1,12 @@
-"""Has the program release each handle that has ended, and saves the last value that it returns.
+"""Asks the program to release each handle that has ended, and saves the last value that it returns.
 
-A handle ends at once, and its `on_release` runs afterwards. The node waits for that callback before the session leaves
-by choice, and before it gets another handle here. So a program never sets a binding up while it tears the previous one
-down. A callback that has failed is called again at the next such occasion, and a last value that the cluster has not
-saved in time is written again then.
+A handle ends immediately, and its `on_release` runs afterwards. The node waits for that callback before it gives the
+session up voluntarily, and before the session gets another handle here. A program therefore never sets up a binding
+while it is still tearing down the previous one. A failed callback is called again on the next such occasion, and a last
+value that the cluster did not save in time is written again then.
 
-A worker hears of the end at once, and runs its callback by itself. So here its handles only wait for the confirmation.
+A worker is notified of the end immediately, and runs its callback itself, so here its handles only wait for the
+confirmation.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ log = logging.getLogger("raftstore.callbacks")
 
 _VALUE = ops.Value()
 
-Release = Callable[[Any], Awaitable[object]]  # has a handle released, and returns its last value
+Release = Callable[[Any], Awaitable[object]]  # releases a handle, and returns its last value
 
 
 class LastValueNotSavedError(Exception):
@@ -68,13 +69,13 @@ class Unreleased:
                 self._backlog.add(handle.session_id)
 
     def confirm(self, handle: BaseHandle) -> None:
-        """Note that a worker has released its handle, and has left no last value."""
+        """Record that a worker has released its handle without a last value."""
         entry = self._entries.get(handle.session_id)
         if entry is not None and entry.handle is handle and entry.call is None:
             self._forget(entry)
 
     def holder_of(self, session_id: str) -> HandleHolder | None:
-        """Return who has an ended handle of the session that is still to be released, or None."""
+        """Return the holder of the session's ended but unreleased handle, or None."""
         entry = self._entries.get(session_id)
         return None if entry is None else entry.handle._holder
 
@@ -84,7 +85,7 @@ class Unreleased:
         return entry is not None and entry.handle is handle and (entry.call is not None or self._bindings.has_workers)
 
     def tick(self) -> None:
-        """Forget failed releases and last values of sessions that have left. Call this now and then."""
+        """Forget failed releases and last values of sessions that have left. Call this periodically."""
         for entry in list(self._entries.values()):
             is_settled = entry.call.done() if entry.call is not None else self._backlog.is_idle
             if is_settled and self._has_left(entry.handle):
@@ -97,7 +98,7 @@ class Unreleased:
         return living(self._runtime, session_id, self._runtime.node_id) is None
 
     async def stop(self, within_ms: int) -> bool:
-        """Wait for the callbacks that are due, because the node stops. Returns whether all have ended in time."""
+        """Wait for pending callbacks, because the node is stopping. Returns whether all finished in time."""
         with suppress(TimeoutError):
             async with asyncio.timeout(within_ms / 1_000):
                 while not self._backlog.is_idle:  # noqa: ASYNC110 - `waiting` gives up when the node has failed
@@ -130,16 +131,16 @@ class Unreleased:
         try:
             await self._bindings.writes.write(handle, ops.set_value, (handle._last_value,), timeout_ms)
         except RaftstoreError as problem:
-            # After a final refusal the session has ended or left, so nobody needs the value.
+            # After a permanent rejection the session has ended or left, so the value is no longer needed.
             if not isinstance(problem, Rejected) or may_succeed_later(self._runtime, problem):
                 raise LastValueNotSavedError(str(problem)) from None
 
     async def release_or_forget(self, session_id: str, left_ms: int, taker: HandleHolder) -> bool:
-        """Release an ended handle if there is one, and return whether there was. The next handle covers a failure.
+        """Release an ended handle, if any, and return whether there was one. The next handle supersedes a failure.
 
-        Raises Unavailable if a gap in the lease has interrupted the write of the last value. The value is kept then,
-        because the session is offered again if it comes back. Also raises it if the release fails, unless the next
-        handle is for the same holder and that has heard of the end.
+        Raises Unavailable if a gap in the lease interrupted the write of the last value. The value is then kept,
+        because the session is offered again if it comes back. Also raises Unavailable if the release fails, unless the
+        next handle is for the same holder and that holder knows that the handle has ended.
         """
         if not self.must_release(session_id):
             return False
@@ -152,7 +153,7 @@ class Unreleased:
                 raise Unavailable(Reason.LEASE_LOST, str(problem)) from None
             if not isinstance(problem, LastValueNotSavedError) and not self._may_cover(session_id, taker, problem):
                 raise self._runtime.releases.failure(session_id, problem) from None
-            log.warning("session %s gets a new handle, although its release has failed: %r", session_id, problem)
+            log.warning("session %s gets a new handle, although its release failed: %r", session_id, problem)
             if entry := self._entries.get(session_id):
                 self._forget(entry)
         return True
@@ -166,13 +167,13 @@ class Unreleased:
         entry = self._entries.get(session_id)
         if entry is None:
             return
-        if entry.call is not None:  # Somebody waits for it, and reports a failure.
+        if entry.call is not None:  # Another task is waiting for it, and will report a failure.
             await asyncio.wait((entry.call,))
             return
         try:
             await self._run_callback(entry)
         except Exception:
-            log.exception("on_release has failed or timed out for session %s. The node goes on.", session_id)
+            log.exception("on_release failed or timed out for session %s. The node keeps running.", session_id)
 
     async def _run_callback(self, entry: _EndedHandle) -> None:
         if entry.call is None:
@@ -194,7 +195,7 @@ class Unreleased:
         if type(result) is bytes and _VALUE.allows(result):
             entry.handle._last_value = result
             return
-        if type(result) is bytes:  # To fail would keep the session here for ever.
+        if type(result) is bytes:  # Failing would keep the session here forever.
             log.error("the last value of session %s is not saved: it %s", entry.handle.session_id, _VALUE.problem)
         self._forget(entry)
 
@@ -207,4 +208,4 @@ class Unreleased:
 def _log_failure(session_id: str, call: asyncio.Task[None]) -> None:
     """Report the failure of a release whose caller has stopped waiting. The next attempt calls it again."""
     if not call.cancelled() and (problem := call.exception()) is not None:
-        log.warning("on_release has failed or timed out for session %s: %r", session_id, problem)
+        log.warning("on_release failed or timed out for session %s: %r", session_id, problem)

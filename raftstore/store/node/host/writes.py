@@ -1,7 +1,7 @@
-"""What a handle changes in its session: it saves a value, closes or logs out. Each write names the current version.
+"""The writes that a handle makes to its session: save, close and logout. Each write expects the current version.
 
-A write is proposed only while the session still has the handle's binding. If a newer binding is committed first, it has
-raised the version, so the write of an old handle never affects it.
+A write is proposed only while the session still has the handle's binding. A newer binding that is committed first
+increases the version, so a write from an old handle never affects it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _VALUE = ops.Value()
 
 
 def is_transient(runtime: Runtime, refusal: Rejected | Unavailable) -> bool:
-    """Return whether a call should try again. A node that is cut off from the majority refuses at once."""
+    """Return whether a call should try again. A node that is cut off from the majority refuses immediately."""
     if isinstance(refusal, Rejected):
         return refusal.reason in TRANSIENT or refusal.reason in (Reason.NODE_NOT_LIVE, Reason.REQUEST_EXPIRED)
     core = runtime.core
@@ -47,13 +47,13 @@ def may_succeed_later(runtime: Runtime, refusal: Rejected | Unavailable) -> bool
 
 
 def is_same_binding(record: SessionRecord, bound: SessionRecord) -> bool:
-    """Return whether the session is still bound as `bound` shows. Its value and its time to live may have changed."""
+    """Return whether the session is still bound as `bound` shows. Its value and its TTL may have changed."""
     unchanged = record._replace(state_version=bound.state_version, expires_at_ms=bound.expires_at_ms, value=bound.value)
     return record.state == ATTACHED and unchanged == bound
 
 
 class HandleWrites:
-    """The writes of one node. Any event loop may await `save`, `logout` and `close`. The rest is for the node's."""
+    """The writes of one node. Any loop may await `save`, `logout` and `close`. The rest runs on the node's loop."""
 
     def __init__(self, bindings: Bindings) -> None:
         self._bindings = bindings
@@ -61,7 +61,7 @@ class HandleWrites:
         self._leaving: dict[str, BaseHandle] = {}  # closed or logged out, until the cluster has decided
 
     def is_leaving(self, session_id: str) -> bool:
-        """Return whether the program is just closing a handle of this session, or logging it out."""
+        """Return whether the program is currently closing a handle of this session, or logging it out."""
         return session_id in self._leaving
 
     def default_timeout_ms(self) -> int:
@@ -86,7 +86,7 @@ class HandleWrites:
                 await self._run(self._leave, handle, ops.detach, ("DETACHED",), timeout_ms)
 
     def checked_timeout(self, timeout_ms: int | None) -> int:
-        """Return a caller's timeout or the default. Raises Unavailable if the node does not run. For any thread."""
+        """Return a caller's timeout or the default. Raises Unavailable if the node is not running. Thread-safe."""
         self._bindings.requests.timeout_ms.validate(timeout_ms)
         self._bindings.node._opened()
         return timeout_ms or self.default_timeout_ms()
@@ -150,7 +150,7 @@ class HandleWrites:
     def _detached_record_of(self, handle: BaseHandle) -> SessionRecord | None:
         """Return the session if it was detached before this handle's last value could be saved.
 
-        The host releases a handle before it binds the session again, so no other handle lies in between.
+        The host releases a handle before it binds the session again, so there was no other handle in between.
         """
         record = living(self._runtime, handle.session_id, self._runtime.node_id)
         if record is None or not self._bindings.unreleased.is_releasing(handle):
@@ -160,7 +160,7 @@ class HandleWrites:
     def _awaits_detach(self, handle: BaseHandle) -> bool:
         """Return whether a late commit has replaced the binding of a handle whose last value is still to be saved.
 
-        Nobody serves that binding, and the node is about to detach it. The value can be saved after that.
+        That binding is not being served, and the node is about to detach it. The value can be saved after that.
         """
         record = living(self._runtime, handle.session_id, self._runtime.node_id)
         if record is None or not self._bindings.unreleased.is_releasing(handle):
@@ -197,7 +197,7 @@ class HandleWrites:
                 return
 
     async def commit(self, request: Request) -> SessionRecord:
-        """Carry out one operation of the host, and return the session as that has left it."""
+        """Execute one operation for the host, and return the resulting session."""
         runtime = self._runtime
         answer = await (runtime.give_up(request) if request.gives_up else self._propose(request))
         record: SessionRecord = answer.record

@@ -2,8 +2,8 @@
 
 | file | job |
 |---|---|
-| `deadline.py` | A worker's deadline. **Read here why no two workers serve one session.** |
+| `deadline.py` | A worker's deadline. **Explains why no two workers serve one session.** |
 | `worker.py` | One worker as the holder of handles: their events, their releases, and the loss of the worker. |
 | `link.py` | One connection: it reads requests, and answers them. |
-| `wire.py` | The lines and their bounds. Both ends use it. |
+| `wire.py` | The line framing and its limits. Both ends use it. |
 """

@@ -1,25 +1,27 @@
-"""The one deadline that covers all sessions of a worker. "Never two" for workers rests on this file.
+"""The single deadline that covers all sessions of a worker. For workers, "never two owners" rests on this module.
 
-A worker serves a handle only while its deadline runs, and until it reads the handle's `release` event. Four rules make
-that safe, although the worker and its node may each be paused, killed or slow:
+A worker serves a handle only until its deadline passes or it reads the handle's `release` event. Four rules make that
+safe, even though the worker and its node may each be paused, killed or slow:
 
-1. **The deadline ends before the node's right does** (`Deadline.grant`). The node grants a duration that ends no later
-   than `owns` would turn false, so within the logged lease and the short one. The worker counts it from before its own
-   request, so a delay only shortens it. A takeover, and a new process of this node, wait for that lease. A graceful
-   shutdown ends the lease early, so it first waits for each worker (`RemoteWorker.wait_stopped`).
+1. **The deadline expires before the node's right does** (`Deadline.grant`). The node grants a duration that ends no
+   later than `owns` would become false, and so within both the logged lease and the short lease. The worker counts it
+   from before its own request, so a delay only shortens it. A takeover, and a new process of this node, wait for that
+   lease. A graceful shutdown ends the lease early, so it first waits for each worker (`RemoteWorker.wait_stopped`).
 2. **Events come before later deadlines** (`RemoteWorker.renew`). Both share one ordered stream, and the node reports
-   all handles that have ended before it grants. Suppose that the cluster takes a session away without asking: it
-   expires, or another node ends it or takes it over. Nobody else can serve it until the lease has ended that the log
-   had granted by then. A later lease counts only when this node has applied the loss, which ends the handle. So a
-   deadline either lies within the earlier lease, or reaches the worker after the event.
-3. **A session leaves by choice only after its release** (`RemoteWorker.release`). That is the worker's confirmation, or
-   the end of its last deadline. A closed connection is neither, because the worker may not have noticed it. Moves, ends
-   and new handles for any worker of this node all wait for the release (raftstore/store/node/host/unreleased.py).
-4. **Trouble stays with its worker** (`RemoteWorker.fail_release`, `RemoteWorker.lose`). A failed release fails only the
-   call that waits for it. When a deadline passes, the node ends that worker's handles and no others. By rule 2 a worker
-   that wakes up learns this before it has a deadline again.
+   all ended handles before it grants a deadline. Suppose that the cluster takes a session away without asking: it
+   expires, or another node ends it or takes it over. No other node can serve it until the lease that the log had
+   granted by then has expired. A later lease counts only once this node has applied the loss, which ends the handle. A
+   deadline therefore either lies within the earlier lease, or reaches the worker after the event.
+3. **A session is given up voluntarily only after its release** (`RemoteWorker.release`). That means the worker's
+   confirmation, or the expiry of its last deadline. A closed connection is neither, because the worker may not have
+   noticed it. Moves, terminations and new handles for any worker of this node all wait for the release
+   (raftstore/store/node/host/unreleased.py).
+4. **A fault affects only its own worker** (`RemoteWorker.fail_release`, `RemoteWorker.lose`). A failed release fails
+   only the call that waits for it. When a deadline passes, the node ends that worker's handles and no others. By rule
+   2, a worker that wakes up learns this before it gets a new deadline.
 
-A deadline belongs to one connection, so one from a restarted node revives no handle of the previous process.
+A deadline belongs to one connection, so a deadline from a restarted node cannot revive a handle of the previous
+process.
 """
 
 from __future__ import annotations
@@ -31,9 +33,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
 
-# A worker that has asked for a deadline counts as alive for so long, even if the node had no lease to give.
+# A worker that has asked for a deadline counts as alive for this long, even if the node had no lease to give.
 WORKER_HEARD_MS = 250
-# How long a node goes on reading before it gives a worker up. The node itself may have been the one that was paused.
+# How long a node keeps reading before it gives up on a worker, in case the node itself was the one that was paused.
 WORKER_GRACE_S = 0.02
 
 _NS_PER_MS = 1_000_000
@@ -41,22 +43,25 @@ _MILLION = 1_000_000
 
 
 class Deadline:
-    """What the node has granted to one worker. It calls `on_passed` when the worker has certainly stopped serving."""
+    """The deadline granted to one worker.
+
+    It calls `on_passed` once the worker is guaranteed to have stopped serving.
+    """
 
     def __init__(self, runtime: Runtime, on_passed: Callable[[], None]) -> None:
         self._runtime = runtime
         self._on_passed = on_passed
-        self._granted_ns = 0  # No deadline that the worker may have taken ends later.
+        self._granted_ns = 0  # No deadline that the worker may have received ends later than this.
         self._heard_until_ns = 0
         self._timer: asyncio.TimerHandle | None = None
 
     @property
     def may_run(self) -> bool:
-        """Whether the worker may still believe in a deadline."""
+        """Whether the worker may still consider a deadline valid."""
         return self._runtime.clock.now_ns() < self._granted_ns
 
     def grant(self) -> int:
-        """Return for how many milliseconds the worker may serve, counted from before its request."""
+        """Return how many milliseconds the worker may serve, counted from before its request."""
         now_ns = self._runtime.clock.now_ns()
         until_ns = self._limit_ns()
         self._granted_ns = max(self._granted_ns, until_ns)
@@ -88,5 +93,5 @@ class Deadline:
 
 
 def _for_any_drift(duration_ns: int, drift_ppm: int) -> int:
-    """Shorten a duration, so that a worker with a slow clock has stopped when a node with a fast one has counted it."""
+    """Shorten a duration, so that it ends on a worker with a slow clock before it ends on a node with a fast one."""
     return duration_ns * (_MILLION - drift_ppm) // (_MILLION + drift_ppm)

@@ -1,4 +1,4 @@
-"""The node's end of one worker's connection: it checks each request, carries it out, and answers it."""
+"""The node's end of one worker's connection: it validates, executes and answers each request."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftstore.node")
 
-PROBLEM_CHARS_MAX = 200  # So much of a worker's own text appears in errors and logs.
+PROBLEM_CHARS_MAX = 200  # How much of a worker's own text appears in errors and logs.
 
 _FIELDS = {
     op: frozenset({"op", "id", *fields})
@@ -46,9 +46,9 @@ Call = Callable[[Message], Coroutine[object, None, Message]]
 
 
 class WorkerLink(Lines):
-    """Serves one connection on the node's event loop. The audit trail names whom `node` was `asked_by`."""
+    """Serves one connection on the node's event loop. The audit trail names the `asked_by` of `node`."""
 
-    _worker: RemoteWorker  # since its hello
+    _worker: RemoteWorker  # set by the hello
 
     def __init__(self, node: Node) -> None:
         super().__init__()
@@ -70,13 +70,13 @@ class WorkerLink(Lines):
         }
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Calls in flight go on, and end by their timeouts."""
+        """Calls in flight continue, bounded by their timeouts."""
         super().connection_lost(exc)
         if self._has_greeted:
             self._worker.disconnect()
 
     def broken(self, problem: str) -> None:
-        log.warning("%s closes the connection of a worker: %s", self._node.node_id, problem)
+        log.warning("%s is closing a worker's connection: %s", self._node.node_id, problem)
         self.send({"event": "error", "problem": problem})
 
     def received(self, message: Message) -> None:
@@ -100,10 +100,10 @@ class WorkerLink(Lines):
         if op in self._at_once:
             self.send({"id": request["id"], **self._at_once[op](request)})
             return
-        # Only the first of these for each handle takes time, and the worker could not make up for a refusal.
+        # Only the first close or logout of a handle takes time, and the worker could not recover from a refusal.
         if len(self._tasks) >= WORKER_CALLS_MAX and op not in ("close", "logout"):
             self._node._runtime.count_refusal(Reason.OVERLOADED)
-            raise Unavailable(Reason.OVERLOADED, f"this worker has {WORKER_CALLS_MAX} calls under way; try again")
+            raise Unavailable(Reason.OVERLOADED, f"this worker has {WORKER_CALLS_MAX} calls in progress; try again")
         task = self._loop.create_task(self._answer(self._calls[op], request))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -114,16 +114,16 @@ class WorkerLink(Lines):
         except (InvalidArgument, Rejected, Unavailable, OutcomeUnknown) as problem:
             answer = {"error": _error_of(problem)}
         except Exception:
-            log.exception("a worker's %s has failed", request["op"])
-            self.hang_up("internal error, and the node's log says more")
+            log.exception("a worker's %s request failed", request["op"])
+            self.hang_up("internal error; see the node's log")
             return
         answer["id"] = request["id"]
         self.send(answer)
 
-    # --- requests that are answered at once ------------------------------------------------------------------------
+    # --- requests that are answered immediately --------------------------------------------------------------------
     def _hello(self, request: Message) -> Message:
         if self._has_greeted:
-            raise InvalidArgument("op", "hello counts only once for each connection")
+            raise InvalidArgument("op", "hello is allowed only once per connection")
         runtime = self._node._opened()
         arrivals = request.get("arrivals", False)
         _ARRIVALS.validate(arrivals)
@@ -141,7 +141,7 @@ class WorkerLink(Lines):
         return {}
 
     def _released(self, message: Message) -> None:
-        """It has no answer, so a mistake in it ends the connection."""
+        """This message gets no response, so an error in it closes the connection."""
         try:
             _check_fields(message, _RELEASED_FIELDS)
             number = _number_of(message)
@@ -149,13 +149,13 @@ class WorkerLink(Lines):
             MAYBE_VALUE.validate(value)
         except InvalidArgument as mistake:
             raise ProtocolError(f"released: {mistake}") from None
-        # The calls that came before it begin in the next turn, and must still find the handle.
+        # Calls that arrived before it start on the next loop iteration, and must still find the handle.
         self._loop.call_soon(self._note_released, number, value, message.get("problem"))
 
     def _note_released(self, number: int, value: bytes | None, problem: object) -> None:
         handle = self._worker.find(number)
         if handle is None:
-            if problem is not None:  # The worker was given up meanwhile, and would keep this handle for ever.
+            if problem is not None:  # The node gave up on the worker, which would keep this handle forever.
                 self.send({"event": "forget", "handle": number})
         elif problem is None:
             self._worker.confirm_release(handle, value)
@@ -200,10 +200,10 @@ class WorkerLink(Lines):
 
 
 def _check_fields(message: Message, known: frozenset[str]) -> None:
-    """Refuse an unknown field, because a worker that has misspelt one could believe that the node has obeyed it."""
+    """Reject an unknown field, because a worker that misspelled one could believe that the node had honored it."""
     if not message.keys() <= known:
         name = min(message.keys() - known)[: ops.ID_CHARS_MAX]
-        raise InvalidArgument(name, f"is an unknown field; known are {', '.join(sorted(known))}")
+        raise InvalidArgument(name, f"is an unknown field; known fields: {', '.join(sorted(known))}")
 
 
 def _required(request: Message, field: str) -> Any:

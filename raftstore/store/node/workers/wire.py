@@ -1,4 +1,4 @@
-"""The framing of the worker protocol: one JSON object on each line. Both ends use this, so it imports no node."""
+"""The framing of the worker protocol: one JSON object per line. Both ends use this, so it must not import the node."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ import orjson
 from raftstore.errors import InvalidArgument
 
 WORKER_PATH = "/v1/worker"
-WORKER_PROTOCOL = "raftstore-worker/1"  # the value of the header Upgrade
+WORKER_PROTOCOL = "raftstore-worker/1"  # the value of the Upgrade header
 
-WORKER_LINE_BYTES_MAX = 16_384  # A longer line ends a worker's connection.
-WORKER_UNSENT_BYTES_MAX = 32 << 20  # The connection also ends if so much waits for a peer that does not read.
-WORKER_CALLS_MAX = 4_096  # calls of one worker at once. One more is refused with OVERLOADED.
+WORKER_LINE_BYTES_MAX = 16_384  # A longer line closes a worker's connection.
+WORKER_UNSENT_BYTES_MAX = 32 << 20  # It is also closed if this much data is queued for a peer that does not read.
+WORKER_CALLS_MAX = 4_096  # concurrent calls per worker; further ones are refused with OVERLOADED
 
 Message = dict[str, Any]
 
@@ -26,9 +26,9 @@ class ProtocolError(Exception):
 
 
 class Lines(asyncio.Protocol, ABC):
-    """One end of a connection. It handles messages in order, and writes once for each turn of the event loop.
+    """One end of a connection. It handles messages in order, and writes once per event loop iteration.
 
-    Of its transport it needs `write`, `get_write_buffer_size`, `close` and `abort`.
+    It needs only `write`, `get_write_buffer_size`, `close` and `abort` from its transport.
     """
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class Lines(asyncio.Protocol, ABC):
 
     @abstractmethod
     def received(self, message: Message) -> None:
-        """Handle one message. Raise ProtocolError to end the connection."""
+        """Handle one message. Raise ProtocolError to close the connection."""
 
     @abstractmethod
     def broken(self, problem: str) -> None:
@@ -60,7 +60,7 @@ class Lines(asyncio.Protocol, ABC):
             for line in lines:
                 self.received(_parsed(line))
             _check_length(self._unread)
-        except ProtocolError as problem:  # To skip a line could mean to miss an event.
+        except ProtocolError as problem:  # Skipping a line could mean missing an event.
             self.hang_up(str(problem))
 
     def send(self, message: Message) -> None:
@@ -75,10 +75,10 @@ class Lines(asyncio.Protocol, ABC):
         """Write the queued messages now."""
         self._write()
         if self.is_connected and self.transport.get_write_buffer_size() > WORKER_UNSENT_BYTES_MAX:
-            self.hang_up(f"more than {WORKER_UNSENT_BYTES_MAX} bytes wait for the other end to read them")
+            self.hang_up(f"more than {WORKER_UNSENT_BYTES_MAX} bytes are waiting for the other end to read them")
 
     def hang_up(self, problem: str) -> None:
-        """End the connection because of a problem, without waiting for the peer to read."""
+        """Abort the connection because of a problem, without waiting for the peer to read."""
         if self.is_connected:
             self.broken(problem)
             self._write()
@@ -108,7 +108,7 @@ def _parsed(line: bytes) -> Message:
 
 
 def encoded(value: bytes | None) -> str | None:
-    """Return bytes as a message holds them."""
+    """Encode bytes for a message."""
     return None if value is None else b64encode(value).decode()
 
 
@@ -118,4 +118,4 @@ def decoded(message: Message, field: str) -> bytes | None:
     try:
         return None if text is None else b64decode(text, validate=True)
     except (TypeError, ValueError):
-        raise InvalidArgument(field, "must be a Base64 text") from None
+        raise InvalidArgument(field, "must be a Base64 string") from None

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftstore.node")
 
-WORKER_ANSWER_MAX_S = 0.5  # A worker gets so much longer than RELEASE_MAX_S, so that it can report its own timeout.
+WORKER_ANSWER_MAX_S = 0.5  # Extra time beyond RELEASE_MAX_S, so that a worker can report its own timeout.
 
 
 class ReleaseFailedError(Exception):
@@ -38,8 +38,8 @@ class RemoteHandle(BaseHandle):
         self.number = number
         self.is_asked = False  # whether a `release` event is unanswered
         self.is_released = False
-        self.is_overdue = False  # whether somebody has waited for its release in vain
-        self.left_value: bytes | None = None  # what the worker has confirmed the release with
+        self.is_overdue = False  # whether a wait for its release has failed
+        self.left_value: bytes | None = None  # the last value that the worker sent with its confirmation
         self.answer: asyncio.Future[str | None] | None = None  # gets None for a release, or the worker's problem
 
     def _end(self, reason: str) -> None:
@@ -61,8 +61,8 @@ class RemoteWorker(HandleHolder):
         self._is_connected = True
         self._deadline = Deadline(self._runtime, self.lose)
         self._last_number = 0
-        self._handles: dict[int, RemoteHandle] = {}  # those that the worker was sent, until they are released
-        self._ended: deque[RemoteHandle] = deque()  # those whose end it has not been sent yet
+        self._handles: dict[int, RemoteHandle] = {}  # handles sent to the worker, until they are released
+        self._ended: deque[RemoteHandle] = deque()  # ended handles that the worker has not been notified of yet
         self._is_send_scheduled = False
         self._fences = self._runtime.owned.fences
         self.bindings.serve_worker(self, lambda handle: handle.worker.release(handle))
@@ -74,7 +74,7 @@ class RemoteWorker(HandleHolder):
         return RemoteHandle(self, self._last_number, session)
 
     def hand_out(self, handle: RemoteHandle) -> Message:
-        """Return the fields that give the worker a new handle. Send them in this turn of the loop."""
+        """Return the fields that give the worker a new handle. Send them in this loop iteration."""
         self._handles[handle.number] = handle
         self._deadline.watch()
         if handle.reason is not None:
@@ -115,7 +115,7 @@ class RemoteWorker(HandleHolder):
                     self._ask_once(handle)
 
     def note_ended(self, handle: RemoteHandle) -> None:
-        """Tell the worker soon that a handle has ended. The watchdog's thread may call this, too."""
+        """Schedule a notification that a handle has ended. The watchdog's thread may call this too."""
         self._ended.append(handle)
         if not self._is_send_scheduled:
             self._is_send_scheduled = True
@@ -135,7 +135,7 @@ class RemoteWorker(HandleHolder):
     async def release(self, handle: RemoteHandle) -> bytes | None:
         """Return the last value when the worker has confirmed the release of an ended handle, or is lost.
 
-        Raises ReleaseFailedError or TimeoutError if it lives and does not confirm.
+        Raises ReleaseFailedError or TimeoutError if the worker is alive but does not confirm.
         """
         if not handle.is_released:
             self._ask_once(handle)
@@ -150,7 +150,7 @@ class RemoteWorker(HandleHolder):
         return handle.left_value
 
     def confirm_release(self, handle: RemoteHandle, value: bytes | None) -> None:
-        """Note that the worker serves a handle no longer. It may say so unasked."""
+        """Record that the worker no longer serves a handle. It may report this without being asked."""
         del self._handles[handle.number]
         handle.is_released = True
         handle.left_value = value
@@ -169,7 +169,7 @@ class RemoteWorker(HandleHolder):
             self.bindings.arrivals.orphan(handle)
         self._send_ended()
         handle.is_asked = False
-        if handle.answer is not None and handle.answer.cancelled():  # The call has timed out before this answer.
+        if handle.answer is not None and handle.answer.cancelled():  # The call timed out before this answer.
             self.bindings.offer(handle.session_id)
         _answer(handle, problem)
 
@@ -188,14 +188,14 @@ class RemoteWorker(HandleHolder):
             del self._handles[number]
             self._send({"event": "forget", "handle": number})
 
-    # --- the end ---------------------------------------------------------------------------------------------------
+    # --- disconnecting ---------------------------------------------------------------------------------------------
     def leave(self) -> None:
-        """Give the worker no more arrivals."""
+        """Stop giving arrivals to the worker."""
         self._wants_arrivals = False
         self.bindings.arrivals.remove_taker(self)
 
     def disconnect(self) -> None:
-        """Handle the end of the connection. That releases nothing, because the worker's deadline may still run."""
+        """Handle a disconnect. That releases nothing, because the worker's deadline may not have passed yet."""
         self._is_connected = False
         self.bindings.workers_connected -= 1
         self.leave()
@@ -209,10 +209,8 @@ class RemoteWorker(HandleHolder):
         if self._handles and self._runtime.is_open:
             self.bindings.workers_lost += 1
             sessions = counted(len(self._handles), "session")
-            cause = "has missed its deadline" if self._is_connected else "has disconnected"
-            log.warning(
-                "%s: a worker of %s %s, and loses %s", self.node.node_id, self.requests.asked_by, cause, sessions
-            )
+            cause = "missed its deadline" if self._is_connected else "disconnected"
+            log.warning("%s: a worker of %s %s and lost %s", self.node.node_id, self.requests.asked_by, cause, sessions)
         for handle in list(self._handles.values()):
             was_live = self._end_here(handle)
             self._ask_once(handle)
@@ -221,8 +219,8 @@ class RemoteWorker(HandleHolder):
                 self.bindings.arrivals.orphan(handle)
 
     async def wait_stopped(self) -> None:
-        """The node grants nothing any more, so this ends with the last deadline at the latest."""
-        while self._handles and self._deadline.may_run:  # noqa: ASYNC110 - either of the two ends it
+        """The node grants no more deadlines, so this returns when the last one passes, at the latest."""
+        while self._handles and self._deadline.may_run:  # noqa: ASYNC110 - either condition ends it
             await asyncio.sleep(waiting.POLL_S)
 
 
@@ -232,7 +230,7 @@ def _answer(handle: RemoteHandle, problem: str | None) -> None:
 
 
 def shown(session: Session) -> Message:
-    """Return a session as a message holds it."""
+    """Encode a session for a message."""
     fields = cast("Message", session.as_dict())
     if session.value is not None:
         fields["value"] = encoded(session.value)
