@@ -189,7 +189,7 @@ def test_a_log_of_a_newer_level_is_not_read(conf, monkeypatch):
     store.close()
     monkeypatch.setattr("raftstore.manage.backup.saving.LEVEL_MAX", 0)
     refused = cli("recover", "--node", "vpn-1", "-c", str(conf))
-    assert "uses protocol level 1, but this release knows only level 0" in refused.stderr
+    assert "uses protocol level 1, but this release supports only level 0" in refused.stderr
     assert refused.exit_code == 1 and [path.name for path in directory.parent.iterdir()] == ["vpn-1"]
 
 
@@ -207,7 +207,7 @@ def of_data_format(version: int) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("version", "advice"), [(1, "type `raftstore upgrade`"), (max(SNAPSHOT_FORMATS) + 1, "use the newer release")]
+    ("version", "advice"), [(1, "run `raftstore upgrade`"), (max(SNAPSHOT_FORMATS) + 1, "use the newer release")]
 )
 def test_a_backup_of_another_release_is_not_called_damaged(conf, saved, version, advice):
     saved.write_bytes(of_data_format(version))
@@ -222,7 +222,7 @@ def test_a_backup_of_another_release_is_not_called_damaged(conf, saved, version,
 def test_a_backup_of_a_newer_level_is_not_restored(conf, saved, monkeypatch):
     monkeypatch.setattr("raftstore.manage.backup.saving.LEVEL_MAX", 0)
     refused = cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf))
-    assert refused.exit_code == 1 and "uses protocol level 1, but this release knows only level 0" in refused.stderr
+    assert refused.exit_code == 1 and "uses protocol level 1, but this release supports only level 0" in refused.stderr
     assert sorted(conf.parent.iterdir()) == [conf, saved]
 
 
@@ -239,7 +239,7 @@ def test_every_command_names_the_upgrade_for_a_directory_of_data_format_1(conf, 
         ("snapshot", "restore", str(saved), *node),
     ):
         result = cli(*command)
-        assert result.exit_code == 1 and "stop all nodes and type `raftstore upgrade`" in result.output, command
+        assert result.exit_code == 1 and "stop all nodes and run `raftstore upgrade`" in result.output, command
     assert [path.name for path in directory.iterdir()] == ["identity"]
 
 

@@ -349,7 +349,7 @@ async def test_a_look_at_the_owner_asks_for_no_promise(tmp_path: Path, knows_for
         async def promise(self, session_id, epoch=None, *, for_ms):
             asked.append(for_ms)
             if for_ms == 0 and not knows_for_ms:
-                raise InvalidArgument("for_ms", "is an unknown field; known are epoch")
+                raise InvalidArgument("for_ms", "is an unknown field; known fields: epoch")
             return await super().promise(session_id, epoch, for_ms=for_ms)
 
     async with connected(tmp_path) as (client, node):

@@ -46,7 +46,9 @@ def test_an_example_does_what_it_says(name: str) -> None:
     )
     assert done.returncode == 0, done.stderr
     assert re.fullmatch(SAID[name], done.stdout), done.stdout
-    assert not re.search("may not act for .*: (MIGRATION|DRAIN)", done.stderr), "a move is no reason for a warning"
+    assert not re.search("may no longer act for .*: (MIGRATION|DRAIN)", done.stderr), (
+        "a move is no reason for a warning"
+    )
 
 
 @pytest.mark.parametrize("name", ["alice smith", 'alice"', "alice\\"])

@@ -84,9 +84,9 @@ async def test_a_program_can_keep_and_end_its_sessions_on_a_short_disk() -> None
         await node.renew("alice", expected_version=2)
         await node.detach("alice", expected_version=3)
         await node.terminate("alice", expected_version=4)
-        with pytest.raises(Unavailable, match="disk space is short"):
+        with pytest.raises(Unavailable, match="disk space is low"):
             await node.create("alice", expected_version=5)
-        with pytest.raises(Unavailable, match="disk space is short"):
+        with pytest.raises(Unavailable, match="disk space is low"):
             await node.change_table(node.table().version, {"name": b"value"})
 
 
@@ -94,7 +94,7 @@ async def test_attach_fetches_no_session_to_a_node_that_is_short_of_space() -> N
     async with local_cluster(3) as nodes:
         session = await nodes["vpn-1"].create("alice", binding=NOWHERE)
         await fill_disk(nodes["vpn-2"])
-        with pytest.raises(Unavailable, match="disk space is short"):
+        with pytest.raises(Unavailable, match="disk space is low"):
             await nodes["vpn-2"].attach("alice", binding=NOWHERE, nonce=1, timeout_ms=30_000)
         assert await nodes["vpn-1"].get("alice") == session
 
@@ -130,7 +130,7 @@ async def test_a_short_disk_refuses_only_those_changes_of_the_table_that_need_ro
         await fill_disk(node)
         await node.change_table(1, dict.fromkeys(on) | dict.fromkeys(off, b"x"))
         await node.change_table(2, {"wireguard-key": b"new"} | dict.fromkeys(off, b"y"))
-        with pytest.raises(Unavailable, match="disk space is short"):
+        with pytest.raises(Unavailable, match="disk space is low"):
             await node.change_table(3, dict.fromkeys(on) | {"new": b"x"})  # It removes only what is not there.
         await node.change_table(3, dict.fromkeys(off))
         assert list(node.table().entries) == ["wireguard-key"]

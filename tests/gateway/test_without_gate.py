@@ -90,7 +90,7 @@ async def test_nobody_advises_the_order_without_saying_that_the_vpn_must_stop_fi
             f"{lost} is gone; 2 sessions wait. It has no gate, so stop its VPN first, and then run: "
             f"raftstore failover --from {lost}"
         )
-        assert "stop that VPN, and then type" in other.explain("alice")["detail"]
+        assert "stop that VPN, then run" in other.explain("alice")["detail"]
 
 
 async def test_an_ended_session_begins_elsewhere_when_its_living_gateway_has_released_it(tmp_path: Path) -> None:

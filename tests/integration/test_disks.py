@@ -67,7 +67,7 @@ async def test_a_node_whose_disk_is_nearly_full_refuses_and_does_not_lead(cluste
 
         async def refuses():
             status = await nodes[short].status()
-            return status["quorum"] and "disk space is short" in str(status["not_ready"])
+            return status["quorum"] and "disk space is low" in str(status["not_ready"])
 
         await until(refuses, "the node is short of space")
         refused, _ = await outcome_of(nodes[short].create("no-room", binding=binding()))

@@ -63,10 +63,10 @@ def test_the_node_makes_the_id_and_every_other_node_names_it(cluster: RealCluste
                     lambda node: node.reattach(sid, expected_version=1, binding=binding()),
                     lambda node: node.terminate(sid, expected_version=1, operator=True),
                 ):
-                    with pytest.raises(Rejected, match="ask there") as refused:
+                    with pytest.raises(Rejected, match="send the request there") as refused:
                         await ask(wrong)
                     assert (refused.value.reason, refused.value.owner) == (Reason.OWNERSHIP_CONFLICT, "vpn-2")
-            with pytest.raises(InvalidArgument, match="session_id: must be left out in the sticky strategy"):
+            with pytest.raises(InvalidArgument, match="session_id: must be omitted in the sticky strategy"):
                 await nodes["vpn-1"].create("alice")
             with pytest.raises(Rejected) as unknown:
                 await nodes["vpn-1"].get("alice")
@@ -93,7 +93,7 @@ def test_sessions_do_not_move(cluster: RealCluster) -> None:
         done = cli(cluster, "session", *command)
         assert (done.exit_code, "a session stays at the node that its id names" in done.stderr) == (2, True), done
     done = cli(cluster, "leader", "transfer")
-    assert (done.exit_code, "each node decides alone" in done.stderr) == (2, True), done
+    assert (done.exit_code, "each node is always its own leader" in done.stderr) == (2, True), done
 
 
 async def test_a_killed_node_stops_nobody_else_and_comes_back_with_its_sessions(cluster: RealCluster) -> None:

@@ -106,8 +106,8 @@ async def inflict_faults(cluster, workers):
     assert (status["workers_connected"], status["counters"]["workers_lost"]) == (2, 2), "a reload is no loss"
     metrics = ApiMetrics(lambda: status).page().decode().splitlines()
     assert {"raftstore_workers_connected 2.0", "raftstore_workers_lost_total 2.0"} <= set(metrics)
-    assert "has disconnected, and loses" in cluster.log("vpn-1")
-    assert "has missed its deadline, and loses" in cluster.log("vpn-1")
+    assert "disconnected and lost" in cluster.log("vpn-1")
+    assert "missed its deadline and lost" in cluster.log("vpn-1")
 
 
 def test_faults_of_workers_give_no_second_binding_and_cost_the_other_workers_nothing(tmp_path):

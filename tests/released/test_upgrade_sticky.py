@@ -63,7 +63,7 @@ def test_a_chosen_id_is_served_at_one_node_while_that_is_provably_safe(cluster):
     unchanged = cluster.config.read_text()
     cluster.config.write_text(unchanged + '\n[[node]]\nid = "vpn-3"\npeer = "127.0.0.1:1"\n')
     restart(cluster, PRESENT, "vpn-1")
-    assert "while the nodes were vpn-1, vpn-2" in create(cluster, "vpn-1", after_change).body["problem"]
+    assert "required the nodes vpn-1, vpn-2" in create(cluster, "vpn-1", after_change).body["problem"]
     assert cluster.api["vpn-1"].must("GET", f"/v1/sessions/{new}")["session"]["preferred_owner"] == "vpn-1"
     cluster.stop("vpn-1")
     cluster.config.write_text(unchanged)

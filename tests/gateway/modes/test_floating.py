@@ -102,7 +102,7 @@ async def test_an_address_that_nobody_can_announce_goes_round_and_no_client_leav
         cloud.failing = {path.node.node_id for path in others}
         result = await drain(first.node)
         assert (result["moved"], result["failed"]) == (1, len(NAMES))
-        assert "has not fetched it" in result["last_problem"]
+        assert "has not fetched this session" in result["last_problem"]
         await until(lambda: all(cloud.asked.count(node_id) >= floating.ANNOUNCE_TRIES for node_id in cloud.failing))
         await until(lambda: "cannot announce it: the cloud refuses" in verdict(views(paths)).sentence)
         assert holder(cloud, paths) is first

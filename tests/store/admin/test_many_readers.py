@@ -32,7 +32,7 @@ async def test_each_client_has_its_own_bound_on_listings(tmp_path: Path) -> None
     ):
         under_way = [asyncio.ensure_future(client.list_sessions()) for _ in range(LISTINGS_PER_CLIENT_MAX)]
         await until(lambda: node.running == LISTINGS_PER_CLIENT_MAX)
-        with pytest.raises(Unavailable, match="8 listings of sessions are under way for operator") as refused:
+        with pytest.raises(Unavailable, match="8 session listings are in progress for operator") as refused:
             await client.list_sessions()
         assert refused.value.reason is Reason.OVERLOADED
         under_way.append(asyncio.ensure_future(other.list_sessions()))

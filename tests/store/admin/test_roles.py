@@ -63,17 +63,17 @@ COMMANDS: Any = [("POST", "/v1/node/drain", {}), ("POST", "/v1/sessions/s/termin
             "gateway",
             STEERS,
             COMMANDS,
-            "this needs a certificate with the role operator, and gateway has the role gateway",
+            "this needs a certificate with the role operator, but gateway has the role gateway",
         ),
         (
             "vpn-1",
             STEERS,
             COMMANDS,
-            "this needs a certificate with the role operator, and node:vpn-1 has the role gateway",
+            "this needs a certificate with the role operator, but node:vpn-1 has the role gateway",
         ),
-        ("neighbour", [], STEERS, "neighbour may steer the sessions of vpn-2 only, and this is vpn-1"),
-        ("reader", [], STEERS, "this needs a certificate with the role gateway, and reader has the role read"),
-        ("reader", [], COMMANDS[:1], "this needs a certificate with the role operator, and reader has the role read"),
+        ("neighbour", [], STEERS, "neighbour may only manage the sessions of vpn-2, but this is vpn-1"),
+        ("reader", [], STEERS, "this needs a certificate with the role gateway, but reader has the role read"),
+        ("reader", [], COMMANDS[:1], "this needs a certificate with the role operator, but reader has the role read"),
     ],
 )
 def test_a_role_allows_what_its_requests_need(tmp_path: Path, name: str, may: Any, may_not: Any, why: str) -> None:

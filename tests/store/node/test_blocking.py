@@ -44,7 +44,7 @@ def test_a_thread_keeps_a_binding_that_committed_late(tmp_path: Path) -> None:
 def test_a_second_start_is_refused_and_does_no_harm(tmp_path: Path) -> None:
     """The running node still answers, and can be stopped."""
     with blocking_node(config_in(tmp_path)) as node:
-        with pytest.raises(Unavailable, match="started before"):
+        with pytest.raises(Unavailable, match="already started"):
             node.start()
         assert node.create("s").epoch == 1
 

@@ -103,7 +103,7 @@ def test_a_drain_takes_itself_back_when_the_last_fit_gateway_fails():
     node.before_release["b"] = lambda: node.report("vpn-2", UNABLE)
     progress = node.run()
     assert (progress["moved"], progress["failed"], progress["remaining"]) == (1, 3, 0)
-    assert progress["last_problem"].endswith("cannot serve them, so the drain was taken back")
+    assert progress["last_problem"].endswith("cannot serve them, so the drain was undone")
     assert node.owners() == ["vpn-2", ME, ME, ME] and not node.is_drained()
     assert node.kinds.count("freeze") == 1
 
@@ -137,7 +137,7 @@ def test_below_level_3_the_clients_stay_and_the_drain_says_that_the_node_is_stil
     node = Gateways(HEALTHY, HEALTHY, UNABLE, level=2)
     node.before["drain"] = [("vpn-2", ops.drain)]
     progress = node.run()
-    assert progress["failed"] == len(NAMES) and "could not take itself back" in progress["last_problem"]
+    assert progress["failed"] == len(NAMES) and "could not be undone" in progress["last_problem"]
     assert set(node.owners()) == {ME} and node.is_drained()
 
 
@@ -157,7 +157,7 @@ async def test_a_drain_that_waits_for_fetches_ends_at_once(anchor, end):
     await asyncio.wait([running], timeout=30)
     assert running.done() and isinstance(running.exception(), Unavailable) == (end == "failure" and not anchor)
     progress = node.drain.progress()
-    assert progress["failed"] == stay == node.owners().count(ME) and "was taken back" in progress["last_problem"]
+    assert progress["failed"] == stay == node.owners().count(ME) and "was undone" in progress["last_problem"]
     assert not node.is_drained()
 
 

@@ -125,7 +125,7 @@ async def test_only_an_operator_begins_a_cluster_unless_all_marks_fit(tmp_path, 
     caplog.set_level("INFO")
     configs = change(init(tmp_path))
     async with running(*configs) as nodes:
-        await until(lambda: "does not bootstrap the cluster by itself" in caplog.text)
+        await until(lambda: "does not bootstrap the cluster automatically" in caplog.text)
         assert {node.status()["role"] for node in nodes} == {"new"}
         await nodes[0].bootstrap()
         await serve(nodes)

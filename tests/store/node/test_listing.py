@@ -174,7 +174,7 @@ async def test_one_listing_too_many_is_refused_with_words_and_leaves_the_others_
     listings = Listings(lambda: machine_of(sessions))
     under_way = [asyncio.ensure_future(listings.page(None, None, 1, None)) for _ in range(LISTINGS_MAX)]
     await asyncio.sleep(0)
-    with pytest.raises(Unavailable, match="32 listings of sessions are under way") as refused:
+    with pytest.raises(Unavailable, match="32 session listings are in progress") as refused:
         await listings.page(None, None, 1, None)
     assert refused.value.reason is Reason.OVERLOADED
     under_way[0].cancel()

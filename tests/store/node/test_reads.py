@@ -76,7 +76,7 @@ async def test_a_read_that_no_majority_confirms_is_refused_in_time(tmp_path: Pat
             if waiters and answer is not None:
                 on_the_loop(node, lambda: waiters.pop()(False))
             await asyncio.wait([read], timeout=0.005)
-        with pytest.raises(Unavailable, match=r"no majority has confirmed to .* within 100 ms") as refused:
+        with pytest.raises(Unavailable, match=r"no majority confirmed within 100 ms that .* is up to date") as refused:
             await read
         assert refused.value.reason is Reason.NO_QUORUM
 
@@ -120,7 +120,7 @@ async def test_a_call_does_not_wait_for_ever_for_a_node_that_stands_still(
             node._bridge.call(late)
         post, waiting, called = node._bridge.inbox.post, [], []
         node._bridge.inbox.post = waiting.append  # type: ignore[method-assign]
-        with pytest.raises(Unavailable, match=r"has not answered for 0\.05 s"):
+        with pytest.raises(Unavailable, match=r"has not responded for 0\.05 s"):
             node._bridge.call(lambda: called.append("too late"))
         waiting[0]()
         assert not called
@@ -144,7 +144,7 @@ async def test_a_node_that_stands_still_takes_a_bounded_number_of_requests(tmp_p
             taken = [asyncio.create_task(node.list_sessions()), asyncio.create_task(node.create("s"))]
             await asyncio.sleep(0)
             for ask in (node.list_sessions, node.create, lambda: asyncio.to_thread(node.status)):
-                with pytest.raises(Unavailable, match="stands still") as refused:
+                with pytest.raises(Unavailable, match="is stalled") as refused:
                     await ask()
                 assert refused.value.reason is Reason.OVERLOADED
             may_go_on.set()

@@ -66,7 +66,7 @@ async def test_a_node_starts_once_and_stops_as_often_as_one_likes(tmp_path: Path
     node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
     await node.stop()
     await node.start()
-    with pytest.raises(Unavailable, match="started before"):
+    with pytest.raises(Unavailable, match="already started"):
         await node.start()
     await node.create("s", binding=BINDING)
     assert node.owns("s")

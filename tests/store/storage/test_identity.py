@@ -175,7 +175,7 @@ def test_a_directory_of_the_first_release_names_the_upgrade_and_stays_as_it_is()
     """Not even the lock is taken, because that writes a file."""
     text = b'{"cluster": "c", "created_wall_ms": 1700000000000, "format_version": 1, "node_id": "n1"}\n'
     disk = disk_with(sealed(text))
-    with pytest.raises(FormatError, match=r"data format 1.*stop all nodes and type `raftstore upgrade`$") as refusal:
+    with pytest.raises(FormatError, match=r"data format 1.*stop all nodes and run `raftstore upgrade`$") as refusal:
         open_store(disk)
     assert (refusal.value.path, refusal.value.version) == (PATH, 1)
     assert format_version(disk, DATA) == 1

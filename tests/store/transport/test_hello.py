@@ -277,6 +277,6 @@ def test_a_node_of_data_format_1_is_told_to_upgrade() -> None:
     assert isinstance(refusal, Refusal)
     assert refusal.reason is RefusalReason.PROTOCOL_VERSION
     assert "data format 1" in refusal.detail
-    assert refusal.detail.endswith("stop all nodes and type `raftstore upgrade`")
+    assert refusal.detail.endswith("stop all nodes and run `raftstore upgrade`")
     assert msgpack.unpackb(encode_refusal(refusal)) == ["PROTOCOL_VERSION", refusal.detail]
     assert decode_refusal(msgpack.packb(["MALFORMED_HELLO", "12 fields in a hello"])) == refusal

@@ -186,7 +186,7 @@ async def test_a_worker_that_does_not_read_loses_its_connection(monkeypatch, cap
         bob = await server.login("bob")
         worker.writer.transport.pause_reading()
         worker.writer.write(b'{"id":1,"op":"?"}\n' * 10_000)
-        await until(lambda: "wait for the other end to read" in caplog.text)
+        await until(lambda: "waiting for the other end to read" in caplog.text)
         await bob.save(b"still served")
 
 
