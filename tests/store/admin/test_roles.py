@@ -245,7 +245,7 @@ def test_one_certificate_cannot_use_up_what_others_need(
             first, second, third = [await client("reader") for _ in range(3)]
             stream = asyncio.ensure_future(anext(first.events()))
             await until(lambda: node.readers == 1)
-            with pytest.raises(Unavailable, match="1 audit streams are open for reader, and 1 in all"):
+            with pytest.raises(Unavailable, match="1 audit streams are open for reader, and 1 in total"):
                 await asyncio.wait_for(anext(second.events()), WAIT_S)
             with pytest.raises(Unavailable):
                 await third.list_sessions()

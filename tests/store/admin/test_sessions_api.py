@@ -188,8 +188,8 @@ BAD_BYTES = [
     (b'{"ttl_ms":', "body", "not JSON"),
     (b'{"ttl_ms": 1} x', "body", "not JSON"),
     (b"\xff\xfe{}", "body", "position 0"),
-    (b'{"ttl_ms": NaN}', "body", "has NaN, which is not JSON"),
-    (b'{"ttl_ms": -Infinity}', "body", "has -Infinity, which is not JSON"),
+    (b'{"ttl_ms": NaN}', "body", "contains NaN, which is not JSON"),
+    (b'{"ttl_ms": -Infinity}', "body", "contains -Infinity, which is not JSON"),
     (b'{"ttl_ms": 1, "ttl_ms": 2}', "ttl_ms", "given twice"),
     (b'{"ttl_ms": ' + b"9" * 5000 + b"}", "body", "digits"),
     (b'{"ttl_ms":' + b"[" * 30_000, "body", "not JSON"),  # Whether this is too deep depends on the Python.
