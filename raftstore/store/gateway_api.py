@@ -259,7 +259,7 @@ class GatewayApi:
 
         The node stops if it gets worse.
         """
-        return None if self._runtime.core.why_storage_refuses() is None else "its disk is short of space, or too slow"
+        return None if self._runtime.core.why_storage_refuses() is None else "its disk is low on space, or too slow"
 
     def why_drained(self) -> str | None:
         """Return an explanation if the node is drained, or None."""

@@ -49,7 +49,7 @@ async def test_gateways_stay_ready_and_fetch_clients_when_all_disks_are_short():
         await serve(paths, name)
         for path in paths:
             await fill_disk(path.node)
-        await until(lambda: all("disk is short" in str(path.node.status()["warnings"]) for path in paths))
+        await until(lambda: all("disk is low on space" in str(path.node.status()["warnings"]) for path in paths))
         await until(lambda: all(passed for path in paths for _, passed, _ in path.node.ready()))
         assert all(path.node.status()["ready"] for path in paths)
         await paths[0].engine.store.fetch(name, NOWHERE)
