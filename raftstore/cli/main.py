@@ -142,7 +142,7 @@ def main() -> None:
     """Run and operate a cluster of VPN gateways in which each session has exactly one owner.
 
     \b
-      raftstore demo                   # see it work, in under a minute
-      raftstore status                 # is everything healthy?
-      raftstore wireguard add alice    # add a VPN client
+      raftstore demo                                   # see it work
+      raftstore status                                 # is everything healthy?
+      raftstore wireguard add alice --file alice.conf  # add a VPN client
     """

@@ -83,7 +83,7 @@ def _watch(target: Target, wide: bool, interval_s: float, rounds: int | None) ->
 def _as_json(view: View) -> Mapping[str, object]:
     if not isinstance(view, Unanswered):
         return view
-    if view.reason == NOT_IN_FILE:  # Nobody has seen its certificate.
+    if view.reason == NOT_IN_FILE:  # Its certificate was never seen.
         return {"unanswered": view.reason}
     return {"unanswered": view.reason, "has_ended": view.certificate_expired}
 

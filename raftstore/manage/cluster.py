@@ -97,6 +97,12 @@ def _least_flawed(statuses: dict[str, Status], avoid: str | None) -> str:
     return min(flaws, key=flaws.__getitem__)
 
 
+async def _start_clock() -> float:
+    """Return the time after new tasks have run their imports and loaded certificates, which is not a node's delay."""
+    await asyncio.sleep(0)
+    return time.monotonic()
+
+
 def _grace_s(started_s: float) -> float:
     return max(GRACE_S, GRACE_FACTOR * (time.monotonic() - started_s))
 
@@ -276,11 +282,11 @@ class Cluster:
         def is_ready(status: Status) -> bool:
             return not any(_Flaws.of(status, is_avoided=status["node"] == avoid))
 
-        started_s = time.monotonic()
         first, *others = sorted(self.nodes, key=lambda node: node.id == avoid)
         tasks = {first.id: asyncio.create_task(self.status_of(first))}
         views: dict[str, View] = {}
         try:
+            started_s = await _start_clock()
             await asyncio.wait(tasks.values(), timeout=HEAD_START_S)
             if not any(map(is_ready, _finished(tasks.values()))):
                 tasks |= {node.id: asyncio.create_task(self.status_of(node)) for node in others}
@@ -350,9 +356,9 @@ async def ask_each(
     `ask` adds each node's status to `statuses`. Nodes that these show to be lost are left out of the result if
     they do not finish within the grace period.
     """
-    started_s = time.monotonic()
     tasks = {node.id: asyncio.create_task(ask(node)) for node in nodes}
     try:
+        started_s = await _start_clock()
         while pending := {name: task for name, task in tasks.items() if not task.done()}:
             if cluster.status_timeout_s is None and all(is_lost_to_majority(name, statuses) for name in pending):
                 await asyncio.wait(pending.values(), timeout=_grace_s(started_s))

@@ -226,7 +226,7 @@ def test_what_the_audit_files_do_not_confirm_is_refused(cluster, config, change,
 
 def test_a_minority_of_the_logs_is_refused(cluster, config):
     before = contents(cluster.directory / "data")
-    with pytest.raises(StorageError, match="no majority"):
+    with pytest.raises(StorageError, match="not a majority"):
         upgrade(config, log_ends=[LogEnd("vpn-2", None), LogEnd("vpn-3", None)])
     assert contents(cluster.directory / "data") == before
 
