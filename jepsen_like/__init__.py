@@ -1,4 +1,4 @@
-"""Breaks raftstore clusters on purpose, and judges from the record of each run whether a session ever had two owners.
+"""Injects faults into raftstore clusters, and checks each run's history for sessions with two owners.
 
-`jepsen_like/README.md` says what is where. `python -m jepsen_like --help` lists the commands.
+`jepsen_like/README.md` describes the layout. `python -m jepsen_like --help` lists the commands.
 """

@@ -1,8 +1,8 @@
-"""Lets `python -m jepsen_like` start the command line."""
+"""The entry point for `python -m jepsen_like`."""
 
 import gc
 
-gc.disable()  # Imports leave little garbage, and the search for it would take a quarter of their time.
+gc.disable()  # Imports leave little garbage, and collecting it would take a quarter of their time.
 from jepsen_like.cli import main  # noqa: E402
 
 gc.freeze()

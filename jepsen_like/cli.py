@@ -16,7 +16,7 @@ BAD_ARGUMENTS = 254
 
 
 class MisusedError(click.UsageError):
-    """Bad arguments. click would end with status 2 for them, which means "unknown" here."""
+    """Bad arguments. click would exit with status 2 for them, which means "unknown" here."""
 
     exit_code = BAD_ARGUMENTS
 
@@ -40,14 +40,15 @@ class Suite(click.Group):
 @click.group(cls=Suite, context_settings={"help_option_names": ["-h", "--help"]}, invoke_without_command=True)
 @click.pass_context
 def main(context: click.Context) -> None:
-    """Break a raftstore cluster on purpose, and check that no session ever had two owners.
+    """Inject faults into a raftstore cluster, and check that no session ever had two owners.
 
     `check` tests a gateway of your own under faults. The other commands test raftstore itself.
 
-    `sim` runs whole clusters in one process, on virtual time. `mutants` plants known defects, and shows that the
-    checkers find them. `test` runs real nodes and breaks their disks, network and processes. `test-all` does that for
-    many combinations. `analyze` judges an old run again. `serve` shows the reports of all runs in a browser. `bench`
-    measures how fast raftstore is, beside others. `tunnel` breaks WireGuard gateways while a client uses them.
+    `sim` runs whole clusters in one process, on virtual time. `mutants` plants known defects and shows that the
+    checkers find them. `test` runs real nodes and injects disk, network and process faults. `test-all` does so for many
+    combinations. `analyze` rechecks a stored run. `serve` shows the reports of all runs in a browser. `bench` compares
+    raftstore's performance with other systems. `tunnel` injects faults into WireGuard gateways while a client uses
+    them.
 
     The exit status is 0 if everything passed, 1 if something failed, 2 if the verdict is unknown, 254 for bad arguments
     and 255 after a crash.

@@ -1,6 +1,6 @@
 """The commands `test`, `test-all`, `analyze` and `serve`.
 
-`test` and `test-all` run real nodes as processes and inject real faults. `analyze` judges an old run again, and `serve`
+`test` and `test-all` run real nodes as processes and inject real faults. `analyze` rechecks a stored run, and `serve`
 shows the reports of all runs over HTTP.
 """
 
@@ -40,23 +40,23 @@ FAIL = 1
 UNKNOWN = 2
 BAD_ARGUMENTS = 254
 CRASH = 255
-# This machine can do none of the faults that were asked for, so nothing was run. `test` then ends with UNKNOWN, and
+# This machine supports none of the requested faults, so nothing was run. `test` then exits with UNKNOWN, and
 # `test-all` does not count the run.
 UNAVAILABLE = -1
 INTERRUPTED = -2  # The verdict is unknown, and no further run follows.
 INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 EXAMPLES_SHOWN = 3  # for each kind of error
-REENTERED = "JEPSEN_LIKE_REENTERED"  # set once `_enter_namespace` has started this program again
+REENTERED = "JEPSEN_LIKE_REENTERED"  # set once `_enter_namespace` has re-executed this program
 
 _CONCURRENCY = re.compile(r"(\d+)(n?)")
 
 
 def parse_concurrency(text: str, nodes: int) -> int:
-    """Return the number of workers: "10" is ten, and "2n" is two for each node. Raises ValueError for other texts."""
+    """Return the number of workers: "10" is ten, and "2n" is two for each node. Raises ValueError otherwise."""
     found = _CONCURRENCY.fullmatch(text)
     workers = 0 if found is None else int(found[1]) * (nodes if found[2] else 1)
     if not 1 <= workers <= 1_000:
-        raise ValueError(f"concurrency {text!r} is not possible; use 1 to 1000 workers, or 2n for two per node")
+        raise ValueError(f"invalid concurrency {text!r}; use 1 to 1000 workers, or 2n for two per node")
     return workers
 
 
@@ -65,11 +65,11 @@ def _timing(_context: click.Context, _option: click.Parameter, values: tuple[str
     timing: dict[str, int] = {}
     for text in values:
         if text in TIMINGS:
-            timing = {**TIMINGS[text].keys, **timing}  # A single key wins, wherever it stands.
+            timing = {**TIMINGS[text].keys, **timing}  # A single key wins, regardless of order.
             continue
         key, equals, value = text.partition("=")
         if not equals:
-            raise click.BadParameter(f"write it like lease_ttl_ms=2000, or use one of {', '.join(TIMINGS)}")
+            raise click.BadParameter(f"expected a setting such as lease_ttl_ms=2000, or one of {', '.join(TIMINGS)}")
         if key not in keys:
             raise click.BadParameter(f"[timing] has no key {key!r}; use one of {', '.join(keys)}")
         timing[key] = (MILLISECONDS if key.endswith("_ms") else click.INT)(value)
@@ -81,34 +81,34 @@ timing_option = click.option(
     multiple=True,
     metavar="NAME|KEY=MS",
     callback=_timing,
-    help=f"A named timing ({', '.join(TIMINGS)}), or a key of the table [timing], such as lease_ttl_ms=2s.",
+    help=f"A timing profile ({', '.join(TIMINGS)}), or a [timing] setting such as lease_ttl_ms=2s.",
 )
 
 
 def _options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options that `test` and `test-all` share."""
     options = [
-        click.option("--nodes", type=int, default=5, show_default=True, help="How many nodes to run: 1, 3, 5 or 7."),
+        click.option("--nodes", type=int, default=5, show_default=True, help="Number of nodes: 1, 3, 5 or 7."),
         click.option(
             "--time-limit",
             type=Duration("s", 1, 86_400),
             default=60,
             show_default=True,
-            help="How many seconds load and faults last.",
-        ),
-        click.option("--concurrency", default="2n", show_default=True, help="How many workers; 2n is two per node."),
-        click.option(
-            "--rate", type=float, default=200, show_default=True, help="Operations per second of all workers together."
+            help="How long to run the workload and the nemesis, in seconds.",
         ),
         click.option(
-            "--seed", type=int, help="Decides the faults and the operations. Without it, a new seed is chosen."
+            "--concurrency", default="2n", show_default=True, help="Number of workers; 2n means two per node."
         ),
+        click.option(
+            "--rate", type=float, default=200, show_default=True, help="Total operations per second across all workers."
+        ),
+        click.option("--seed", type=int, help="Seed for the faults and the operations. Random by default."),
         click.option(
             "--store",
             type=click.Path(path_type=Path),
             default=Path("store"),
             show_default=True,
-            help="The directory that keeps all runs.",
+            help="Directory in which runs are stored.",
         ),
         click.option(
             "--policy",
@@ -122,9 +122,9 @@ def _options(command: Callable[..., None]) -> Callable[..., None]:
             type=click.Choice(host_kinds.KINDS),
             default="auto",
             show_default=True,
-            help="How nodes are kept apart: by network namespaces, or by proxies on loopback.",
+            help="How to isolate the nodes: with network namespaces or with loopback proxies.",
         ),
-        click.option("--stock", is_flag=True, help="Test plain PySyncObj instead of raftstore, to compare."),
+        click.option("--stock", is_flag=True, help="Test plain PySyncObj instead of raftstore, for comparison."),
     ]
     for option in reversed(options):
         command = option(command)
@@ -137,13 +137,13 @@ def _options(command: Callable[..., None]) -> Callable[..., None]:
     "--nemesis",
     default="all",
     show_default=True,
-    help=f"Faults: {', '.join(schedule.NEMESES)}, all (but {', '.join(schedule.APART)}) or none.",
+    help=f"Faults: {', '.join(schedule.NEMESES)}, all (except {', '.join(schedule.APART)}) or none.",
 )
 @_options
 def test_command(**given: Any) -> None:
     """Run one workload on real nodes.
 
-    Faults break things meanwhile. Then the checkers judge what happened.
+    The nemesis injects faults during the run. The checkers then analyze the history.
     """
     _enter_namespace(given["hosts"])
     status = _run(_plan(**given))
@@ -162,8 +162,8 @@ def test_command(**given: Any) -> None:
 def test_all_command(workloads: str, nemeses: str, **given: Any) -> None:
     """Run many workloads with many faults.
 
-    One run follows the other, and the worst verdict counts. With --seed each run takes the next seed, so that no two
-    runs have the same faults at the same times.
+    The runs are sequential, and the worst verdict counts. With --seed, each run uses the next seed, so that no two runs
+    have the same fault schedule.
     """
     _enter_namespace(given["hosts"])
     wanted = list(WORKLOADS) if workloads == "all" else workloads.split(",")
@@ -187,7 +187,7 @@ def test_all_command(workloads: str, nemeses: str, **given: Any) -> None:
 
 
 def _worst(statuses: Sequence[int]) -> int:
-    """Return the exit status of all runs together. If nothing could be run at all, it is "unknown"."""
+    """Return the combined exit status of all runs. If nothing could be run at all, it is "unknown"."""
     found = [status for status in statuses if status not in (UNAVAILABLE, INTERRUPTED)]
     found += [UNKNOWN for status in statuses if status == INTERRUPTED]
     return max(found, key=(PASS, UNKNOWN, FAIL, CRASH).index, default=UNKNOWN)
@@ -196,14 +196,14 @@ def _worst(statuses: Sequence[int]) -> int:
 @click.command("analyze")
 @click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
 def analyze_command(directory: Path) -> None:
-    """Check an old run again.
+    """Recheck a stored run.
 
-    DIRECTORY is the directory of the run. Its report is written again as well.
+    DIRECTORY is the run's directory. Its report is regenerated too.
     """
     if not (directory / "history.jsonl").exists() or not (directory / "test.json").exists():
-        _bad(f"{directory} is not the directory of a run, because it has no history.jsonl or no test.json")
+        _bad(f"{directory} is not a run directory: history.jsonl or test.json is missing")
     if (directory / runs.OF_A_CHECK).exists():
-        _bad(f"{directory} is a run of `check`, whose verdict cannot be made again from its files")
+        _bad(f"{directory} is a run of `check`, whose verdict cannot be recomputed from its files")
     try:
         results = runs.judge(directory, runs.kept_verdicts(directory))
         write_report(directory)
@@ -214,14 +214,14 @@ def analyze_command(directory: Path) -> None:
 
 
 def _plan(*, workload: str, nemesis: str, nodes: int, time_limit: float, **given: Any) -> Plan:
-    """Return the plan that the options describe. If they make none, say why and end with status 254."""
+    """Return the plan that the options describe. If they are invalid, print why and exit with status 254."""
     try:
         names = schedule.parse_names(nemesis)
         workers = parse_concurrency(given.pop("concurrency"), nodes)
         if workload not in WORKLOADS:
-            raise ValueError(f"there is no workload {workload!r}; choose from {', '.join(sorted(WORKLOADS))}")
+            raise ValueError(f"unknown workload {workload!r}; choose from {', '.join(sorted(WORKLOADS))}")
         if nodes not in (1, 3, 5, 7):
-            raise ValueError(f"{nodes} nodes are not possible; use 1, 3, 5 or 7")
+            raise ValueError(f"cannot run {nodes} nodes; use 1, 3, 5 or 7")
         if not 0 < given["rate"] <= 10_000:
             raise ValueError("the rate must be above 0 and at most 10000")
     except ValueError as problem:
@@ -237,9 +237,9 @@ def _bad(problem: str) -> NoReturn:
 
 
 def _enter_namespace(hosts: str) -> None:
-    """Start this program again as root of a user namespace, if it is not root and the machine allows that.
+    """Re-execute this program as root of a user namespace, if it is not root and the machine allows that.
 
-    Only root can make the network namespaces that the nodes live in.
+    Only root can create the nodes' network namespaces.
     """
     if hosts == "loopback" or os.geteuid() == 0 or os.environ.get(REENTERED):
         return
@@ -250,8 +250,8 @@ def _enter_namespace(hosts: str) -> None:
 
 
 def _run(plan: Plan) -> int:
-    """Do one run, and return its exit status. After an interrupt everything is cleaned up, but there is no verdict."""
-    click.echo(f"{plan.name}: seed {plan.seed}, again with: {plan.replay_line()}")
+    """Execute one run, and return its exit status. An interrupted run is cleaned up, but has no verdict."""
+    click.echo(f"{plan.name}: seed {plan.seed}, repeat with: {plan.replay_line()}")
     run = Run(plan, click.echo)
     try:
         results = asyncio.run(_with_progress(run))
@@ -286,14 +286,14 @@ async def _with_progress(run: Run) -> dict[str, Any]:
 
 
 def cancel_when_interrupted(work: asyncio.Future[Any]) -> None:
-    """Cancel the work at the first signal. Further signals do not disturb the cleaning up."""
+    """Cancel the work at the first signal. Further signals do not interrupt the cleanup."""
     was_interrupted = False
 
     def interrupted() -> None:
         nonlocal was_interrupted
         if not was_interrupted:
             was_interrupted = True
-            click.echo("Interrupted. Cleaning up before the end.")
+            click.echo("Interrupted. Cleaning up before exiting.")
             work.cancel()
 
     for number in INTERRUPTS:
@@ -325,17 +325,17 @@ def show(results: dict[str, Any], directory: Path) -> int:
 @click.option(
     "--store", type=click.Path(exists=True, file_okay=False, path_type=Path), default=Path("store"), show_default=True
 )
-@click.option("--port", type=click.IntRange(0, 65_535), default=8090, show_default=True, help="0 takes any free port.")
+@click.option("--port", type=click.IntRange(0, 65_535), default=8090, show_default=True, help="0 picks a free port.")
 @click.option(
     "--host",
     default="127.0.0.1",
     show_default=True,
-    help="The address to listen at. Whoever can reach it can read the store.",
+    help="Address to listen on. Anyone who can reach it can read the store.",
 )
 def serve_command(store: Path, port: int, host: str) -> None:
     """Show the reports of all runs in a browser.
 
-    The newest run comes first. Nothing can be changed through these pages.
+    The newest run comes first. The pages are read-only.
     """
     try:
         asyncio.run(serve(store, host, port))
@@ -357,7 +357,7 @@ async def serve(store: Path, host: str, port: int) -> None:
         await site.start()
         for address in runner.addresses:
             name = f"[{address[0]}]" if ":" in address[0] else address[0]
-            click.echo(f"serving {store} at http://{name}:{address[1]}/ (Ctrl-C ends)")
+            click.echo(f"serving {store} at http://{name}:{address[1]}/ (press Ctrl-C to stop)")
         await stop.wait()
     finally:
         await runner.cleanup()

@@ -1,11 +1,11 @@
-"""Writes a history in the form of Jepsen (`history.edn`), one map a line, so that other people's checkers can judge it.
+"""Exports a history in Jepsen's format (`history.edn`), one map per line, so that third-party checkers can analyze it.
 
-Knossos, the checker of Jepsen, pairs each completion with the invocation of the same process. Its models see only `:f`
-and `:value`, and an op that failed must repeat the `:value` of its invocation. So the export moves some fields of the
-ops of clients:
+Knossos, Jepsen's linearizability checker, pairs each completion with the invocation of the same process. Its models see
+only `:f` and `:value`, and an op that failed must repeat the `:value` of its invocation, so the export moves some
+fields of client ops:
 
     :value    the arguments and the `:node`, and in an `:ok` the `:result` too
-    beside    `:key`, and in a `:fail` or an `:info` what the caller was told: `:reason`, `:session`, `:error`
+    top level `:key`, and in a `:fail` or an `:info` the caller's result: `:reason`, `:session`, `:error`
 
 Events that no client caused become `:info`, as from a nemesis, and keep their own type as `:outcome`. They complete
 nothing, and Knossos would look for their invocation.
@@ -29,7 +29,7 @@ _ORDER = ("index", "time", "type", "process", "f", "key", "value", "node", "erro
 
 
 def export(events: Iterable[Event], out: TextIO) -> int:
-    """Write events as EDN, one a line, and return how many there were.
+    """Write events as EDN, one per line, and return how many there were.
 
     This keeps only one event in memory, and the open op of each client.
     """
@@ -48,7 +48,7 @@ def export(events: Iterable[Event], out: TextIO) -> int:
 
 
 def as_op(event: Event, asked: Mapping[str, Any]) -> Event:
-    """Return an event of a client as Knossos reads it. `asked` holds the arguments of the op and its node."""
+    """Return a client event in the form that Knossos expects. `asked` holds the arguments of the op and its node."""
     rest = {name: value for name, value in event.items() if name not in ("node", "value")}
     if event["type"] == "ok":
         return {**rest, "value": {**asked, "result": event.get("value")}}
@@ -73,7 +73,7 @@ def line(event: Event) -> str:
 
 
 def edn(value: Any) -> str:
-    """Return a JSON value in EDN. The keys of an object become keywords where EDN allows it, and texts elsewhere."""
+    """Return a JSON value in EDN. Object keys become keywords where EDN allows it, and strings otherwise."""
     if value is None:
         return "nil"
     if isinstance(value, bool):

@@ -1,7 +1,7 @@
 """The history of a run: the record of everything that happened. Runners write it, and checkers and reports read it.
 
-A history is a list of plain dictionaries in the order of time. If two events have the same time, their position in the
-list decides. In `history.jsonl` each line is one event:
+A history is a list of plain dictionaries in chronological order. Events with the same time are ordered by their
+position in the list. In `history.jsonl` each line is one event:
 
     index    0, 1, 2 ...                        time     nanoseconds since the run began
     type     invoke | ok | fail | info          process  an integer for a client, else text ("nemesis", "dataplane" ...)
@@ -9,16 +9,16 @@ list decides. In `history.jsonl` each line is one event:
     value    any JSON                           node     node id or null
 
 An **op** consists of the `invoke` of a client and its completion. `ok` says that the op happened, `fail` that it did
-not and never will, and `info` that nobody knows. An op without a completion counts as `info` too. A process does one op
-at a time, and ends with its first `info`. An op that is tried again under the same id is still one op, from its first
-invoke to its last answer.
+not and never will, and `info` that its outcome is indeterminate. An op without a completion counts as `info` too. A
+process runs one op at a time, and ends with its first `info`. An op that is retried under the same id is still one op,
+from its first invoke to its last response.
 
-If the id of an op is known ("node:incarnation:seq"), it is in `op_id`, either in the event or in its value. A migration
-consists of several operations of the node, so it has a list in `op_ids`. `deadline_ms` is there too, in cluster time.
+If the id of an op is known ("node:incarnation:seq"), it is in `op_id`, either in the event or in its value. A migration consists of several operations of the node, so it has a list in
+`op_ids`. `deadline_ms` is there too, in cluster time.
 
 Events of other processes stand alone: `fault` and `heal`, `owns`, `packet`, `role`, `quorum`, `final`. A `final` has
-the last state of a node: {"sessions": [...], "events": [...], "head": hex, "index": n}. It can also be in a file beside
-the history.
+the final state of a node: {"sessions": [...], "events": [...], "head": hex, "index": n}. It can also be in a file next
+to the history.
 
 Writing and reading keep one line in memory at a time. A checker needs the whole history.
 """
@@ -34,10 +34,10 @@ from typing import Any, NamedTuple
 Event = dict[str, Any]
 Finals = Mapping[str, Mapping[str, Any]]  # by node
 
-LINE_BYTES_MAX = 1 << 24  # a longer line is damage, and is never read whole
+LINE_BYTES_MAX = 1 << 24  # a longer line is corrupt, and is never read in full
 TYPES = ("invoke", "ok", "fail", "info")
 READS = ("get", "get-local")
-BINDS = ("create", "revive", "login", "reattach", "reconnect", "resume", "failover")  # They can give a binding.
+BINDS = ("create", "revive", "login", "reattach", "reconnect", "resume", "failover")  # They can set a binding.
 
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=True, check_circular=False).encode
 
@@ -50,7 +50,7 @@ class HistoryError(ValueError):
 
 
 class Writer:
-    """Writes events to a file, gives them their numbers, and makes sure that time does not go back.
+    """Writes events to a file, numbers them, and ensures that time never goes backward.
 
     It is a context manager, which closes the file.
     """
@@ -63,7 +63,7 @@ class Writer:
     def append(self, event: Event) -> Event:
         """Write an event, and return it with its index.
 
-        Raises HistoryError if its time lies before that of the last event.
+        Raises HistoryError if its time is earlier than the previous event's.
         """
         if event["time"] < self._time:
             raise HistoryError(f"index {self.count}: time {event['time']} after {self._time}")
@@ -74,7 +74,7 @@ class Writer:
         return numbered
 
     def flush(self) -> None:
-        """Write what is still in memory to the file."""
+        """Flush buffered events to the file."""
         self._file.flush()
 
     def close(self) -> None:
@@ -91,27 +91,27 @@ class Writer:
 
 
 class Loaded(NamedTuple):
-    """A history from a file. `torn` is empty, or says what was left out because the last line is not complete."""
+    """A history from a file. `torn` is empty, or describes the incomplete last line that was skipped."""
 
     events: list[Event]
     torn: str
 
 
 class Reader:
-    """Reads a file event by event. Afterwards `torn` says whether the last line was not complete."""
+    """Reads a file event by event. Afterwards `torn` says whether the last line was incomplete."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self.torn = ""
 
     def __iter__(self) -> Iterator[Event]:
-        """Yield the events. Raises HistoryError, with the number of the line, if a complete line holds no event."""
+        """Yield the events. Raises HistoryError, with the line number, if a complete line is not an event."""
         with self._path.open("rb") as file:
             for number, line in enumerate(iter(lambda: file.readline(LINE_BYTES_MAX), b""), start=1):
                 if not line.endswith(b"\n"):
                     if len(line) == LINE_BYTES_MAX:
                         raise HistoryError(f"{self._path}:{number}: longer than {LINE_BYTES_MAX} bytes")
-                    self.torn = f"{self._path}:{number}: torn line of {len(line)} bytes left out"
+                    self.torn = f"{self._path}:{number}: torn line of {len(line)} bytes skipped"
                     return
                 yield _parse(line, f"{self._path}:{number}")
 
@@ -127,7 +127,7 @@ def _parse(line: bytes, place: str) -> Event:
 
 
 def load(path: Path) -> Loaded:
-    """Return a whole history from a file. Raises HistoryError if an index is wrong or time goes back."""
+    """Return a whole history from a file. Raises HistoryError if an index is wrong or time goes backward."""
     reader = Reader(path)
     events = list(reader)
     validate(events)
@@ -147,12 +147,12 @@ def validate(history: Sequence[Event]) -> None:
     before = 0
     for index, event in enumerate(history):
         if event.get("index") != index:
-            raise HistoryError(f"index {event.get('index')} where {index} was due")
+            raise HistoryError(f"index {event.get('index')} where {index} was expected")
         time = event.get("time")
         if type(time) is not int or time < before:
             raise HistoryError(f"index {index}: time {time!r} after {before}")
         if event.get("type") not in TYPES or type(event.get("f")) is not str or "process" not in event:
-            raise HistoryError(f"index {index}: type, f or process is missing or not one")
+            raise HistoryError(f"index {index}: type, f or process is missing or invalid")
         before = time
 
 
@@ -162,7 +162,7 @@ def validate(history: Sequence[Event]) -> None:
 class Op:
     """An invoke and its completion.
 
-    `call` and `ret` are their positions in the history. Without a `ret`, nobody knows when the op ended, or whether it
+    `call` and `ret` are their positions in the history. Without a `ret`, it is unknown when the op ended, or whether it
     did.
     """
 
@@ -205,7 +205,7 @@ class Op:
 
     @property
     def session(self) -> Mapping[str, Any] | None:
-        """The session in the answer: the result of an `ok`, or what a `fail` showed beside its reason."""
+        """The session in the response: the result of an `ok`, or the session that came with a `fail`."""
         value = None if self.completion is None else self.completion.get("value")
         if self.type == "fail" and isinstance(value, Mapping):
             value = value.get("session")
@@ -213,7 +213,7 @@ class Op:
 
     @property
     def reason(self) -> str | None:
-        """Why the op failed, or why nobody knows its outcome."""
+        """Why the op failed, or why its outcome is unknown."""
         if self.completion is None or self.type == "ok":
             return None
         value = self.completion.get("value")
@@ -222,7 +222,7 @@ class Op:
 
     @property
     def answer(self) -> str:
-        """What the caller was told, as text for people."""
+        """The response that the caller received, as readable text."""
         if self.completion is None:
             return "nothing"
         shown = None if self.session is None else session_words(self.session)
@@ -237,7 +237,7 @@ class Op:
         return self.invoke["f"] in READS
 
     def field(self, name: str) -> Any:
-        """Return a field such as `op_id`, wherever it is. The completion counts before the invoke."""
+        """Return a field such as `op_id`, wherever it is. The completion takes precedence over the invoke."""
         for event in (self.completion, self.invoke):
             if event is None:
                 continue
@@ -263,7 +263,7 @@ class Op:
 def pair(history: Sequence[Event]) -> list[Op]:
     """Return the ops of all clients, in the order of their invokes.
 
-    The processes with a number are clients. Raises HistoryError, with the index, if a client breaks the rules above.
+    Numbered processes are clients. Raises HistoryError, with the index, if a client breaks the rules above.
     """
     ops: list[Op] = []
     open_ops: dict[int, Op] = {}
@@ -277,7 +277,7 @@ def pair(history: Sequence[Event]) -> list[Op]:
             if process in open_ops:
                 raise HistoryError(f"index {position}: process {process} invokes while its {open_ops[process]}")
             if process in ended:
-                raise HistoryError(f"index {position}: process {process} goes on after an op of unknown outcome")
+                raise HistoryError(f"index {position}: process {process} continues after an op of unknown outcome")
             open_ops[process] = op = Op(position, event)
             ops.append(op)
         elif kind in ("ok", "fail", "info"):
@@ -321,7 +321,7 @@ def binding_of(value: Any) -> str | None:
 
 
 def session_words(session: Mapping[str, Any]) -> str:
-    """Return a session as text for people."""
+    """Return a session as readable text."""
     binding = binding_of(session.get("binding"))
     bound = "no binding" if binding is None else f"binding {binding}"
     where = f"{session.get('state')} at {session.get('owner')}"
@@ -330,7 +330,7 @@ def session_words(session: Mapping[str, Any]) -> str:
 
 
 def finals_of(history: Iterable[Event], finals: Finals | None) -> dict[str, Mapping[str, Any]]:
-    """Return the last state of each node, from `finals` and from the history."""
+    """Return the final state of each node, from `finals` and from the history."""
     found: dict[str, Mapping[str, Any]] = {
         str(event["node"]): event["value"]
         for event in history
@@ -341,7 +341,7 @@ def finals_of(history: Iterable[Event], finals: Finals | None) -> dict[str, Mapp
 
 
 def sessions_of(final: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
-    """Return the sessions in a node's last state by id."""
+    """Return the sessions in a node's final state, by id."""
     sessions = final.get("sessions") or ()
     if isinstance(sessions, Mapping):
         return dict(sessions)

@@ -1,4 +1,4 @@
-"""Sessions, tables and whole states as histories show them, and the times of a simulation as people read them."""
+"""Converts sessions, tables and states to history values, and formats simulation times for display."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _INSTANT = re.compile(r"\b(at|since)(?: instant)? (\d{7,})\b")
 
 
 def with_seconds(violation: str) -> str:
-    """Return what a simulation says of a violation, with its instants in seconds. Histories have nanoseconds."""
+    """Return a simulation's violation message with its times converted from nanoseconds to seconds."""
     return _INSTANT.sub(lambda found: f"{found[1]} {int(found[2]) / 1e9:.6f} s", violation)
 
 
@@ -41,7 +41,7 @@ def entries_value(entries: Mapping[str, bytes | None]) -> dict[str, str | None]:
 
 
 def state_value(machine: StateMachine) -> dict[str, Any]:
-    """Return what a cluster knows of its sessions and its table."""
+    """Return a cluster's sessions and table as histories show them."""
     sessions = [session_value(to_session(record)) for record in sorted(machine.sessions.values())]
     return {"sessions": sessions, "table": table_value(machine.table), "floor": machine.floor}
 
@@ -51,9 +51,9 @@ def restore_value(
 ) -> dict[str, Any]:
     """Return the value of the event `restore`, which `checkers/eras.py` explains.
 
-    `saved` is what was restored, and `begun` is the state in the data directory that was made of it.
+    `saved` is what was restored, and `begun` is the state in the data directory that was created from it.
     """
     assert begun.cluster_map is not None
-    has_begun = bool(begun.cluster_map.seats)  # Then it has applied the entry that makes the audit event `Restored`.
+    has_begun = bool(begun.cluster_map.seats)  # Then it has applied the entry that emits the audit event `Restored`.
     more = {"last_event": begun.event_seq - has_begun, "saved_from": saved_from, "former": sorted(former)}
     return {**state_value(begun), "saved": state_value(saved), **more}

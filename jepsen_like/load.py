@@ -1,8 +1,8 @@
 """The load of a run on real nodes, and the recorder of its history.
 
-Workers ask the nodes for operations, and onlookers ask them who leads and what they own. All are tasks of one loop
-outside the faulty network, so they reach every node at any time. Each has a random source of its own, so that a task
-that is held up does not change what the others do.
+Workers submit operations, and observers poll the nodes for their role and the sessions they own. All of them are tasks
+on one loop outside the faulty network, so they can always reach every node. Each has its own random generator, so a
+delayed task does not change what the others do.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ PACKETS_UNANSWERED_MAX = 20_000  # How many packets are remembered. Answers to o
 class Recorder:
     """Writes events into the history, with the time of the run. Counts operations for the progress line.
 
-    All events have one clock, the monotonic one of this process, which no fault touches. Call the recorder on one loop
-    only, so that the order of the calls is the order of time.
+    All events use this process's monotonic clock, which no fault affects. Call the recorder from one loop only, so that
+    call order matches time order.
     """
 
     def __init__(self, path: Path) -> None:
@@ -58,7 +58,7 @@ class Recorder:
         self._writer.append({"time": self.now_ns(), **event})
 
     def flush(self) -> None:
-        """Write what is still in memory to the file."""
+        """Flush buffered events to the file."""
         self._writer.flush()
 
     def close(self) -> None:
@@ -66,7 +66,7 @@ class Recorder:
 
 
 class Load:
-    """The workers and onlookers of one run. `stop` ends each worker after the op that it is doing."""
+    """The workers and observers of one run. `stop` stops each worker after its current op."""
 
     def __init__(
         self, cluster: Cluster, workload: Workload, recorder: Recorder, caller: Callable[[], Caller], seed: int
@@ -81,7 +81,7 @@ class Load:
         self.book = Book(workload.sessions, workload.ops_per_session)
 
     def stop(self) -> None:
-        """Let workers and onlookers end."""
+        """Signal the workers and observers to stop."""
         self._stopping.set()
 
     def new_process(self) -> int:
@@ -89,10 +89,10 @@ class Load:
         self._processes += 1
         return self._processes - 1
 
-    # -- ops ---------------------------------------------------------------------------------------------------------
+    # -- ops -----------------------------------------------------------------------------------------------------------
 
     async def work(self, number: int, node: str, rate: float) -> None:
-        """Run one worker at one node. It does one op at a time, and `rate` ops per second on average."""
+        """Run one worker at one node. It runs one op at a time, at `rate` ops per second on average."""
         rng = random.Random(f"{self._seed}:worker:{number}")
         caller = self._caller()
         process = self.new_process()
@@ -111,7 +111,7 @@ class Load:
         return not self._stopping.is_set()
 
     async def do(self, caller: Caller, process: int, node: str, op: Invocation) -> int:
-        """Do one op and record it. Returns the process under which the worker goes on."""
+        """Run one op and record it. Returns the process number for the worker's next op."""
         record = self._recorder.op
         record("invoke", process, op.f, op.key, op.args, node)
         self.book.count(op.key)
@@ -128,7 +128,7 @@ class Load:
         self.book.learn(value if outcome.type == "ok" else (value or {}).get("session"))
         return self.new_process() if outcome.type == "info" else process
 
-    # -- onlookers ---------------------------------------------------------------------------------------------------
+    # -- observers -----------------------------------------------------------------------------------------------------
 
     async def watch(self, node: str) -> None:
         """Record the node's role and term whenever they change."""
@@ -143,9 +143,9 @@ class Load:
                 before = role
 
     async def probe(self, node: str, every_s: float) -> None:
-        """Ask the node for one session after the other whether it owns it. Record each yes.
+        """Ask the node whether it owns each session in turn, and record every positive answer.
 
-        The record says when the question was sent, because the node may have answered at any time since then.
+        The record includes the time of the request, because the node may have answered at any time since then.
         """
         turn = 0
         while await self._pause(every_s):
@@ -176,7 +176,7 @@ class Load:
 
 
 class Resource(asyncio.DatagramProtocol):
-    """Stands for the server behind the gateways. It numbers its packets, and records who answers with which epoch."""
+    """Simulates the server behind the gateways. It numbers its packets, and records who answers with which epoch."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
@@ -193,7 +193,7 @@ class Resource(asyncio.DatagramProtocol):
         return f"{self._number} {key}".encode()
 
     def datagram_received(self, data: bytes, address: tuple[Any, ...]) -> None:
-        """Record the answer of a node, unless its question is too old."""
+        """Record the answer of a node, unless its request is too old."""
         number, node, epoch, key = data.decode("ascii").split(" ", 3)
         asked_ns = self._asked_ns.pop(int(number), None)
         if asked_ns is None:
@@ -203,4 +203,4 @@ class Resource(asyncio.DatagramProtocol):
         self._recorder.event("dataplane", "packet", value, kind="ok", key=key, node=node)
 
     def error_received(self, problem: Exception) -> None:
-        """Do nothing. A node that does not run refuses the packet, so nobody acts there."""
+        """Do nothing. A stopped node refuses the packet, so it is not acting for the session."""

@@ -1,8 +1,8 @@
-"""One run with real nodes: start them, load them while faults break things, heal, read everything, and judge.
+"""One run with real nodes: start them, apply load while injecting faults, heal, do the final reads, and check.
 
-A run can end by its time, by a failure or by an interrupt. In each case it heals the faults as far as possible, and
-removes its processes, network namespaces, mounts and temporary files. Only the directory of the run stays. How runs are
-kept and judged is in `store.py`.
+A run ends at its time limit, on a failure or on an interrupt. In each case it heals the faults as far as possible, and
+removes its processes, network namespaces, mounts and temporary files. Only the run's directory remains. `store.py`
+stores and checks runs.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from jepsen_like.workloads.raftstore_caller import RaftstoreCaller
 FINAL_KEYS_MAX = 40  # how many sessions are read from every node at the end
 FINAL_TRIES = 20
 PROBLEM = "the run did not go as planned"
-LONG_LEASE_MS = 15_000  # longer than it takes to restore a cluster, so that a former owner may still act
+LONG_LEASE_MS = 15_000  # longer than it takes to restore a cluster, so that a previous owner may still act
 LATE_FAULTS_WAIT_S = 60.0  # On a busy machine, faults take longer than planned.
 LAST_OPS_WAIT_S = 8.0
 ANSWER_DELAY_MAX_MS = 1_000  # how late this process may record an answer, on a busy machine
@@ -73,7 +73,7 @@ class Plan:
         return [f"n{i}" for i in range(1, self.nodes + 1)]
 
     def replay_line(self) -> str:
-        """Return the command line that starts the same run again."""
+        """Return the command line that repeats this run."""
         words = ["python", "-m", "jepsen_like", "test", "--workload", self.workload]
         words += ["--nemesis", ",".join(self.nemeses) or "none", "--concurrency", str(self.workers)]
         words += ["--nodes", str(self.nodes), "--time-limit", f"{self.time_limit_s:g}", "--rate", f"{self.rate:g}"]
@@ -83,7 +83,7 @@ class Plan:
 
 @dataclass
 class Run:
-    """One run of a plan. Its fields show how far it is."""
+    """One run of a plan. Its fields show its progress."""
 
     plan: Plan
     say: Say
@@ -92,11 +92,11 @@ class Run:
     phase: str = "starting"
     recorder: Recorder | None = None
     nemeses: schedule.Nemeses | None = None
-    is_unavailable: bool = False  # whether this machine can do none of the faults that were asked for
-    impossible: dict[str, str] = field(default_factory=dict)  # why it cannot do single ones
+    is_unavailable: bool = False  # whether this machine supports none of the requested faults
+    impossible: dict[str, str] = field(default_factory=dict)  # why individual faults are unsupported
 
     async def run(self) -> dict[str, Any]:
-        """Do the run, and return the results.
+        """Execute the run, and return the results.
 
         If it is cancelled, this raises asyncio.CancelledError after everything is cleaned up.
         """
@@ -127,15 +127,15 @@ class Run:
         return results
 
     def _own_verdict(self) -> Verdict:
-        """Return what the runner itself has to say: whether the run went as planned."""
+        """Return the runner's own verdict: whether the run went as planned."""
         errors = Errors(PROBLEM)
         for problem in self.problems:
             errors.add(PROBLEM, problem)
-        why = "nothing was run: none of the faults asked for is available" if self.is_unavailable else ""
+        why = "nothing was run: none of the requested faults is available" if self.is_unavailable else ""
         return replace(errors.verdict("run", self._stats(), unknown=why), remark=self._about_missing_faults())
 
     def _about_missing_faults(self) -> str:
-        """Name each fault that was asked for and has never happened, because a pass says nothing about it."""
+        """Name each requested fault that never occurred, because a pass says nothing about it."""
         if self.nemeses is None:
             return ""
         reasons = {name: self.impossible.get(name) or self.nemeses.why_never(name) for name in self.plan.nemeses}
@@ -184,7 +184,7 @@ class Run:
         return RaftstoreCaller(cluster.endpoint)
 
     def _offered(self, cluster: FaultyCluster) -> list[str]:
-        """Return the faults that this machine can do, and say why the others are not possible."""
+        """Return the faults that this machine supports, and print why the others are unavailable."""
         self.say(f"hosts: {cluster.hosts.kind}")
         offered = []
         for name in self.plan.nemeses:
@@ -223,7 +223,7 @@ class Run:
             test["checkers"] = list(STOCK_CHECKERS)
         store.write_json(self.directory / "test.json", test)
 
-    # -- load and faults ---------------------------------------------------------------------------------------------
+    # -- load and faults -----------------------------------------------------------------------------------------------
 
     async def _with_load(
         self, cluster: FaultyCluster, workload: Workload, lanes: Sequence[Sequence[schedule.Planned]]
@@ -252,7 +252,7 @@ class Run:
             self.phase = "healing"
             await _ended([faults], 0)
             with contextlib.suppress(RuntimeError):
-                await self._heal()  # under load, because a late restore may begin a new cluster only now
+                await self._heal()  # under load, because a late restore may bootstrap its new cluster only now
             load.stop()
             await _ended(tasks, LAST_OPS_WAIT_S)
         await self._final_reads(cluster, load)
@@ -276,10 +276,10 @@ class Run:
             works.append(load.send_packets(1 / workload.packets_per_s))
         return works
 
-    # -- afterwards --------------------------------------------------------------------------------------------------
+    # -- afterwards ----------------------------------------------------------------------------------------------------
 
     async def _final_reads(self, cluster: FaultyCluster, load: Load) -> None:
-        """Read every session from every node, and store the last state of each node.
+        """Read every session from every node, and store the final state of each node.
 
         All faults are healed by now, so the cluster must serve again.
         """
@@ -301,7 +301,7 @@ class Run:
             store.write_json(self.directory / "final" / f"{node}.json", final)
 
     async def _finals(self, cluster: FaultyCluster) -> dict[str, dict[str, Any]]:
-        """Return the last state of all nodes. Asks again until nothing has happened between their answers."""
+        """Return the final state of all nodes. Retries until nothing changes between their responses."""
         for _ in range(FINAL_TRIES):
             await cluster.settled()
             states = await asyncio.gather(*map(cluster.final, cluster.node_ids))
@@ -314,7 +314,7 @@ class Run:
 
 
 async def _until(end_s: float, recorder: Recorder, tasks: Sequence[asyncio.Task[Any]]) -> None:
-    """Wait until that time of the run. Raises the exception of a task that fails before."""
+    """Wait until that time of the run. Raises the exception of any task that fails earlier."""
     while (left := [task for task in tasks if not task.done()]) and (left_s := end_s - recorder.now_s()) > 0:
         done, _ = await asyncio.wait(left, timeout=left_s, return_when="FIRST_EXCEPTION")
         for task in done:
@@ -322,7 +322,7 @@ async def _until(end_s: float, recorder: Recorder, tasks: Sequence[asyncio.Task[
 
 
 async def _ended(tasks: Sequence[asyncio.Task[Any]], wait_s: float) -> None:
-    """Give tasks some time to end, and then cancel them."""
+    """Give tasks some time to finish, and then cancel them."""
     if wait_s:
         await asyncio.wait(tasks, timeout=wait_s)
     for task in tasks:
@@ -347,7 +347,7 @@ def _record_quorum(cluster: FaultyCluster, recorder: Recorder) -> None:
 
 
 async def show_progress(run: Run, say: Say, every_s: float) -> None:
-    """Say in one line how far the run is, again and again: the time, the outcomes of ops, and the active faults."""
+    """Print a progress line periodically: the elapsed time, the op outcomes, and the active faults."""
     began = time.monotonic()
     while True:
         await asyncio.sleep(every_s)

@@ -1,7 +1,7 @@
-"""The temporary directory of a run. It never stays for good, even if the run is killed.
+"""The temporary directory of a run. It is removed eventually, even if the run is killed.
 
-Each run holds a lock on a file in its directory. The kernel releases the lock when the process ends, however it ends.
-So the next run can tell which directories nobody uses any more, and removes them.
+Each run holds a lock on a file in its directory. The kernel releases the lock however the process exits, so the next
+run can detect abandoned directories and remove them.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def scratch_directory() -> Iterator[Path]:
 
 def _remove_abandoned(parent: Path) -> None:
     for path in parent.glob(f"raftstore-*/{LOCK}"):
-        with contextlib.suppress(OSError), path.open() as lock:  # BlockingIOError: its run goes on
+        with contextlib.suppress(OSError), path.open() as lock:  # BlockingIOError: its run is still active
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             shutil.rmtree(path.parent, ignore_errors=True)
 

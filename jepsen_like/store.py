@@ -1,13 +1,13 @@
-"""Keeps runs, each in a directory STORE/NAME/TIME with everything that is needed to judge it again.
+"""Stores each run in a directory STORE/NAME/TIME, with everything needed to recheck it.
 
     test.json        the parameters of the run, for checkers and for people
     history.jsonl    what happened
-    history.edn      the same in Jepsen's own form
-    final/NODE.json  the last state of each node: its sessions, its audit trail and the head of the hash chain
+    history.edn      the same in Jepsen's format
+    final/NODE.json  the final state of each node: its sessions, its audit trail and the head of the hash chain
     results.json     the verdict of each checker, and what the run covered
 
-The logs of the nodes and their cluster.conf are beside them. If the run did not pass, so is their data. `latest` links
-to the newest run.
+The node logs and cluster.conf are in the same directory, and so is the nodes' data if the run did not pass. `latest`
+links to the newest run.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from jepsen_like.checkers.compose import check_all
 from jepsen_like.checkers.coverage import covered
 from jepsen_like.checkers.verdict import Verdict, worst
 
-OF_A_CHECK = "verdict.txt"  # Only the runs of the command `check` have this file.
+OF_A_CHECK = "verdict.txt"  # Only runs of the `check` command have this file.
 DATA_BYTES_MAX = 512 << 20  # The data of a failed run is kept only if it is not larger.
 
 
 def make_directory(store: Path, name: str, *, is_test: bool = True) -> Path:
-    """Make a directory for a new run, and let `latest` link to it.
+    """Create a directory for a new run, and point `latest` at it.
 
     Only tests change the `latest` of the whole store, because other runs have no verdict.
     """
@@ -43,7 +43,7 @@ def make_directory(store: Path, name: str, *, is_test: bool = True) -> Path:
     directory.mkdir()
     links = {base / "latest": Path(stamp)} | ({store / "latest": Path(name) / stamp} if is_test else {})
     for link, target in links.items():
-        with contextlib.suppress(OSError):  # Some file systems have no links, and runs can be kept there all the same.
+        with contextlib.suppress(OSError):  # Some file systems do not support symlinks, but can still store runs.
             fresh = link.with_name(f".latest.{os.getpid()}")
             fresh.symlink_to(target)
             fresh.replace(link)
@@ -51,12 +51,12 @@ def make_directory(store: Path, name: str, *, is_test: bool = True) -> Path:
 
 
 def write_json(path: Path, value: Any) -> None:
-    """Write a value as JSON for people."""
+    """Write a value as indented JSON."""
     path.write_text(json.dumps(value, indent=1, default=str) + "\n")
 
 
 def keep_files(cluster_dir: Path, run_dir: Path, names: Sequence[str], *, with_data: bool) -> None:
-    """Copy the logs and the configuration of a cluster to its run, and all its data if asked for."""
+    """Copy the logs and the configuration of a cluster to its run, and all its data if requested."""
     for name in ("cluster.conf", *(f"{node}.log" for node in names), "switch.log"):
         if (cluster_dir / name).exists():
             shutil.copy(cluster_dir / name, run_dir / name)
@@ -73,7 +73,7 @@ def judge(run_dir: Path, more: Sequence[Verdict] = ()) -> dict[str, Any]:
     """Check a run from its files. Writes results.json and history.edn, and returns the results.
 
     `more` holds verdicts of the runner itself. If the last line of the history is torn, the run is checked but cannot
-    pass, because nobody knows what was in the lines that are missing.
+    pass, because the contents of the missing lines are unknown.
     """
     test = json.loads((run_dir / "test.json").read_text())
     loaded = history.load(run_dir / "history.jsonl")
@@ -94,7 +94,7 @@ def judge(run_dir: Path, more: Sequence[Verdict] = ()) -> dict[str, Any]:
 
 
 def kept_verdicts(run_dir: Path) -> list[Verdict]:
-    """Return what the runner itself said of an old run, because its history does not tell that."""
+    """Return the runner's own verdict on a stored run, which cannot be derived from the history."""
     path = run_dir / "results.json"
     kept: Mapping[str, Any] = json.loads(path.read_text())["checkers"] if path.exists() else {}
     return [Verdict.from_dict(kept["run"])] if "run" in kept else []

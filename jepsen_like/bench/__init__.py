@@ -1,4 +1,4 @@
-"""The benchmark: it measures raftstore beside other systems and beside the limits of the machine, all in one run.
+"""The benchmark: compares raftstore with other systems and with the machine's limits, all in one run.
 
 plan                     what is measured, and in which order
 peers/                   how the three nodes of each system are started, counted and stopped
@@ -8,7 +8,7 @@ caller_process           that process as the benchmark sees it
 limits                   how fast the disk, the loopback network and the serializer of this machine are
 trials/                  what a comparison does not show: outages, a minority, idle nodes, many sessions, gateways
 run, parts               the rounds of the comparison, and all parts of a run in order
-results, findings, plot  the tables of the comparison and of the trials, and the picture
+results, findings, plot  the tables of the comparison and of the trials, and the plot
 histogram, processes     how latencies are counted, and what processes have used
 command                  the command line
 """

@@ -1,6 +1,6 @@
-"""Starts processes of callers, and asks them to work: a line of JSON to stdin, and one back from stdout.
+"""Starts caller processes, and sends them requests: one JSON line to stdin, and one back from stdout.
 
-`host.py` runs inside. A process ends by itself when its stdin ends.
+`host.py` runs inside. A process exits when its stdin is closed.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ LOG_END_CHARACTERS = 1_500
 
 
 class BenchFailed(RaftstoreError):  # noqa: N818 - says what happened
-    """A process of the benchmark ended, or did not answer in time."""
+    """A benchmark process exited, or did not answer in time."""
 
 
 class CallerProcesses(ProcessCluster):
-    """One process of callers for each node. `targets` says for each node what they call."""
+    """One caller process per node. `targets` gives the target that each node's callers use."""
 
     def __init__(self, directory: Path, targets: Mapping[str, Mapping[str, Any]]) -> None:
         super().__init__(targets, directory)
@@ -39,7 +39,7 @@ class CallerProcesses(ProcessCluster):
         self._writers: dict[str, asyncio.StreamWriter] = {}
 
     def use(self, installation: Installation) -> None:
-        """Let the processes import the raftstore of that installation, and these very callers."""
+        """Make the processes import raftstore from that installation, but the callers from this one."""
         only_callers = self.directory / "callers"
         only_callers.mkdir()
         (only_callers / jepsen_like.__name__).symlink_to(Path(jepsen_like.__file__).parent)
@@ -50,7 +50,7 @@ class CallerProcesses(ProcessCluster):
         return self.directory / f"{node_id}-callers.log"
 
     async def start(self, node: str) -> None:
-        """Start the process of a node, or a new one. Call `answer` next, because the process says when it is ready."""
+        """Start or restart a node's process. Call `answer` next, because the process reports when it is ready."""
         if node in self._writers:
             self._writers[node].close()
         ours, theirs = socket.socketpair()
@@ -65,11 +65,11 @@ class CallerProcesses(ProcessCluster):
             # asyncio.wait_for could lose a cancellation that comes together with the answer.
             async with asyncio.timeout(within_s):
                 line = await self._readers[node].readline()
-        except (TimeoutError, ConnectionError):  # The second comes from a process that has ended with a request unread.
+        except (TimeoutError, ConnectionError):  # The second comes from a process that exited with an unread request.
             line = b""
         if not line:
             end = self.log(node)[-LOG_END_CHARACTERS:]
-            raise BenchFailed(f"{node}'s callers gave no answer. Its log ends with:\n{end}")
+            raise BenchFailed(f"{node}'s callers did not respond. Their log ends with:\n{end}")
         found: dict[str, Any] = json.loads(line)
         return found
 
@@ -79,7 +79,7 @@ class CallerProcesses(ProcessCluster):
         return await self.answer(node, within_s)
 
     def close(self) -> None:
-        """End all processes, and return when they are gone."""
+        """Kill all processes, and wait until they have exited."""
         self.kill(*self.processes)
         for writer in self._writers.values():
             writer.close()

@@ -1,4 +1,4 @@
-"""The command `bench`: it runs the parts of the benchmark, and writes and prints what they found."""
+"""The `bench` command: runs the parts of the benchmark, and saves and prints the results."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ Callback = Callable[[click.Context, click.Parameter, Any], object]
 
 
 def _names_among(choices: Collection[str]) -> Callback:
-    """Return what reads some of these names, with commas between them."""
+    """Return a parser for a comma-separated list of these names."""
 
     def read(_context: click.Context, _option: click.Parameter, value: str) -> tuple[str, ...]:
         names = tuple(dict.fromkeys(name.strip() for name in value.split(",") if name.strip()))
@@ -54,7 +54,7 @@ def _names_among(choices: Collection[str]) -> Callback:
 
 
 def _parts(_context: click.Context, _option: click.Parameter, value: str) -> tuple[str, ...]:
-    """Return the parts that were asked for, in the order in which they are run."""
+    """Return the parts that were requested, in execution order."""
     names = {name.strip() for name in value.split(",") if name.strip()}
     unknown = sorted(names - {*PARTS, ALL})
     if unknown or not names:
@@ -63,7 +63,7 @@ def _parts(_context: click.Context, _option: click.Parameter, value: str) -> tup
 
 
 def _numbers_up_to(most: int) -> Callback:
-    """Return what reads numbers with commas between them, and sorts them."""
+    """Return a parser for a comma-separated list of numbers, which it sorts."""
 
     def read(_context: click.Context, _option: click.Parameter, value: str | None) -> tuple[int, ...] | None:
         if value is None:
@@ -71,9 +71,9 @@ def _numbers_up_to(most: int) -> Callback:
         try:
             numbers = tuple(sorted({int(number) for number in value.split(",")}))
         except ValueError:
-            raise click.BadParameter("whole numbers with commas between them") from None
+            raise click.BadParameter("expected comma-separated integers") from None
         if not all(1 <= number <= most for number in numbers):
-            raise click.BadParameter(f"from 1 to {most}")
+            raise click.BadParameter(f"must be from 1 to {most}")
         return numbers
 
     return read
@@ -85,12 +85,12 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
     except ValueError as problem:
         raise click.BadParameter(str(problem)) from None
     if len({installation.name for installation in found}) < len(found):
-        raise click.BadParameter("the directories need different names, because the tables call them so")
+        raise click.BadParameter("the directories need different names, because the tables are labeled with them")
     return found
 
 
 @click.command("bench")
-@click.option("--quick", is_flag=True, help="Take less than a minute: one short round of the main cases.")
+@click.option("--quick", is_flag=True, help="Finish in under a minute: one short round of the main cases.")
 @click.option(
     "--peers",
     default=",".join(USUAL),
@@ -103,7 +103,7 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
     multiple=True,
     metavar="VENV",
     callback=_installations,
-    help="A virtual environment with another release or build of raftstore. It takes turns with this one in the parts "
+    help="A virtual environment with another release or build of raftstore. It alternates with this one in the parts "
     "comparison, fleet, drain, restart and gateways.",
 )
 @click.option(
@@ -114,9 +114,7 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
     help="Callers per node.",
 )
 @click.option("--seconds", type=Duration("s", 0.05, 600), help="How long each measurement lasts. [2; quick: 0.4]")
-@click.option(
-    "--rounds", "round_count", type=click.IntRange(1, 100), help="How many turns each system has. [3; quick: 1]"
-)
+@click.option("--rounds", "round_count", type=click.IntRange(1, 100), help="Rounds per system. [3; quick: 1]")
 @click.option(
     "--parts",
     default=COMPARISON,
@@ -130,18 +128,18 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
 @click.option(
     "--sessions",
     type=click.IntRange(3_000, 2_000_000),
-    help="How many sessions the parts scale, restart and drain create. [1000000, drain: 100000; quick: 20000]",
+    help="How many sessions the scale, restart and drain parts create. [1000000, drain: 100000; quick: 20000]",
 )
 @click.option(
     "--working-set",
     type=click.IntRange(0, 1_000_000),
-    help="Through how many sessions the callers of the case transition-many go. 0 leaves it out. [100000; quick: 0]",
+    help="How many sessions the transition-many case cycles through. 0 skips it. [100000; quick: 0]",
 )
 @click.option(
     "--clients",
     "client_counts",
     callback=_numbers_up_to(CLIENTS_MAX),
-    help="With how many clients the part gateways runs. [250,1000,10000; quick: 250]",
+    help="Client counts for the gateways part. [250,1000,10000; quick: 250]",
 )
 @click.option(
     "--mode",
@@ -149,7 +147,7 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
     default=",".join(MODES),
     show_default=True,
     callback=_names_among(MODES),
-    help="In which modes the part gateways runs. It measures the gate in the first one.",
+    help="Modes for the gateways part. The gate is measured in the first one.",
 )
 @click.option(
     "--measure",
@@ -157,7 +155,7 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
     default=",".join(MEASUREMENTS),
     show_default=True,
     callback=_names_among(MEASUREMENTS),
-    help="What the part gateways measures. All but gate include the import.",
+    help="What the gateways part measures. All but gate include the import.",
 )
 @click.option("--store", type=click.Path(file_okay=False, path_type=Path), default=Path("store"), show_default=True)
 def bench_command(
@@ -171,10 +169,10 @@ def bench_command(
     store: Path,
     **sizes: Any,
 ) -> None:
-    """Measure raftstore beside other systems.
+    """Benchmark raftstore against other systems.
 
-    Each system runs three nodes on this machine, and they take turns. The limits of the machine are measured too. If a
-    system is not installed, the output says how to get it. The figures go to bench.json, bench.txt and bench.png in
+    Each system runs three nodes on this machine, and they take turns. The machine's own limits are measured too. If a
+    system is not installed, the output says how to get it. The results go to bench.json, bench.txt and bench.png in
     STORE/bench/TIME.
 
     The exit status is 0 if everything that is installed was measured, and 1 if a system or a trial failed.
@@ -195,9 +193,9 @@ def bench_command(
     trials = [sized(name, quick=quick, given=sizes) for name in parts if name != COMPARISON]
     console = Console(stderr=True, highlight=False)
     for name, missing in absent.items():
-        console.print(f"{name} is absent: {missing}", markup=False)
+        console.print(f"{name} is not available: {missing}", markup=False)
     estimate_s = plan.estimate_seconds + sum(trial.estimate_seconds for trial in trials)
-    console.print(f"{', '.join(parts)}: about {estimate_s:.0f} s and the starts of nodes")
+    console.print(f"{', '.join(parts)}: about {estimate_s:.0f} s, plus node startup")
     try:
         work = run_parts(plan, measured, trials, lambda text: console.print(text, markup=False))
         found = asyncio.run(_until_signal(work))
@@ -217,7 +215,7 @@ def present(names: tuple[str, ...]) -> tuple[dict[str, Peer], dict[str, str]]:
 
 
 async def _until_signal(work: Coroutine[Any, Any, dict[str, Any]]) -> dict[str, Any]:
-    """Do the work until it ends or a signal comes. SIGTERM cleans up in the same way as Ctrl-C."""
+    """Run the work until it finishes or a signal arrives. SIGTERM cleans up in the same way as Ctrl-C."""
     task = asyncio.create_task(work)
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
@@ -267,5 +265,5 @@ def report(result: Mapping[str, Any], directory: Path) -> str:
     (directory / "bench.txt").write_text(text.getvalue())
     write_json(directory / "bench.json", result)
     why = plot.write(result, directory / "bench.png")
-    drawn = "bench.png" if not why else f"no picture: {why}"
+    drawn = "bench.png" if not why else f"no plot: {why}"
     return f"{text.getvalue()}\n{directory}: bench.txt, bench.json, {drawn}"

@@ -1,6 +1,6 @@
 """The findings of a run: the table of what the trials measured, and the key `targets` of bench.json.
 
-That key was released, so it still has each figure beside a bound, for programs that read it. The output for people
+That key was released, so it still pairs each figure with a bound, for programs that read it. The human-readable output
 shows no bounds. The findings of the comparison are made here, and exist only for that key.
 """
 
@@ -169,7 +169,7 @@ def rows(findings: Sequence[Figure]) -> list[dict[str, Any]]:
 
 
 def figures(findings: Sequence[Figure]) -> list[dict[str, Any]]:
-    """Return what the trials that were asked for have measured, as the key `figures` holds it."""
+    """Return the measurements of the requested trials, as the key `figures` holds it."""
     return [
         {"what": finding.what, "measured": finding.measured, "unit": finding.unit, "note": finding.note}
         for finding in findings
@@ -178,7 +178,7 @@ def figures(findings: Sequence[Figure]) -> list[dict[str, Any]]:
 
 
 def tables(measured: Sequence[Mapping[str, Any]]) -> list[Table]:
-    """Return the table for people, or none if no trial has run. `measured` comes from `figures`."""
+    """Return the human-readable table, or none if no trial has run. `measured` comes from `figures`."""
     table = Table("what", title="trials", title_justify="left")
     table.add_column("measured", justify="right", no_wrap=True)
     table.add_column("notes")

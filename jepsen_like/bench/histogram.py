@@ -1,9 +1,9 @@
-"""Counts latencies so that every quantile is right within 1 %, however different the latencies are.
+"""Counts latencies so that every quantile is accurate to within 1%, over any range of latencies.
 
 Values are whole nanoseconds. Each value below 2**BITS has a bucket of its own. Above that, each power of two is divided
 into 2**BITS buckets, so buckets grow with the value.
 
-Callers only note bare numbers while they are timed, and count them here afterwards, so counting does not change the
+Callers only record raw numbers while they are timed, and count them here afterwards, so counting does not change the
 measurement. Processes send each other the counts that are not zero. The histograms of several processes and rounds can
 be added.
 """
@@ -57,7 +57,7 @@ class HdrHistogram:
         self.max_ns = max(self.max_ns, other.max_ns)
 
     def quantile_ns(self, q: float) -> int | None:
-        """Return the least latency that at least the share `q` of all does not exceed, or None if there are none.
+        """Return the latency at quantile `q`, or None if the histogram is empty.
 
         The result is the upper end of a bucket, so it is up to 1 % too high.
         """
@@ -77,7 +77,7 @@ class HdrHistogram:
 
     @classmethod
     def from_json(cls, given: Mapping[str, object]) -> HdrHistogram:
-        """Return the histogram that `as_json` has written. Raises ValueError if it is none."""
+        """Return the histogram that `as_json` has written. Raises ValueError if the input is malformed."""
         found = cls()
         counts = given["counts"]
         longest = given["max_ns"]
@@ -89,7 +89,7 @@ class HdrHistogram:
 
 
 def merged(histograms: Iterable[HdrHistogram]) -> HdrHistogram:
-    """Return one histogram of them all."""
+    """Merge several histograms into one."""
     total = HdrHistogram()
     for one in histograms:
         total.add(one)

@@ -1,7 +1,7 @@
-"""The program of a process of callers. If the measured system runs inside its callers' process, its node is here too.
+"""The main program of a caller process. If the system under test is embedded, its node runs here too.
 
-It reads one JSON request per line from stdin, answers each with one JSON line on stdout, and ends when stdin ends. It
-also counts how often Python code syncs a file in this process. `caller_process.py` starts it as `python -m
+It reads one JSON request per line from stdin, answers each with one JSON line on stdout, and exits when stdin is
+closed. It also counts how often Python code syncs a file in this process. `caller_process.py` starts it as `python -m
 jepsen_like.bench.host '{"target": "...", ...}'`.
 """
 
@@ -31,7 +31,7 @@ class SyncCounter:
         self.count = 0
 
     def install(self) -> None:
-        """Replace both functions in `os` by ones that count."""
+        """Replace both functions in `os` with counting wrappers."""
         os.fsync = self._counted(os.fsync)
         os.fdatasync = self._counted(os.fdatasync)
 
@@ -44,7 +44,7 @@ class SyncCounter:
 
 
 class CallerHost:
-    """The requests that the benchmark can make. Each method is one, with its arguments."""
+    """The requests that the benchmark can make. Each method handles one."""
 
     def __init__(self, target: Target, syncs: SyncCounter) -> None:
         self._target = target
@@ -57,16 +57,16 @@ class CallerHost:
         return found
 
     async def prepare(self, sessions: int) -> dict[str, Any]:
-        """Create sessions until the callers have so many."""
+        """Create sessions until the callers have this many."""
         await self._load.prepare(sessions)
         return {}
 
     async def load(self, kind: str, callers: int, seconds: float) -> dict[str, Any]:
-        """Let the callers work for some time, and return what they measured."""
+        """Run the callers for a while, and return what they measured."""
         return await self._load.run(kind, callers, seconds)
 
     async def leader(self) -> dict[str, Any]:
-        """Return the node that leads."""
+        """Return the leader."""
         return {"leader": await self._target.leader()}
 
     async def counters(self) -> dict[str, Any]:
@@ -75,7 +75,7 @@ class CallerHost:
 
 
 async def serve(given: Mapping[str, Any], syncs: SyncCounter) -> None:
-    """Open the target and answer requests until stdin ends."""
+    """Open the target and answer requests until stdin is closed."""
     loop = asyncio.get_running_loop()
     target: Target = importlib.import_module(f"jepsen_like.bench.targets.{given['target']}").target(given)
     await target.open()
@@ -86,7 +86,7 @@ async def serve(given: Mapping[str, Any], syncs: SyncCounter) -> None:
             request = json.loads(line)
             try:
                 answer = await host.request(request.pop("do"))(**request)
-            except Exception as problem:  # Whoever asked is told, and the process goes on.
+            except Exception as problem:  # Report the error to the requester and continue.
                 answer = {"error": f"{type(problem).__name__}: {problem}"}
             print(json.dumps(answer), flush=True)
     finally:

@@ -1,11 +1,11 @@
-"""Measures the machine itself: how fast it syncs a file, sends a message there and back, and packs an op.
+"""Measures the machine itself: how fast it syncs a file, completes a round trip, and packs an op.
 
-The figures of all systems have to be read beside these limits of the same run.
+The figures of all systems should be read against these limits from the same run.
 
-Syncs are measured twice: while nothing else runs, and beside a busy process of low priority. On some virtual machines
-an idle processor notices the end of a sync milliseconds too late, at the next tick of its clock. Whether it does so
-changes from one moment to the next. A cluster at work keeps the processors awake, so a limit that was measured on an
-idle machine could be too high, and every system would look too good beside it.
+Syncs are measured twice: while nothing else runs, and alongside a busy low-priority process. On some virtual machines
+an idle CPU notices the end of a sync milliseconds too late, at the next tick of its clock. Whether it does so
+changes from one moment to the next. A working cluster keeps the CPUs awake, so a limit that was measured on an
+idle machine could be too high, and every system would look too good against it.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ ECHO_BYTES = 100
 ECHO_TIMEOUT_S = 10.0
 BINDING = ("t1", "udp", "198.51.100.7:51820")
 
-Contexts = tuple[ssl.SSLContext, ssl.SSLContext]  # who dials, who listens
+Contexts = tuple[ssl.SSLContext, ssl.SSLContext]  # client, server
 
 
 def op_bytes() -> bytes:
@@ -73,8 +73,8 @@ async def measure(directory: Path) -> dict[str, float]:
 def busy_beside() -> Iterator[None]:
     """Keep one process of the lowest priority busy within this context.
 
-    It runs in the session of this process, unlike the nodes. Some kernels first divide the processors among sessions,
-    and a low priority in another session would not count beside this process.
+    It runs in the session of this process, unlike the nodes. Some kernels first divide CPU time among sessions, so a
+    low priority in another session would have no effect against this process.
     """
     spin = "import os\nos.nice(19)\nprint(flush=True)\nwhile True: pass"
     command = [*dies_with_parent(), sys.executable, "-c", spin]
@@ -100,7 +100,7 @@ def _each_us(call: Callable[[], object]) -> float:
 
 
 def sync_ms(directory: Path, size_bytes: int) -> float:
-    """Return the median time in ms to write so many bytes and sync them. The space in the file is allocated before."""
+    """Return the median time in ms to write this many bytes and sync them. The file space is preallocated."""
     path = directory / "sync-probe"
     fd = os.open(path, os.O_CREAT | os.O_WRONLY, 0o600)
     try:
@@ -125,7 +125,7 @@ def tls_contexts(config: ClusterConfig) -> Contexts:
 
 
 def round_trip_ms(tls: Contexts | None) -> float:
-    """Return the median time in ms that a small message takes there and back between two threads.
+    """Return the median round-trip time in ms of a small message between two threads.
 
     The connection uses TLS, or plain TCP if `tls` is None.
     """

@@ -1,6 +1,6 @@
-"""The callers of one process. Each does one op after the other, as fast as it gets its answers.
+"""The callers of one process. Each issues ops back to back, as fast as responses arrive.
 
-Sessions are created before a measurement, and are used again in the next one. A refusal counts as an outcome of its
+Sessions are created before a measurement, and are reused in the next one. A refusal counts as an outcome of its
 own. Other failures are counted by name. If there are too many, the measurement ends, because its figures would mean
 nothing.
 """
@@ -19,18 +19,18 @@ from jepsen_like.bench.histogram import HdrHistogram
 from jepsen_like.bench.plan import MANY
 from jepsen_like.bench.targets.base import OwningTarget, Refused, Target
 
-RACERS = 8  # So many callers share a session in the case "race".
+RACERS = 8  # This many callers share a session in the case "race".
 CREATES_AT_ONCE = 64
 FAILURES_MAX = 1_000
 FAILURE_PAUSE_S = 0.25  # A caller waits so long after a failure, so that an election does not cause a thousand of them.
-OWNS_BATCH = 1_000  # The clock is read once for so many calls, because reading it takes about as long as a call.
+OWNS_BATCH = 1_000  # The clock is read once for this many calls, because reading it takes about as long as a call.
 MIXED = ("change", "read", "change", "read", "change", "read-local", "change", "read", "change", "read")
 
 Op = Callable[[], Awaitable[None]]
 
 
 class TooManyFailures(Exception):  # noqa: N818 - says what happened
-    """More ops failed than a measurement can bear."""
+    """More ops failed than a measurement tolerates."""
 
 
 class BenchLoad:
@@ -44,7 +44,7 @@ class BenchLoad:
         self._failures: Counter[str] = Counter()
 
     async def prepare(self, sessions: int) -> None:
-        """Create sessions until there are so many. Each caller needs at least one."""
+        """Create sessions until there are this many. Each caller needs at least one."""
         missing = iter(range(sessions - len(self._ids)))
 
         async def creator() -> None:
@@ -56,7 +56,7 @@ class BenchLoad:
         await asyncio.gather(*(creator() for _ in range(CREATES_AT_ONCE)))
 
     async def run(self, kind: str, callers: int, seconds: float) -> dict[str, Any]:
-        """Let the callers work for some time, and return what happened.
+        """Run the callers for a while, and return the results.
 
         That is the number of ops by outcome, the seconds that passed, and the latencies of the ops that succeeded.
         """
@@ -98,7 +98,7 @@ class BenchLoad:
             latencies.append(clock() - begun)
 
     def _op(self, kind: str, number: int, callers: int) -> Op:
-        """Return what caller `number` does again and again."""
+        """Return the op that caller `number` repeats."""
         if kind == MANY:
             share = itertools.cycle(self._ids[number::callers])
             return lambda: self._change(next(share))
@@ -116,7 +116,7 @@ class BenchLoad:
     async def _change(self, session_id: str) -> None:
         try:
             self._versions[session_id] = await self._target.change(session_id, self._versions[session_id])
-        except Exception:  # Whether it was refused or nobody knows, the next change must name the right version.
+        except Exception:  # Whether refused or indeterminate, the next change must name the right version.
             self._versions[session_id] = await self._target.read(session_id)
             raise
 
@@ -171,7 +171,7 @@ class BenchLoad:
         first = begun = clock()
         end = begun + int(
             min(seconds, 0.2) * 1e9
-        )  # A node on this event loop must soon work again, or it loses its lead.
+        )  # A node on this event loop must run again soon, or it loses leadership.
         while begun < end:
             for _ in range(OWNS_BATCH):
                 owns(session_id, version)

@@ -1,6 +1,6 @@
-"""Runs the parts of a benchmark one after the other: the comparison of systems, and the trials.
+"""Runs the parts of a benchmark one after another: the comparison of systems, and the trials.
 
-If a part fails, the output says why, its findings count as not measured, and the other parts go on.
+If a part fails, the output says why, its findings count as not measured, and the other parts continue.
 """
 
 from __future__ import annotations

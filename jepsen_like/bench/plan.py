@@ -1,7 +1,7 @@
 """What the benchmark measures, and in which order.
 
-The systems take turns, round after round (A B A B), and each begins with an empty directory. So if the machine is slow
-for a while, that meets all of them.
+The systems take turns, round after round (A B A B), and each starts with an empty directory, so a temporary slowdown of
+the machine affects all of them.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class BenchPlan:
 
     @property
     def estimate_seconds(self) -> float:
-        """How long the measurements take, without the starts of the nodes."""
+        """How long the measurements take, excluding node startup."""
         return self.rounds * len(self.peers) * (len(self.cases) * self.seconds + self.warm_up_seconds)
 
 

@@ -1,6 +1,6 @@
-"""Draws one picture of a benchmark: transitions per second, and the latencies of a single caller.
+"""Plots a benchmark: transitions per second, and the latencies of a single caller.
 
-This needs matplotlib, which is not installed by default. Without it there is no picture, and the answer says how to
+This needs matplotlib, which is not installed by default. Without it there is no plot, and the result says how to
 install it.
 """
 
@@ -25,9 +25,9 @@ NINES = (0.0, 0.5, 0.9, 0.99, 0.999, 0.9999)
 
 
 def write(result: Mapping[str, Any], path: Path) -> str:
-    """Draw the picture. Returns an empty text, or why it could not be drawn."""
+    """Draw the plot. Returns an empty string, or why it could not be drawn."""
     if importlib.util.find_spec("matplotlib") is None:
-        return f"matplotlib is not installed; to get it: {HOW_TO_GET}"
+        return f"matplotlib is not installed; install it with: {HOW_TO_GET}"
     if not any(entry["case"].startswith("transition/") for entry in result["summary"]):
         return "no transitions were measured"
     try:
@@ -56,7 +56,7 @@ def _figure(result: Mapping[str, Any], path: Path) -> None:
 
 
 def _rates(axes: Axes, entries: Sequence[Mapping[str, Any]], colours: Mapping[str, str]) -> None:
-    """Draw the rates as bars by case, on a logarithmic axis, because the systems differ by powers of ten."""
+    """Draw the rates as bars by case, on a logarithmic axis, because the systems differ by orders of magnitude."""
     chosen = [entry for entry in entries if entry["case"].startswith("transition/")]
     cases = list(dict.fromkeys(entry["case"] for entry in chosen))
     width = 0.8 / len(colours)

@@ -1,4 +1,4 @@
-"""Reads from /proc and from `ss` what processes have used. Each function returns None if this machine does not tell."""
+"""Reads process resource usage from /proc and `ss`. Each function returns None if the value is unavailable."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SS_TIMEOUT_S = 5.0
 
 
 def cpu_seconds(pid: int, *, with_children: bool = False) -> float | None:
-    """Return the CPU time of all threads of a process. `with_children` adds that of its children that have ended."""
+    """Return the CPU time of all threads of a process. `with_children` adds that of its exited children."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         own = time.clock_gettime(_cpu_clock(pid))  # /proc counts in ticks, which is too coarse for a short round.
@@ -35,12 +35,12 @@ def _cpu_clock(pid: int) -> int:
 
 
 def rate(before: float | None, after: float | None, seconds: float) -> float | None:
-    """Return by how much a count has grown in each second."""
+    """Return a counter's growth per second."""
     return None if before is None or after is None else (after - before) / seconds
 
 
 async def core_percent(pids: Mapping[str, int], seconds: float) -> dict[str, float]:
-    """Watch processes for some time, and return the share of a core that each has used. Ended ones are left out."""
+    """Watch processes for some time, and return the share of a core that each has used. Skips exited ones."""
     begun = time.monotonic()
     before = {name: cpu_seconds(pid) for name, pid in pids.items()}
     await asyncio.sleep(seconds)

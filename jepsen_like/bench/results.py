@@ -1,6 +1,6 @@
-"""Turns the measurements of all rounds into tables for people.
+"""Turns the measurements of all rounds into human-readable tables.
 
-Every figure stands beside another system of the same run or beside a limit of the machine, because absolute times on a
+Every figure is compared with another system in the same run or with a limit of the machine, because absolute times on a
 shared machine say little. Rates are medians over the rounds, and latencies are counted over all rounds together. A
 figure that could not be measured is None.
 """
@@ -119,13 +119,13 @@ def _machine(result: Mapping[str, Any]) -> Table:
     table.add_column("measured", justify="right")
     size = f"{known.get('op_bytes', 0):.0f} bytes"
     for text, name, unit in (
-        (f"write of {size} (one op) and fdatasync, beside a busy process", "sync_op_ms", "ms"),
+        (f"write of {size} (one op) and fdatasync, next to a busy process", "sync_op_ms", "ms"),
         ("the same while nothing else runs", "sync_op_idle_ms", "ms"),
-        ("write of 4 KiB and fdatasync, beside a busy process", "sync_page_ms", "ms"),
-        ("the least of these in any turn: the floor", "sync_floor_ms", "ms"),
-        ("100 bytes there and back, TCP on loopback", "tcp_round_trip_ms", "ms"),
+        ("write of 4 KiB and fdatasync, next to a busy process", "sync_page_ms", "ms"),
+        ("the minimum of these in any turn: the floor", "sync_floor_ms", "ms"),
+        ("100-byte round trip, TCP on loopback", "tcp_round_trip_ms", "ms"),
         ("the same over TLS", "tls_round_trip_ms", "ms"),
-        ("msgpack of one op, to bytes and back", "msgpack_us", "us"),
+        ("msgpack encode and decode of one op", "msgpack_us", "us"),
     ):
         table.add_row(text, UNKNOWN if name not in known else f"{known[name]:.3f} {unit}")
     return table
@@ -133,7 +133,7 @@ def _machine(result: Mapping[str, Any]) -> Table:
 
 def _peers(result: Mapping[str, Any]) -> Table:
     table = Table(title="peers, three nodes each, in turn", title_justify="left")
-    for column in ("peer", "version", "what it is here"):
+    for column in ("peer", "version", "configuration"):
         table.add_column(column)
     for name, peer in result["peers"].items():
         table.add_row(name, peer["version"], peer["about"])
@@ -156,7 +156,7 @@ def _measured(result: Mapping[str, Any]) -> Table:
         is_last = number + 1 == len(entries) or entries[number + 1]["case"] != entry["case"]
         table.add_row(*_cells(entry), end_section=is_last)
     table.caption = (
-        "Per op: CPU of nodes and callers, CPU of the nodes if they run apart, syncs of all nodes, bytes that became "
+        "Per op: CPU of nodes and callers, CPU of the nodes if separate, syncs of all nodes, bytes that became "
         "dirty in files, bytes on TCP between nodes. "
         f"Floor: fdatasync + TLS round trip, for reads the round trip. ?: {UNKNOWN}."
     )

@@ -1,6 +1,6 @@
-"""The rounds of the comparison: start a system, warm it up, measure every case, stop it, and go on with the next one.
+"""The rounds of the comparison: start a system, warm it up, measure every case, stop it, and move on to the next one.
 
-Only one system runs at a time. If one fails, the output says why, and the others go on.
+Only one system runs at a time. If one fails, the output says why, and the others continue.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ async def in_directory(work: Callable[[Path], Awaitable[T]]) -> T:
 
 
 async def _turn(plan: BenchPlan, peer: Peer, number: int, directory: Path, say: Say) -> list[dict[str, Any]]:
-    say(f"round {number + 1} of {plan.rounds}: {peer.name} starts ...")
+    say(f"round {number + 1} of {plan.rounds}: starting {peer.name} ...")
     cluster = await peer.start(directory)
     try:
         await measure(cluster, Case("transition", 16, "all"), plan.warm_up_seconds)
@@ -75,7 +75,7 @@ async def _turn(plan: BenchPlan, peer: Peer, number: int, directory: Path, say: 
 
 
 async def measure(cluster: BenchCluster, case: Case, seconds: float) -> dict[str, Any]:
-    """Do one measurement: let the callers of the chosen nodes work, and see what all processes use meanwhile."""
+    """Run one measurement: drive the callers on the chosen nodes, and record the resource usage of all processes."""
     leader = await cluster.leader()
     nodes = chosen(case.place, cluster.callers.node_ids, leader)
     sessions = max(case.callers, -(-case.sessions // len(nodes)))

@@ -1,19 +1,19 @@
-"""Tests somebody's own gateway under faults. docs/check.md says how to use it.
+"""Tests a user's gateway under injected faults. See docs/check.md for usage.
 
 | file | job |
 |---|---|
-| `command.py`, `schedule.py` | The command `check`, and the faults and clients that its seed chooses. |
-| `fixture.py`, `blocking.py` | The pytest fixture, and the object that it gives to a test. |
+| `command.py`, `schedule.py` | The `check` command, and its seeded schedule of faults and client changes. |
+| `fixture.py`, `blocking.py` | The pytest fixture, and the object that it provides to a test. |
 | `run.py` | One check from start to verdict. Both of the above drive it. |
-| `subject.py`, `user_code.py` | What is checked, how the user's code is found, and how its errors are shown. |
+| `subject.py`, `user_code.py` | The code under test: how it is loaded, and how its errors are shown. |
 | `gateways.py`, `faults.py`, `clients.py` | The three processes, their faults, and their clients. |
-| `node_process.py`, `journal.py` | What runs in each process, and the file in which it notes what the data path says. |
-| `extra_calls.py`, `loop_watch.py` | In that process: the calls that are rare otherwise, and who blocks the loop. |
-| `probing.py` | Asks the user's probe, from outside of these processes. |
-| `account.py` | When one gateway certainly served which client. **Read here why no conviction is false.** |
-| `overdue.py` | When a client that is still not served counts against the gateway. |
-| `findings.py`, `hints.py` | What is wrong with three such accounts, and which mistake may be behind it. |
-| `warnings.py` | What breaks no promise, and is worth mending all the same. |
+| `node_process.py`, `journal.py` | The program that each process runs, and its journal of data path calls. |
+| `extra_calls.py`, `loop_watch.py` | In that process: calls that are rare in production, and event loop stalls. |
+| `probing.py` | Polls the user's probe from outside these processes. |
+| `account.py` | When a gateway provably served each client. **Explains why there are no false positives.** |
+| `overdue.py` | Decides when an unserved client counts as the gateway's fault. |
+| `findings.py`, `hints.py` | The violations in the three accounts, and their likely causes. |
+| `warnings.py` | Problems that violate no guarantee but are still worth fixing. |
 | `outcome.py`, `record.py` | The verdict as text, and the files and pages of a run. |
 """
 

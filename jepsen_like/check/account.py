@@ -1,21 +1,21 @@
-"""When one gateway certainly served which client, as far as its journal and the probe tell.
+"""When one gateway provably served each client, according to its journal and the probe.
 
-**Why no conviction is false, however busy the machine is.** An answer of `endpoints` or of the probe held at some
-moment between the question and the answer, and nobody knows at which. So one answer proves only such a moment. Two
-answers in a row that name a client prove the time from the first answer to the second question. The client cannot have
-left and come back in between, unless `carry` was called or the process began anew, and either begins a new span. A
-call is in the journal before it begins, and the journal is read after the probe has answered, so none is missed.
+**Why there are no false positives, however busy the machine is.** A response from `endpoints` or the probe was true at
+some unknown moment between the request and the response, so a single response proves only such a moment. Two
+consecutive responses that name a client prove the interval from the first response to the second request. The client
+cannot have left and returned in between unless `carry` was called or the process restarted, and either one starts a new
+span. No call is missed, because a call is journaled before it starts and the journal is read after the probe responds.
 
 Without a probe, `carry` is a witness too: a client is served from its return until `release` is called, until the
 process was last seen alive, or until `endpoints` drops the client after it has listed it.
 
-Of all these spans only the parts count in which the stand-in for the gate was certainly open. A slow machine makes the
-spans shorter, and so it can only hide a mistake.
+A span counts only while the gate's stand-in was provably open. A slow machine shortens the spans, so it can hide a bug
+but never invent one.
 
-A gate in user space is real, so each yes of the probe counts there, also while that gate is shut. The same holds with a
-probe for a gate that was never attached, because the data path may ask `owns()` instead. Such a data path can stop a
-client and go on to list it. So the other witnesses count only while the gate is open, and the probe begins a new span
-whenever the gate opens.
+A user-space gate is real, so every positive probe counts there, even while that gate is closed. The same applies when
+there is a probe and the gate was never attached, because the data path may call `owns()` instead. Such a data path can
+block a client and still list it. The other witnesses therefore count only while the gate is open, and the probe starts
+a new span whenever the gate opens.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class ClientStep(Enum):
 
 @dataclass
 class Span:
-    """Answers in a row by which a client is served."""
+    """Consecutive responses that show a client as served."""
 
     witness: str
     first_asked: int
@@ -59,7 +59,7 @@ class Span:
 
 
 class Lingering(NamedTuple):
-    """A witness has seen a client after `release` had returned, and before `carry` was called again."""
+    """A witness saw a client after `release` returned and before `carry` was called again."""
 
     client: str
     witness: str
@@ -68,52 +68,53 @@ class Lingering(NamedTuple):
 
 
 class ThrownOut(NamedTuple):
-    """`endpoints` has lost a client while another one was released."""
+    """`endpoints` dropped a client while another one was being released."""
 
     client: str
     released: str
 
 
 class Account:
-    """All that is known about the data path of one gateway."""
+    """Everything that is known about the data path of one gateway."""
 
     def __init__(self, node: str, *, has_probe: bool) -> None:
         self.node = node
         self.has_probe = has_probe
         self.has_gate = False
         self.is_in_user_space = False  # whether its gate is a UserSpaceGate
-        self.prefix: str | None = None  # None until a process has made its gateway
+        self.prefix: str | None = None  # None until a process has created its gateway
         self.attached_ns = NEVER_NS
         self.tick: Note = {"at": 0, "has_lease": False, "why_not": "it has not started"}
         self.steps: dict[str, list[tuple[int, ClientStep]]] = {}
         self.owned_ns: dict[tuple[str, int], int] = {}  # when the node last owned a client under an epoch
         self.lingerings: list[Lingering] = []
-        self.returns: set[Lingering] = set()  # those whose witness had seen the client gone after its release
+        self.returns: set[Lingering] = set()  # those whose witness first saw the client gone after its release
         self.thrown_out: list[ThrownOut] = []
         self.refusals: list[Note] = []  # of extra calls
         self.repeated: set[tuple[str, int]] = set()  # the clients whose `carry` was repeated, and when
-        self.entry_sums: dict[str, str | None] = {}  # with which each client was carried last
+        self.entry_sums: dict[str, str | None] = {}  # checksum of the entry that each client was last carried with
         self.blocked: Counter[str] = Counter()  # how often each place in the user's code has blocked the loop
-        self.calls: dict[tuple[str, str | None], int] = {}  # those under way, and when they began
-        self.finished: list[tuple[int, Note]] = []  # the beginning and the last note of all other calls
+        self.calls: dict[tuple[str, str | None], int] = {}  # calls in flight, and their start times
+        self.finished: list[tuple[int, Note]] = []  # the start time and final note of each finished call
         self.successes: Counter[str] = Counter()  # by method
         self.errors: Counter[tuple[str, str]] = Counter()  # by method and traceback
-        self._probed_ns: dict[str, int] = {}  # when the probe was last asked about each client
-        self._listed_ns = 0  # when `endpoints` was asked for its last answer
-        self._open: list[list[int]] = []  # from when to when the gate was open
+        self._probed_ns: dict[str, int] = {}  # when each client was last probed
+        self._listed_ns = 0  # when the last successful `endpoints` call started
+        self._open: list[list[int]] = []  # the intervals in which the gate was open
         self._spans: dict[str, list[Span]] = {}
         self._running: dict[tuple[str, str], Span] = {}  # by client and witness, if the last answer was yes
-        self._began_ns = 0  # when the present process made its gateway
+        self._began_ns = 0  # when the current process created its gateway
         self._carry_called_ns: dict[str, int] = {}
         self._carried_ns: dict[str, int] = {}  # the clients that were carried, and not released since
         self._released_ns: dict[str, int] = {}  # the clients that were released, and not carried since
-        self._gone: set[tuple[str, str]] = set()  # by client and witness, if it has said no since the last release
-        self._last_release = (0, "")  # when a call of `release` has ended last, and for whom
+        # by client and witness, if it has not seen the client at some point since the last release
+        self._gone: set[tuple[str, str]] = set()
+        self._last_release = (0, "")  # when the last `release` call ended, and its client
         self._excused: set[str] = set()
 
     # --- what comes in ------------------------------------------------------------------------------------------------
     def take(self, note: Note) -> None:
-        """Take the next note of the journal."""
+        """Process the next journal note."""
         match note["f"]:
             case "start":
                 self._start(note)
@@ -137,7 +138,7 @@ class Account:
                 self._extend_claims(note["at"])
 
     def probed(self, client: str, passes: bool, asked_ns: int, answered_ns: int) -> None:
-        """Take an answer of the probe. All notes from before that answer must have been taken."""
+        """Process a probe result. All earlier journal notes must have been processed."""
         self._probed_ns[client] = asked_ns
         if passes:
             self._see(client, PROBE, asked_ns, answered_ns)
@@ -146,7 +147,7 @@ class Account:
             self._miss(client, PROBE, asked_ns)
 
     def excuse(self) -> None:
-        """Take note that an operator has stopped this VPN, which a check cannot do. So its leftovers do not count."""
+        """Record that an operator stopped this VPN. A check cannot really do that, so leftovers are ignored."""
         self._excused = set(self.steps)
 
     def _start(self, note: Note) -> None:
@@ -160,7 +161,7 @@ class Account:
         for client in self._carried_ns:
             self._step(client, note["at"], ClientStep.RESTARTED)
         if self.is_in_user_space:
-            self._move_deadline(note["at"], 0)  # That gate has ended with the former process.
+            self._move_deadline(note["at"], 0)  # That gate died with the previous process.
 
     def _move_deadline(self, at_ns: int, until_ns: int) -> None:
         if self._open and at_ns <= self._open[-1][1]:
@@ -223,7 +224,7 @@ class Account:
             if asked_ns < carried_ns:
                 continue
             if client not in clients and self.steps[client][-1][1] is ClientStep.LISTED:
-                self._running.pop((client, CARRY), None)  # A data path may lose a client, if it says so.
+                self._running.pop((client, CARRY), None)  # A data path may lose a client, provided it reports that.
                 if released is not None:
                     self.thrown_out.append(ThrownOut(client, released))
             self._step(client, asked_ns, ClientStep.LISTED if client in clients else ClientStep.OMITTED)
@@ -237,7 +238,7 @@ class Account:
             self._miss(client, ENDPOINTS, asked_ns)
 
     def _released_since(self, since_ns: int) -> str | None:
-        """Return a client whose release was under way at some moment after this time."""
+        """Return a client whose release was in flight at some moment after this time."""
         ended_ns, last = self._last_release
         under_way = (client for what, client in self.calls if what == "release")
         return last if ended_ns > since_ns else next(under_way, None)
@@ -280,7 +281,7 @@ class Account:
     # --- what it proves -----------------------------------------------------------------------------------------------
     @property
     def is_gated(self) -> bool:
-        """Whether a gate stands before the data path."""
+        """Whether a gate is attached in front of the data path."""
         return self.attached_ns != NEVER_NS
 
     @property
@@ -289,7 +290,7 @@ class Account:
         return self.is_in_user_space or (self.has_probe and self.has_gate and not self.is_gated)
 
     def serves(self, client: str, since_ns: int, *, trusts_carry: bool = True) -> bool:
-        """Return whether the best witness says that the client is served, and was asked after this time.
+        """Return whether the best witness, polled after this time, shows the client as served.
 
         A client that has stayed in the data path during a restart is not carried again, so `endpoints` counts too.
         """
@@ -299,11 +300,11 @@ class Account:
         return is_carried or self._says_yes(client, ENDPOINTS, since_ns)
 
     def may_serve(self, client: str, since_ns: int) -> bool:
-        """Return whether any witness that was asked after this time says that the client is served."""
+        """Return whether any witness polled after this time shows the client as served."""
         return any(self._says_yes(client, witness, since_ns) for witness in (PROBE, CARRY, ENDPOINTS))
 
     def holds(self, client: str, since_ns: int) -> bool:
-        """Return whether a process that held its lease after this time has let the client in, or is doing so."""
+        """Return whether a process that held its lease after this time has admitted the client or is admitting it."""
         is_in = self._carried_ns.get(client, 0) > self._began_ns or ("carry", client) in self.calls
         return is_in and self.tick["has_lease"] and self.tick["at"] > since_ns
 
@@ -316,7 +317,7 @@ class Account:
         return not any(opened_ns <= at_ns < shut_ns for opened_ns, shut_ns in self._open)
 
     def was_listed(self, since_ns: int) -> bool:
-        """Return whether `endpoints` was asked after this time, and has answered."""
+        """Return whether an `endpoints` call that started after this time has returned."""
         return self._listed_ns > since_ns
 
     def _says_yes(self, client: str, witness: str, since_ns: int) -> bool:
@@ -326,7 +327,7 @@ class Account:
         return any(self._while_valid(witness, span.last_asked, span.last_asked + 1))
 
     def sights(self, client: str) -> list[Sighting]:
-        """Return the intervals and moments in which the client's packets certainly passed here."""
+        """Return the intervals and moments in which the client's packets provably passed through this gateway."""
         spans = self._spans.get(client, ())
         certain = [part for s in spans for part in self._while_valid(s.witness, s.first_answered, s.last_asked)]
         found = [Sighting(*part, self.node, None, True, 0) for part in _joined(certain)]
@@ -337,7 +338,7 @@ class Account:
         return found
 
     def _while_valid(self, witness: str, begin_ns: int, end_ns: int) -> Iterator[tuple[int, int]]:
-        """Yield the parts of an interval in which a yes of this witness means that packets pass."""
+        """Yield the parts of an interval in which a positive result from this witness means that packets pass."""
         if not self._stops_by_itself:
             valid = [[0, self.attached_ns], *self._open]
         else:
@@ -347,7 +348,7 @@ class Account:
                 yield max(begin_ns, opened_ns), min(end_ns, shut_ns)
 
     def story(self, client: str, at_ns: int) -> list[tuple[int, ClientStep]]:
-        """Return the steps of a client from the last call of `carry` before this time up to the next one."""
+        """Return the steps of a client from the last `carry` call before this time up to the next one."""
         found: list[tuple[int, ClientStep]] = []
         for step_ns, step in self.steps.get(client, ()):
             if step is ClientStep.CARRY_CALLED:

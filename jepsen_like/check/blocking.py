@@ -1,4 +1,4 @@
-"""A check whose faults a test calls one by one. Each method blocks, and the check goes on in a thread between them."""
+"""A check driven step by step from a test. Methods block, and a background thread keeps checking between calls."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ T = TypeVar("T")
 
 
 class Convicted(AssertionError):  # noqa: N818 - an outcome
-    """The gateway has broken a promise. The message says which one, and names the likely mistake."""
+    """The gateway violated a guarantee. The message names the guarantee and the likely mistake."""
 
 
 class GatewayCheck:
-    """Three gateways under watch, for a test with a schedule of its own. For example::
+    """Three monitored gateways, for a test that defines its own fault schedule. For example::
 
         with GatewayCheck(MyGateway) as check:
             check.add("alice")
@@ -35,11 +35,11 @@ class GatewayCheck:
             check.crash(first)
             check.wait_served("alice", away_from=first)
 
-    The arguments mean what the options of the command do. `gate=False` runs a hook without a gate. Other processes
-    import `gateway`, so it must stand at the top level of a file. The end of the block calls `verify`.
+    The arguments correspond to the options of the `check` command. `gate=False` runs a hook without a gate. Other
+    processes import `gateway`, so it must be defined at the top level of a module. Leaving the block calls `verify`.
 
-    Every method raises `Convicted` as soon as a promise is broken, and `CouldNotCheck` if there can be no verdict. The
-    check has ended then, and its pages and logs are in `store`.
+    Every method raises `Convicted` as soon as a guarantee is violated, and `CouldNotCheck` if no verdict is possible.
+    Either one ends the check, and leaves its report and logs in `store`.
     """
 
     nodes = NODES  #: The ids of the three nodes.
@@ -88,19 +88,19 @@ class GatewayCheck:
 
     # --- clients ------------------------------------------------------------------------------------------------------
     def add(self, client: str, entry: bytes | None = None) -> None:
-        """Add a client. Without an `entry` it gets one as all others do."""
+        """Add a client. Without `entry`, its entry is generated like the others."""
         self._do(self._check.add, client, entry)
 
     def change(self, client: str, entry: bytes | None = None) -> None:
-        """Give a client another entry, by default one with the next number. `wait_served` then waits for that one."""
+        """Change a client's entry, by default to the next numbered one. `wait_served` then waits for the new entry."""
         self._do(self._check.change, self._client(client), entry)
 
     def move(self, client: str, to: str) -> None:
-        """Move a client, and return when the gateway `to` serves it."""
+        """Move a client, and wait until the gateway `to` serves it."""
         self._do(self._check.move, self._client(client), self._node(to))
 
     def remove(self, client: str) -> None:
-        """Remove a client, and return when the cluster has committed that."""
+        """Remove a client, and wait until the removal is committed."""
         self._do(self._check.remove, self._client(client))
 
     def wait_served(self, client: str, *, at: str | None = None, away_from: str | None = None) -> str:
@@ -111,7 +111,7 @@ class GatewayCheck:
 
     # --- faults -------------------------------------------------------------------------------------------------------
     def crash(self, node: str) -> None:
-        """Kill the node's process with SIGKILL. What it has started goes on."""
+        """Kill the node's process with SIGKILL. Its child processes keep running."""
         self._do(self._check.faults.crash, self._node(node))
 
     def drain(self, node: str) -> None:
@@ -119,7 +119,7 @@ class GatewayCheck:
         self._do(self._check.faults.drain, self._node(node))
 
     def restart(self, node: str) -> None:
-        """Start a node that has crashed or was drained, and return before it is ready."""
+        """Restart a crashed or drained node, without waiting for it to be ready."""
         self._do(self._check.faults.restart, self._node(node))
 
     def pause(self, node: str) -> None:
@@ -127,7 +127,7 @@ class GatewayCheck:
         self._do(self._check.faults.pause, self._node(node))
 
     def resume(self, node: str) -> None:
-        """Let a paused process go on."""
+        """Resume a paused process."""
         self._do(self._check.faults.resume, self._node(node))
 
     def cut_off(self, node: str) -> None:
@@ -135,11 +135,11 @@ class GatewayCheck:
         self._do(self._check.faults.cut_off, self._node(node))
 
     def reconnect(self, node: str) -> None:
-        """Let the links of a node work again."""
+        """Restore a node's links."""
         self._do(self._check.faults.reconnect, self._node(node))
 
     def heal(self) -> None:
-        """End all faults. Return when all gateways are ready, each client is served, and no removed one is."""
+        """Heal all faults, and wait until all gateways are ready and serve exactly the current clients."""
         self._do(self._check.faults.end_all)
         self._do(self._check.settle)
 
@@ -149,14 +149,14 @@ class GatewayCheck:
         return home_of(self._check.gateways.directory, self._node(node))
 
     def verify(self) -> str:
-        """Heal, judge the whole run, and end the check. Returns the verdict as text if the gateway is valid."""
+        """Heal all faults, check the whole run, and stop. Returns the verdict as text if the gateway is valid."""
         __tracebackhide__ = True
         self._do(self._check.finish)
         self.close()
         return Outcome(self._check).text()
 
     def close(self) -> None:
-        """End all processes without a verdict."""
+        """Stop all processes without a verdict."""
         with self._cleanup:
             self._stop()
 
@@ -167,12 +167,12 @@ class GatewayCheck:
 
     def _node(self, node: str) -> str:
         if node not in NODES:
-            raise ValueError(f"there is no node {node!r}; use one of {', '.join(NODES)}")
+            raise ValueError(f"unknown node {node!r}; use one of {', '.join(NODES)}")
         return node
 
     def _client(self, client: str) -> str:
         if client not in self._check.wanted:
-            raise ValueError(f"{client!r} is no client; add it first")
+            raise ValueError(f"unknown client {client!r}; add it first")
         return client
 
     def _do(self, work: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T:
@@ -191,7 +191,7 @@ class GatewayCheck:
         except CouldNotCheck as problem:
             outcome = Outcome(self._check, str(problem))
         except ValueError:
-            raise  # The test has made a wrong call, and may go on.
+            raise  # The test passed a bad argument, and may continue.
         except BaseException:  # such as Ctrl-C, or the timeout of a test
             future.cancel()
             self.close()

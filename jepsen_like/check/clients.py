@@ -1,6 +1,6 @@
 """Adds, moves and removes clients. Each method makes one attempt, and raises RaftstoreError if that fails.
 
-Every request names the version on which it is based. So one that has waited at a paused node cannot undo a later one.
+Every request names the version it is based on, so one that was queued at a paused node cannot undo a later one.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from jepsen_like.check.gateways import Gateways
 from raftstore import Binding, RaftstoreError, Reason, Rejected, Session, SessionState
 from raftstore.client import Client
 
-ARRIVED = Binding("check", "udp", "127.0.0.1:9")  # where the clients of a hook seem to be
+ARRIVED = Binding("check", "udp", "127.0.0.1:9")  # the apparent address of a hook's clients
 
 
 class BaseClients:
@@ -39,7 +39,7 @@ class BaseClients:
         """Ask the client's gateway to hand it over, unless it is there already."""
         session = await self.session(client)
         if session is None or session.state is not SessionState.ATTACHED:
-            raise RaftstoreError(f"{client} is attached nowhere")
+            raise RaftstoreError(f"{client} is not attached to any node")
         if session.owner != to:
             async with self._api(session.owner) as api:
                 await api.migrate(client, expected_version=session.state_version, to=to)
@@ -56,13 +56,13 @@ class TableClients(BaseClients):
 
 
 class HookClients(BaseClients):
-    """The clients of a hook. No VPN lets them in, so each one arrives at one gateway and is moved to another.
+    """The clients of a hook. No VPN admits them, so each one arrives at one gateway and is moved to another.
 
-    That one calls `acquire`, under the same locks as in production.
+    The second gateway calls `acquire` under the same locks as in production.
     """
 
     async def arrive(self, client: str, turn: int) -> None:
-        """Let a client connect that is served nowhere. `turn` chooses among the gateways."""
+        """Connect a client that no gateway serves. `turn` chooses among the gateways."""
         session = await self.session(client)
         is_new = session is None or session.state is SessionState.TERMINATED
         version = None if session is None else session.state_version
@@ -76,10 +76,10 @@ class HookClients(BaseClients):
             await self.move(client, others[turn % len(others)])
 
     async def end(self, client: str) -> None:
-        """End the client's session as an operator does, through any node."""
+        """Terminate the client's session as an operator would, through any node."""
         session = await self.session(client)
         async with self._api() as api:
-            if session is None:  # An ended session makes the cluster refuse a `create` that is still on its way.
+            if session is None:  # A terminated session makes the cluster reject a `create` that is still in flight.
                 session = await api.create(client, binding=ARRIVED)
             if session.state is not SessionState.TERMINATED:
                 await api.terminate(client, expected_version=session.state_version, operator=True)

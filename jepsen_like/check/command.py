@@ -1,4 +1,4 @@
-"""The command `check`."""
+"""The `check` command."""
 
 from __future__ import annotations
 
@@ -37,48 +37,52 @@ STATUSES: dict[Valid, int] = {True: PASS, False: FAIL, "unknown": UNKNOWN}
 
 @click.command("check")
 @click.argument("gateway", required=False)
-@click.option("--hook", metavar="PROGRAM", help="Check this program for `raftstore run --hook`, and no class.")
+@click.option(
+    "--hook", metavar="PROGRAM", help="Check a program written for `raftstore run --hook` instead of a class."
+)
 @click.option("--no-gate", is_flag=True, help="With --hook: run it without a gate.")
 @click.option(
     "--node",
     metavar="COMMAND",
-    help="Check the node that this command starts, and no class. It may hold {config}, {node}, {address}, {directory}.",
+    help="Check the node that this command starts. Placeholders: {config}, {node}, {address}, {directory}.",
 )
-@click.option("--reattach", is_flag=True, help="With --node: let all clients attach again after each fault.")
+@click.option("--reattach", is_flag=True, help="With --node: reattach all clients after each fault.")
 @click.option(
     "--ping-previous",
     is_flag=True,
-    help='With --node: the probe also answers "ping-previous", which finds two live bindings of one session.',
+    help='With --node: the probe also answers "ping-previous", to detect two live bindings of one session.',
 )
 @click.option(
     "--probe",
     metavar="MODULE:FUNCTION",
     help="A function of (node_id, client, directory) that returns whether the client's packets pass at that node. "
-    "With --node it is a command that plays one client, and may hold {config}, {client}, {number}.",
+    "With --node: a command that acts as one client. Placeholders: {config}, {client}, {number}.",
 )
-@click.option("--entry", metavar="TEXT", help=f"A client's entry, with {{name}} and {{number}}.  [default: {ENTRY}]")
+@click.option(
+    "--entry", metavar="TEXT", help=f"Template for a client's entry, with {{name}} and {{number}}.  [default: {ENTRY}]"
+)
 @click.option("--entry-from", metavar="MODULE:FUNCTION", help="A function of (name, number) that returns the entry.")
 @click.option(
     "--time-limit",
     type=Duration("s", 1, TIME_LIMIT_MAX_S),
     default=30,
     show_default=True,
-    help="How many seconds the faults last.",
+    help="How long to inject faults, in seconds.",
 )
-@click.option("--seed", type=int, help="Decides the faults and the moves. Without it, a new seed is chosen.")
+@click.option("--seed", type=int, help="Seed for the faults and client moves. Random by default.")
 @timing_option
-@click.option("--store", default="store", show_default=True, help="The directory that keeps the pages and logs.")
+@click.option("--store", default="store", show_default=True, help="Directory for reports and logs.")
 def check_command(time_limit: float, seed: int | None, store: str, **given: Any) -> None:
     """Test your own gateway under faults.
 
     GATEWAY is your subclass of raftstore.Gateway, or a function that takes a node and returns one. Write it as
     module:name or as path/to/file.py:name.
 
-    Three nodes run it on this machine, without root rights. Clients are added, moved and removed, while the nodes are
-    crashed, paused, cut off and drained. The exit status is 0 if the gateway is valid, 1 if it is convicted, and 2 if
-    it could not be checked.
+    Three nodes run it on this machine, without root privileges. Clients are added, moved and removed while the nodes
+    are crashed, paused, cut off and drained. Exits with status 0 if the gateway is valid, 1 if it violates a guarantee,
+    and 2 if it could not be checked.
 
-    For a program that embeds a Node and no Gateway, give --node and --probe. The probe reads lines. It answers
+    For a program that embeds a Node without a Gateway, pass --node and --probe. The probe reads lines. It answers
     "attach ADDRESS" with the id of its session or "no", and "ping ADDRESS" with "yes" or "no". With
     --ping-previous it also answers "ping-previous": whether the connection that its last attach replaced is served.
     """
@@ -87,7 +91,7 @@ def check_command(time_limit: float, seed: int | None, store: str, **given: Any)
         status = _check(given, time_limit, seed, Path(os.path.expanduser(store)))
     except WrongName as problem:
         raise click.UsageError(str(problem)) from None
-    except (CouldNotCheck, KeyboardInterrupt) as problem:  # click would end with the status of a conviction.
+    except (CouldNotCheck, KeyboardInterrupt) as problem:  # click would exit with 1, which means a violation.
         click.echo(f"COULD NOT CHECK: {str(problem) or INTERRUPTED}")
         status = UNKNOWN
     except Exception:
@@ -97,12 +101,12 @@ def check_command(time_limit: float, seed: int | None, store: str, **given: Any)
 
 
 def _check(given: Mapping[str, Any], time_limit_s: float, seed: int, store: Path) -> int:
-    """Do one check, print its outcome, and return the exit status."""
+    """Run one check, print its outcome, and return the exit status."""
     subject = _subject(**given)
     try:
         directory = runs.make_directory(store, "check")
     except OSError as problem:
-        raise WrongName(f"{store} cannot keep the run ({problem.strerror}); name another with --store") from None
+        raise WrongName(f"cannot save the run in {store} ({problem.strerror}); choose another --store") from None
     again = _command_line(given, time_limit_s, seed)
     click.echo(f"Checking {subject.name} for {time_limit_s:g} s, with seed {seed}.")
     with scratch_directory() as scratch:
@@ -117,17 +121,17 @@ def _check(given: Mapping[str, Any], time_limit_s: float, seed: int, store: Path
         page = write(directory, seed=seed, replay=again)
     if outcome.valid is not True:
         click.echo(f"Seed {seed}. To repeat it: {again}")
-    click.echo(f"Who served whom when: {page}\nThe logs of the nodes are beside that page.")
+    click.echo(f"Who served whom when: {page}\nThe node logs are in the same directory.")
     return STATUSES[outcome.valid]
 
 
 def _subject(node: str | None, reattach: bool, ping_previous: bool, **given: Any) -> Subject | NodeSubject:
     if node is None:
         if reattach or ping_previous:
-            raise WrongName(f"{'--reattach' if reattach else '--ping-previous'} goes only with --node")
+            raise WrongName(f"{'--reattach' if reattach else '--ping-previous'} requires --node")
         return _gateway_subject(**given)
     if any(given[name] for name in ("gateway", "hook", "no_gate", "entry", "entry_from")):
-        raise WrongName("--node takes no gateway, and none of --hook, --no-gate, --entry and --entry-from")
+        raise WrongName("--node cannot be combined with a gateway, --hook, --no-gate, --entry or --entry-from")
     return make_node_subject(
         node, given["probe"], reattach=reattach, ping_previous=ping_previous, timing=given["timing"]
     )
@@ -135,7 +139,7 @@ def _subject(node: str | None, reattach: bool, ping_previous: bool, **given: Any
 
 def _gateway_subject(entry: str | None, entry_from: str | None, no_gate: bool, **given: Any) -> Subject:
     if entry is not None and entry_from is not None:
-        raise WrongName("give either --entry or --entry-from")
+        raise WrongName("pass either --entry or --entry-from, not both")
     return make_subject(entry=load(entry_from) if entry_from else entry, gate=not no_gate, **given)
 
 

@@ -1,10 +1,10 @@
-"""Makes the calls that the API of `Gateway` allows, and that the library makes only after rare accidents.
+"""Makes calls that the `Gateway` API allows but that the library makes only after rare failures.
 
-Every other `carry` is repeated at once. `release` is called for a client that was never here, and for one that has
-left. All these calls hold the session's lock, as those of the library do, so none overlaps with another one.
+Every other `carry` is repeated immediately. `release` is called for a client that was never here, and for one that has
+left. All these calls hold the session's lock, like the library's own calls, so they never overlap.
 
-An extra `release` could mend what a mistake has left in the data path, and so hide it. Therefore each process makes at
-most two, and only for clients that nothing can have left here.
+An extra `release` could clean up what a bug left in the data path, and so hide the bug. Each process therefore makes at
+most two, and only for clients that cannot have been left behind here.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from jepsen_like.check.user_code import explain
 from raftstore import Gateway, Session
 from raftstore.gateway.api import engine_of
 
-EXTRA_TRIES = 5  # A call that fails so often in a row has not failed by chance.
+EXTRA_TRIES = 5  # This many consecutive failures are not a coincidence.
 TRY_PAUSE_S = 0.02
 POLL_S = 0.1
 LEFT_NS = 10**9  # By then the check has seen whether a released client lingers.
@@ -26,7 +26,7 @@ Call = Callable[[], Awaitable[object]]
 
 
 class ExtraCalls:
-    """The extra calls of one process. `endpoints` asks the data path, and raises an error if that is out of order."""
+    """The extra calls of one process. `endpoints` queries the data path, and raises if it is broken."""
 
     def __init__(self, gateway: Gateway, journal: JournalWriter, endpoints: Call) -> None:
         self._gateway = gateway
@@ -35,15 +35,15 @@ class ExtraCalls:
         self._carries = 0
         self._ever_carried: set[str] = set()
         self._released_ns: dict[str, int] = {}  # the clients that were released, and not carried since
-        self._has_worked: set[str] = set()  # the methods of which an extra call has returned
+        self._has_worked: set[str] = set()  # the methods for which an extra call has succeeded
 
     def note_carry(self, client: str) -> None:
-        """Take note that the library calls `carry`."""
+        """Record that the library is calling `carry`."""
         self._ever_carried.add(client)
         self._released_ns.pop(client, None)
 
     def note_release(self, client: str) -> None:
-        """Take note that a `release` of the library has returned."""
+        """Record that the library's `release` call returned."""
         self._released_ns[client] = now_ns()
 
     async def repeat_carry(self, session: Session, carry: Call) -> None:
@@ -52,7 +52,7 @@ class ExtraCalls:
         if self._carries % 2 == 0 or not self._gateway.node.owns(session.session_id, session.epoch):
             return
         if problem := await self._retry("carry", session.session_id, carry):
-            raise problem  # The client may be there half way, and the library takes it out.
+            raise problem  # The client may be half installed, so the library removes it.
 
     async def release_absent(self, release: Callable[[str], Awaitable[None]], *, is_first_process: bool) -> None:
         """Release a client that has left, and one that was never here. Only a node's first process knows the latter."""
@@ -74,7 +74,7 @@ class ExtraCalls:
         return [client for client, at_ns in self._released_ns.items() if at_ns < before_ns and self._is_idle(client)]
 
     def _is_idle(self, client: str) -> bool:
-        """Return whether the client is not in the data path, and its lock can be had without a wait."""
+        """Return whether the client is not in the data path, and its lock is free."""
         engine = engine_of(self._gateway)
         return client not in engine.installed.clients and not engine.sessions.is_lock_in_use(client)
 
@@ -83,10 +83,10 @@ class ExtraCalls:
             await self._retry("release", client, lambda: release(client))
 
     async def _retry(self, method: str, client: str, call: Call) -> Exception | None:
-        """Make a call until it returns, and return its last error if it never does.
+        """Retry a call until it succeeds. Returns the last error if it never does.
 
-        A data path may fail for a while. So the method is blamed only if `endpoints` answers after each failure, and no
-        such call has ever returned.
+        A data path may fail temporarily, so the method is blamed only if `endpoints` answers after each failure, and no
+        such call has ever succeeded.
         """
         problem = None
         for _ in range(EXTRA_TRIES):
@@ -107,6 +107,6 @@ class ExtraCalls:
     async def _data_path_answers(self) -> bool:
         try:
             await self._endpoints()
-        except Exception:  # It is in the journal.
+        except Exception:  # already journaled
             return False
         return True

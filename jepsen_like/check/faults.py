@@ -1,4 +1,4 @@
-"""The single faults of a check, and the operator who orders the failover from a crashed gateway without a gate."""
+"""The individual faults of a check, and the simulated operator who fails over a crashed gateway without a gate."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OPERATOR_PAUSE_S = 0.2
 
 @dataclass
 class InjectedFault:
-    """What was done to a node, from when to when."""
+    """A fault injected into a node, with its start and end."""
 
     kind: str
     node: str
@@ -32,19 +32,20 @@ class InjectedFault:
 
 
 class Faults:
-    """Breaks and mends the gateways, and keeps a list of what it did."""
+    """Injects and heals faults, and records each one."""
 
     def __init__(self, gateways: Gateways, accounts: Mapping[str, Account], clients: Sequence[str]) -> None:
         self._gateways = gateways
         self._accounts = accounts
         self._clients = clients
         self.done: list[InjectedFault] = []
-        self.down: set[str] = set()  # nodes whose processes were ended on purpose
+        self.down: set[str] = set()  # nodes whose processes were stopped on purpose
         self._unordered: dict[str, int] = {}  # crashed gateways without a gate, and since when
-        self._turn = asyncio.Lock()  # An order must not wait at a paused node, and strike when it is no longer true.
+        # A failover order must not queue at a paused node and take effect once it is stale.
+        self._turn = asyncio.Lock()
 
     async def crash(self, node: str) -> None:
-        """Kill the process. What it has started goes on."""
+        """Kill the process. Its child processes keep running."""
         async with self._turn:
             self._begin(CRASH, node)
             self.down.add(node)
@@ -59,12 +60,12 @@ class Faults:
         self._begin(DRAIN, node)
         self.down.add(node)
         async with self._gateways.client(node) as api:
-            with contextlib.suppress(RaftstoreError):  # An operator stops it all the same.
+            with contextlib.suppress(RaftstoreError):  # An operator stops it anyway.
                 await api.drain()
         await self._gateways.stop(node)
 
     async def restart(self, node: str) -> None:
-        """Start a node that has crashed or was drained."""
+        """Restart a crashed or drained node."""
         async with self._turn:
             self._unordered.pop(node, None)
             self._gateways.start(node)
@@ -72,14 +73,14 @@ class Faults:
             self._end(node, CRASH, DRAIN)
 
     async def pause(self, node: str) -> None:
-        """Stop the process where it is. What it has started goes on."""
+        """Pause the process. Its child processes keep running."""
         async with self._turn:
             if self._gateways.is_running(node):
                 self._begin(PAUSE, node)
                 self._gateways.freeze(node)
 
     async def resume(self, node: str) -> None:
-        """Let a paused process go on."""
+        """Resume a paused process."""
         if self._gateways.is_frozen(node):
             self._gateways.thaw(node)
         self._end(node, PAUSE)
@@ -91,12 +92,12 @@ class Faults:
             await self._cut()
 
     async def reconnect(self, node: str) -> None:
-        """Let the links of a node work again."""
+        """Restore a node's links."""
         self._end(node, CUT_OFF)
         await self._cut()
 
     async def end(self, node: str) -> None:
-        """End all faults of one node."""
+        """Heal all faults of one node."""
         await self.reconnect(node)
         await self.resume(node)
         if node in self.down:
@@ -119,7 +120,7 @@ class Faults:
                 fault.end_ns = now_ns()
 
     async def play_operator(self) -> None:
-        """Type `raftstore failover` for each crashed gateway without a gate, unless the probe says that it serves."""
+        """Run `raftstore failover` for each crashed gateway without a gate, unless the probe shows it serving."""
         while True:
             await asyncio.sleep(OPERATOR_PAUSE_S)
             async with self._turn:
@@ -133,7 +134,7 @@ class Faults:
         for other in self._gateways.reachable()[:1]:
             self._accounts[node].excuse()  # before the order, whose outcome may stay unknown
             async with self._gateways.client(other) as api:
-                with contextlib.suppress(RaftstoreError):  # The lease has not ended yet.
+                with contextlib.suppress(RaftstoreError):  # The lease has not expired yet.
                     await api.failover_all(node)
                     del self._unordered[node]
                     self.done.append(InjectedFault(ORDER, node, now_ns(), now_ns()))

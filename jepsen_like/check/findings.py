@@ -1,4 +1,4 @@
-"""Holds the accounts of all gateways against the promises, and says which ones were broken."""
+"""Checks the accounts of all gateways against the guarantees, and reports the violations."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ REMOVED = "a removed client was served"
 LINGERED = "a client was served after its release"
 UNSERVED = "a client was not served in the end"
 REFUSED = "a call that the API allows has failed"
-KINDS = (TWO, REMOVED, LINGERED, UNSERVED, REFUSED)  # from the worst to the least
+KINDS = (TWO, REMOVED, LINGERED, UNSERVED, REFUSED)  # most severe first
 
-# A gate opens for a lease that follows a removal only when the client has left. So one lease would be enough.
+# After a removal, the gate opens for a new lease only once the client has left, so one lease would be enough.
 REMOVAL_LEASES = 2
 
 
 class Finding(NamedTuple):
-    """One broken promise. Its sentence begins with the client."""
+    """One violation. Its sentence starts with the client's name."""
 
     kind: str
     client: str
@@ -33,7 +33,7 @@ class Finding(NamedTuple):
 
 @dataclass
 class Removal:
-    """From when to when a client was certainly removed, and since when it may have been."""
+    """The interval in which a client was definitely removed, and when its removal was requested."""
 
     client: str
     asked_ns: int
@@ -46,26 +46,26 @@ class Removal:
 
 
 class Judge:
-    """Looks at the accounts as they are now. The list of `removals` grows while the check runs."""
+    """Examines the current state of the accounts. The list of `removals` grows while the check runs."""
 
     def __init__(self, accounts: Sequence[Account], removals: Sequence[Removal], lease_ms: int) -> None:
         self._accounts = {account.node: account for account in accounts}
         self._removals = removals
         self._lease_ns = lease_ms * 1_000_000
-        self.changed: dict[str, str] = {}  # the sum of the present entry, for each client whose entry was changed
+        self.changed: dict[str, str] = {}  # the checksum of the current entry, for each client whose entry was changed
 
     def findings(self, clients: Sequence[str]) -> list[Finding]:
-        """Return what no later event can make good."""
+        """Return the violations that no later event can undo."""
         two = [finding for client in clients for finding in self._two_gateways(client)]
         return [*two, *self._served_after_removal(), *self._served_after_release(clients), *self._refused_calls()]
 
     def _two_gateways(self, client: str) -> Iterator[Finding]:
         sights = [sight for account in self._accounts.values() for sight in account.sights(client)]
         for first, second in dual_owner.at_once(sights):
-            at_ns = second.begin if second.is_exact else second.end  # `carry` may have come after the question.
+            at_ns = second.begin if second.is_exact else second.end  # `carry` may have come after the request.
             previous, later = sorted((first.node, second.node), key=lambda node: self._carried_ns(node, client, at_ns))
             length = f", for at least {_ms(min(first.end, second.end) - at_ns)}" if second.is_exact else ""
-            sentence = f"{client} was served by {previous} and {later} at once{length}"
+            sentence = f"{client} was served by {previous} and {later} at the same time{length}"
             yield Finding(TWO, client, at_ns, sentence, self._hint(previous, client, at_ns))
 
     def _carried_ns(self, node: str, client: str, at_ns: int) -> int:
@@ -89,8 +89,8 @@ class Judge:
                 client, witness, released_ns, asked_ns = lingering
                 if client in clients:
                     served = "served again" if lingering in account.returns else "still served"
-                    late = f"{_ms(asked_ns - released_ns)} after its release had returned"
-                    sentence = f"{client} was {served} by {node}, says {witness}, {late}"
+                    late = f"{_ms(asked_ns - released_ns)} after `release` returned"
+                    sentence = f"{client} was {served} by {node} {late}, according to {witness}"
                     yield Finding(LINGERED, client, asked_ns, sentence, self._hint(node, client, asked_ns))
 
     def _refused_calls(self) -> Iterator[Finding]:
@@ -99,18 +99,18 @@ class Judge:
                 client = note["client"]
                 method = note["what"]
                 state = "in the data path of" if method == "carry" else "not in the data path of"
-                sentence = f"{client} was {state} {node}, and `{method}` of it failed each time"
+                sentence = f"{client} was {state} {node}, and every `{method}` call for it failed"
                 yield Finding(REFUSED, client, note["at"], sentence, hints.FOR_REFUSAL[method])
 
     def still_served(self, removal: Removal, node: str, at_ns: int) -> Finding:
         """Return the finding that this gateway served a removed client at this time."""
         client = removal.client
-        sentence = f"{client} was still served by {node} {_ms(at_ns - removal.done_ns)} after it had been removed"
+        sentence = f"{client} was still served by {node} {_ms(at_ns - removal.done_ns)} after it was removed"
         return Finding(REMOVED, client, at_ns, sentence, self._hint(node, client, at_ns))
 
     def unserved(self, client: str, at_ns: int) -> Finding:
-        """Return the finding that nobody serves this client."""
-        sentence = f"{client} is served by no gateway, although all nodes have long been healthy"
+        """Return the finding that no gateway serves this client."""
+        sentence = f"{client} is not served by any gateway, although all nodes have been healthy for a while"
         return Finding(UNSERVED, client, at_ns, sentence, hints.for_not_serving(self._accounts.values(), client, at_ns))
 
     def _hint(self, node: str, client: str, at_ns: int) -> str:

@@ -1,4 +1,4 @@
-"""The pytest fixture `check_gateway`. Put `pytest_plugins = ["jepsen_like.check.fixture"]` into your conftest.
+"""The pytest fixture `check_gateway`. Add `pytest_plugins = ["jepsen_like.check.fixture"]` to your conftest.
 
 It has no entry point, because pytest would then load it in every run and rewrite the assertions of all of raftstore.
 """
@@ -18,9 +18,9 @@ from jepsen_like.check.user_code import CouldNotCheck
 
 @pytest.fixture
 def check_gateway(tmp_path: Path) -> Iterator[Callable[..., GatewayCheck]]:
-    """A function that takes the arguments of `GatewayCheck`, and returns a check that runs.
+    """A function that takes the arguments of `GatewayCheck`, and returns a running check.
 
-    If the test has not called `verify`, that happens when it ends.
+    If the test does not call `verify`, the fixture calls it at teardown.
     """
     checks = contextlib.ExitStack()
 
@@ -32,4 +32,4 @@ def check_gateway(tmp_path: Path) -> Iterator[Callable[..., GatewayCheck]]:
     try:
         checks.close()
     except (Convicted, CouldNotCheck) as verdict:
-        raise pytest.fail.Exception(str(verdict), pytrace=False) from None  # Its traceback has no line of the test.
+        raise pytest.fail.Exception(str(verdict), pytrace=False) from None  # The traceback shows no test code.

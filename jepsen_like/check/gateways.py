@@ -1,4 +1,4 @@
-"""The three processes of a check, behind proxies on loopback, and the end of all that they have started."""
+"""The three processes of a check, behind loopback proxies, and the cleanup of everything they started."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftstore.testing.files import CONFIG_NAME, default_ids, write_cluster
 from raftstore.testing.processes import CALL_TIMEOUT_S, POLL_S
 
 NODES = tuple(default_ids(3))
-SESSIONS = {"freeze_timeout_ms": 2_000}  # A move to a gateway that dies ends soon.
+SESSIONS = {"freeze_timeout_ms": 2_000}  # A move to a gateway that dies times out quickly.
 STORAGE = {"disk_free_min_bytes": 0, "wal_segment_bytes": 2 << 20}
 
 
@@ -64,7 +64,7 @@ class UsersProgram:
 
 
 class Gateways(Cluster):
-    """A cluster that needs neither root rights nor a compiler."""
+    """A cluster that needs neither root privileges nor a compiler."""
 
     def __init__(self, subject: Subject, directory: Path) -> None:
         super().__init__(UsersProgram(subject), NODES, LoopbackHosts(NODES, 0), directory)
@@ -83,7 +83,7 @@ class Gateways(Cluster):
         return Client(self.endpoint(node), timeout_s=CALL_TIMEOUT_S)
 
     def reachable(self) -> list[str]:
-        """Return the nodes that run and have a majority."""
+        """Return the running nodes that have a majority."""
         return [node for node, has_quorum in self.with_quorum().items() if has_quorum]
 
     async def close(self) -> None:
@@ -94,7 +94,7 @@ class Gateways(Cluster):
 
 
 def _kill_descendants(directory: Path) -> None:
-    """Kill what the gateways have started. A data path must outlive a crash, but not the check.
+    """Kill every process that the gateways started. A data path must outlive a crash, but not the check.
 
     A daemon leaves its process group, but keeps its environment. No other process has our private directory there.
     """
@@ -110,7 +110,7 @@ def _kill_descendants(directory: Path) -> None:
 def _processes_with(mark: bytes) -> list[int]:
     found = []
     for path in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # It has ended, or is another user's.
+        with contextlib.suppress(OSError):  # The process has exited, or belongs to another user.
             if any(variable.startswith(mark) for variable in (path / "environ").read_bytes().split(b"\0")):
                 found.append(int(path.name))
     return found

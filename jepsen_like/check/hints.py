@@ -1,4 +1,4 @@
-"""Names the mistake that most likely lies behind a finding. A hint is a guess, and no verdict depends on it."""
+"""Suggests the most likely cause of a finding. A hint is a guess, and no verdict depends on it."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from collections.abc import Iterable
 from jepsen_like.check.account import Account, ClientStep, Lingering
 
 HOW_TO_GATE = (
-    "Call `self.gate.attach_tunnel` there. A data path in this process can ask a `UserSpaceGate` instead, and with "
-    "`gate=None` the others wait for an operator."
+    "Call `self.gate.attach_tunnel` there. An in-process data path can check a `UserSpaceGate` instead. With "
+    "`gate=None`, the other gateways wait for an operator."
 )
 FOR_REFUSAL = {
-    "carry": "`carry` is not idempotent. It may be called again for a client that is there, and must return then.",
-    "release": "`release` is not idempotent. It may be called for a client that is not there, and must return then.",
+    "carry": (
+        "`carry` is not idempotent. It may be called again for a client that is already present, and must succeed."
+    ),
+    "release": "`release` is not idempotent. It may be called for an absent client, and must succeed.",
 }
 _STEPS_OF_TWO_CARRIES = 9  # One of them may have been repeated.
 
@@ -26,32 +28,33 @@ def for_serving(account: Account, client: str, at_ns: int, *, is_removed: bool, 
     is_left_to_the_gate = ClientStep.RELEASED not in before and ClientStep.OMITTED not in before
     if account.has_gate and not account.is_gated and is_left_to_the_gate:
         return (
-            f"`prepare` has never attached `self.gate`, so nothing stopped the packets at {node} when its lease ended. "
+            f"`prepare` never attached `self.gate`, so nothing stopped the packets at {node} when its lease expired. "
             f"{HOW_TO_GATE}"
         )
     if account.is_in_user_space and is_left_to_the_gate and account.was_shut(at_ns):
         return (
-            f"Packets of {client} passed at {node} while its gate was shut. With a `UserSpaceGate` the data path must "
-            "ask `self.gate.allows` before each packet."
+            f"{node} forwarded packets of {client} while its gate was closed. With a `UserSpaceGate`, the data path "
+            "must call `self.gate.allows` before each packet."
         )
     if ClientStep.LINGERED in steps:
         return _for_lingering(account, client, story, is_removed=is_removed, is_changed=is_changed)
     if ClientStep.OMITTED in steps and ClientStep.RESTARTED in steps[: steps.index(ClientStep.OMITTED)]:
         return (
-            f"After the restart of {node}, `endpoints` did not list {client}, whom the former process had left in the "
-            "data path. So `release` was never called. `endpoints` must ask the data path, and not its own memory."
+            f"After {node} restarted, `endpoints` did not list {client}, which the previous process had left in the "
+            "data path, so `release` was never called. `endpoints` must query the data path instead of relying on its "
+            "own state."
         )
     if ClientStep.OMITTED in steps:
         return _for_omission(account, client)
     if ClientStep.CARRY_CALLED not in steps:
-        return f"{node} served {client} although nobody had told it to. Let a client in only in `carry`."
+        return f"{node} served {client} without a `carry` call. Admit clients only in `carry`."
     if ClientStep.RELEASE_CALLED in steps and ClientStep.RELEASED not in steps:
-        return f"`release` of {client} at {node} has failed or has not returned."
+        return f"`release` of {client} at {node} failed or did not return."
     if account.is_gated and is_left_to_the_gate and not account.was_shut(at_ns):
         return (
             f"The gate of {node} was open although its node had lost {client}. Only the library may move its deadline."
         )
-    return f"Look at what {node} did with {client}, on the page and in its log."
+    return f"See the report and the log of {node} for what it did with {client}."
 
 
 def _for_omission(account: Account, client: str) -> str:
@@ -61,8 +64,8 @@ def _for_omission(account: Account, client: str) -> str:
     )
     if not account.has_probe:
         hint += (
-            " Or `endpoints` is right, and `carry` has not let the client in, which it must do each time, also after "
-            "`release`. The check has believed `carry`, and only a probe can tell which of the two is wrong."
+            " Alternatively, `endpoints` is right and `carry` did not admit the client, which it must do every time, "
+            "even after `release`. The check trusted `carry`; only a probe can show which of the two is wrong."
         )
     return hint
 
@@ -74,22 +77,28 @@ def _for_lingering(
     lingering = next(one for one in account.lingerings if (one.client, one.asked_ns) == (client, seen_ns))
     if lingering in account.returns:
         return (
-            f"{client} had left the data path of {account.node} after `release`, says {lingering.witness}, and came "
-            "back without a call of `carry`. Look for a timer that restores clients, or for work that `carry` has left "
-            "for later. `carry` must have done all its work when it returns."
+            f"According to {lingering.witness}, {client} left the data path of {account.node} after `release` and came "
+            "back without a `carry` call. Look for a timer that restores clients, or for work that `carry` deferred. "
+            "`carry` must finish all its work before it returns."
         )
     if _last_release(account, lingering) == "reset":
-        return f"`reset` at {account.node} has ended before all clients were stopped. It must leave none in the VPN."
+        return (
+            f"`reset` at {account.node} finished before all clients were stopped. It must remove every client from the "
+            "VPN."
+        )
     hint = (
-        f"`release` at {account.node} has returned while {client} was still served. It must wait until no packet "
-        "passes any more, and raise an error if it cannot remove the client."
+        f"`release` at {account.node} returned while {client} was still served. It must wait until packets have "
+        "stopped, and raise an error if it cannot remove the client."
     )
     if is_removed and account.successes["endpoints"]:
         hint += " The client had been removed, so `self.clients` no longer had its entry. Does `release` need that?"
     if is_changed:
         hint += " The client's entry had changed, so `self.clients` had the new one. Does `release` need the old one?"
     if (client, story[0][0]) in account.repeated:
-        hint += " `carry` had been called twice, as the API allows. Does each call add what `release` removes once?"
+        hint += (
+            " `carry` had been called twice, as the API allows. Does each call add something that `release` removes "
+            "only once?"
+        )
     return hint
 
 
@@ -99,23 +108,23 @@ def _last_release(account: Account, lingering: Lingering) -> str:
 
 
 def for_not_serving(accounts: Iterable[Account], client: str, at_ns: int) -> str:
-    """Return why nobody may serve a client."""
+    """Return the likely reason that no gateway serves a client."""
     stories = {account: account.story(client, at_ns) for account in accounts}
     account, story = max(stories.items(), key=lambda item: item[1][0][0] if item[1] else 0)
     steps = [step for _, step in story]
-    # The library carries a client again that is not listed, so the last `carry` may be too recent to have been omitted.
+    # The library carries an unlisted client again, so the last `carry` may be too recent to have been omitted.
     recent = [step for _, step in account.steps.get(client, ())[-_STEPS_OF_TWO_CARRIES:]]
     if ClientStep.OMITTED in (*steps, *recent) and not account.has_probe:
         return (
-            f"`endpoints` at {account.node} does not list {client} after `carry`. Either `carry` has not let the "
-            "client in, which it must do each time, or `endpoints` leaves clients out."
+            f"`endpoints` at {account.node} does not list {client} after `carry`. Either `carry` did not admit the "
+            "client, which it must do every time, or `endpoints` omits clients."
         )
     if ClientStep.CARRIED in steps and ClientStep.RELEASE_CALLED not in steps:
         return (
-            f"`carry` of {client} at {account.node} has returned, but its packets do not pass. `carry` must let the "
-            "client in each time, also after `release` and after a restart."
+            f"`carry` of {client} at {account.node} returned, but its packets do not pass. `carry` must admit the "
+            "client every time, even after `release` or a restart."
         )
     if ClientStep.CARRY_CALLED in steps and ClientStep.CARRIED not in steps:
-        return f"`carry` of {client} at {account.node} has failed or has not returned."
+        return f"`carry` of {client} at {account.node} failed or did not return."
     unready = [f"{one.node} is not ready: {one.tick['why_not']}." for one in stories if one.tick["why_not"]]
-    return " ".join(unready) or f"No gateway was told to carry {client}. Look at the logs."
+    return " ".join(unready) or f"No gateway was asked to carry {client}. See the logs."

@@ -1,17 +1,17 @@
-"""The file in which the process of a gateway notes what its data path does and says, one JSON object per line.
+"""The journal in which a gateway process records its data path's calls and results, one JSON object per line.
 
-A note is in the file before the process goes on, so it outlives a crash. All times are on CLOCK_BOOTTIME, which all
+Each note is written before the process continues, so it survives a crash. All times are on CLOCK_BOOTTIME, which all
 processes of a machine share. Each note has its kind in `f` and its time in `at`:
 
-    start                         The process has made its gateway: `gate`, `in_user_space`, `prefix`.
+    start                         The process created its gateway: `gate`, `in_user_space`, `prefix`.
     attach, gate                  The gate was attached, or has the deadline `until`.
     call, done, error             `what` is "carry", "release" or "reset", for `client`. An error has a `text`, and the
                                   call of a `carry` has the `entry_sum`. `is_extra` marks those of `extra_calls.py`.
-    refused                       An extra call of `what` for `client` has failed again and again: `text`.
+    refused                       An extra call of `what` for `client` failed repeatedly: `text`.
     blocked                       The user's code blocks the event loop, in the lines `text`.
-    listed                        What `endpoints` has returned: `clients`, and when it was `asked`.
-    tick                          The process lives: `has_lease`, `why_not`, and the epochs that it `owns`.
-    failed, gave-up               The process ends, because its gateway could not start or has stopped: `text`.
+    listed                        What `endpoints` returned: `clients`, and when it was `asked`.
+    tick                          The process is alive: `has_lease`, `why_not`, and the epochs that it `owns`.
+    failed, gave-up               The process exits because its gateway could not start or has stopped: `text`.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ now_ns = SystemClock.now_ns
 
 
 def sum_of(entry: bytes) -> str:
-    """Return what stands for a client's entry in a journal. The entry itself may hold a key."""
+    """Return the checksum that represents an entry in the journal. The entry itself may contain a key."""
     return blake2b(entry, digest_size=8).hexdigest()
 
 
 class JournalWriter:
-    """Adds notes to a journal. Any thread may do that."""
+    """Appends notes to a journal. Thread-safe."""
 
     def __init__(self, path: Path) -> None:
         self._descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         self.is_first = os.fstat(self._descriptor).st_size == 0  # Whether no other process has written here.
-        os.write(self._descriptor, b"\n")  # The former process may have been killed in the middle of a line.
+        os.write(self._descriptor, b"\n")  # The previous process may have been killed in the middle of a line.
 
     def note(self, f: str, **fields: Any) -> None:
         os.write(self._descriptor, json.dumps({"f": f, "at": now_ns(), **fields}).encode() + b"\n")
@@ -65,5 +65,5 @@ class JournalReader:
             try:
                 notes.append(json.loads(line))
             except ValueError:
-                continue  # It is empty or torn. What a torn note announces has not happened.
+                continue  # It is empty or torn. What a torn note announces never happened.
         return notes

@@ -1,7 +1,7 @@
-"""Notes in the journal where the user's code blocks the event loop of its gateway.
+"""Records in the journal where the user's code blocks the event loop of its gateway.
 
-A thread asks the loop for a sign of life, and looks at its stack while none comes. It counts looks and not time, so a
-process that is paused or starved as a whole does not count as blocked.
+A thread pings the loop, and samples its stack until it responds. It counts samples rather than time, so a process that
+is paused or starved as a whole is not reported as blocked.
 """
 
 from __future__ import annotations

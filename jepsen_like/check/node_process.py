@@ -1,4 +1,4 @@
-"""One node with the user's gateway or hook, as a process. It notes in a journal what the data path does and says.
+"""The process that runs one node with the user's gateway or hook, and journals the data path's activity.
 
 `python -m jepsen_like.check.node_process ORDER` runs until SIGTERM. `gateways.py` writes the order, which is JSON.
 """
@@ -36,7 +36,7 @@ JOIN_WAIT_MS = 86_400_000  # A node that starts while it is cut off waits until 
 
 
 def note_deadlines(gate: Gate, journal: JournalWriter) -> None:
-    """Let a gate note each move of its deadline. The notes never call it open for longer than it was."""
+    """Journal every change of a gate's deadline. The journal never shows it open for longer than it was."""
     move = gate.open_until
 
     def open_until(boottime_ns: int, version: int = 0) -> None:
@@ -51,7 +51,7 @@ def note_deadlines(gate: Gate, journal: JournalWriter) -> None:
 
 
 class WatchedGate(StandInGate):
-    """A stand-in that notes when it is attached, and until when it is open."""
+    """A stand-in gate that journals when it is attached, and until when it is open."""
 
     def __init__(self, journal: JournalWriter, path: Path, name: str, *, is_attached: bool) -> None:
         super().__init__(path, name, is_attached=is_attached)
@@ -69,25 +69,25 @@ class WatchedGate(StandInGate):
 def noted_call(
     journal: JournalWriter, what: str, client: object, session: object = None, **more: object
 ) -> Iterator[None]:
-    """Note when a call into the data path begins, and how it ends."""
+    """Journal the start and the result of a call into the data path."""
     fields = {"what": what, "client": client, **more}
     journal.note("call", **fields)
     try:
         yield
     except BaseException as problem:
-        text = explain(problem) if isinstance(problem, Exception) else ""  # A cancelled call is nobody's mistake.
+        text = explain(problem) if isinstance(problem, Exception) else ""  # Cancellation is not a bug.
         journal.note("error", text=text, **fields)
         raise
     journal.note("done", session=session, **fields)
 
 
 class WatchedDataPath(SubclassPath):
-    """Stands between the library and the user's gateway. What that calls on itself does not pass here."""
+    """Intercepts the library's calls to the user's gateway. The gateway's calls to itself bypass it."""
 
     def __init__(self, gateway: Gateway, journal: JournalWriter) -> None:
         super().__init__(gateway)
         self._journal = journal
-        self._asking = asyncio.Lock()  # In production no two calls of `endpoints` overlap.
+        self._asking = asyncio.Lock()  # In production, `endpoints` calls never overlap.
         self._has_changed = asyncio.Event()
         self._extra = ExtraCalls(gateway, journal, self.endpoints)
 
@@ -127,7 +127,7 @@ class WatchedDataPath(SubclassPath):
             try:
                 found = await self._call("endpoints")
                 if not isinstance(found, Mapping):
-                    raise TypeError(f"`endpoints` must return a mapping, and has returned a {type(found).__name__}")
+                    raise TypeError(f"`endpoints` must return a mapping, not a {type(found).__name__}")
             except Exception as problem:
                 self._journal.note("error", what="endpoints", client=None, text=explain(problem))
                 raise
@@ -141,10 +141,10 @@ class WatchedDataPath(SubclassPath):
         await self._call("close")
 
     async def sample(self) -> None:
-        """Ask `endpoints` again and again, and at once after each change."""
+        """Poll `endpoints` periodically, and immediately after each change."""
         while True:
             self._has_changed.clear()
-            with contextlib.suppress(Exception):  # It is in the journal.
+            with contextlib.suppress(Exception):  # already journaled
                 await self.endpoints()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SAMPLE_S):
@@ -152,7 +152,7 @@ class WatchedDataPath(SubclassPath):
 
 
 class WatchedProgram(HookProgram):
-    """Notes the calls of a hook under the names of a gateway's methods."""
+    """Journals a hook's calls under the names of the corresponding gateway methods."""
 
     def __init__(self, path: str, journal: JournalWriter) -> None:
         super().__init__(path)
@@ -170,7 +170,7 @@ async def _make_gateway(node: Node, maker: Callable[..., Any], journal: JournalW
     if inspect.isawaitable(gateway):
         gateway = await gateway
     if not isinstance(gateway, Gateway):
-        raise CouldNotCheck(f"the function has returned {gateway!r}, which is no raftstore.Gateway")
+        raise CouldNotCheck(f"the function returned {gateway!r}, which is not a raftstore.Gateway")
     try:
         engine = engine_of(gateway)
     except KeyError:
@@ -198,7 +198,7 @@ def _make_hook(node: Node, program: str, journal: JournalWriter, *, has_gate: bo
 
 
 async def _start(node: Node, order: Mapping[str, Any], journal: JournalWriter) -> Gateway | Hook:
-    """Start a hook as `raftstore run` does, and a gateway as docs/embed.md shows it."""
+    """Start a hook as `raftstore run` does, and a gateway as docs/embed.md shows."""
     serving: Gateway | Hook
     if order["hook"]:
         serving = _make_hook(node, order["hook"], journal, has_gate=order["hook_has_gate"])

@@ -1,4 +1,4 @@
-"""Puts the end of a check into words."""
+"""Formats the result of a check as text."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Outcome:
         return "unknown" if self.obstacle else True
 
     def text(self, *, verdict_first: bool = False) -> str:
-        """Return the verdict, with all that the user needs to act on it."""
+        """Return the verdict, with everything the user needs to act on it."""
         if self.valid is False:
             verdict = self._conviction()
         elif self.valid is True:
@@ -43,7 +43,7 @@ class Outcome:
         return "\n".join([*verdict, "", *background] if verdict_first else [*background, "", *verdict]).strip()
 
     def summary(self) -> list[str]:
-        """Return what the run has tried, and by what it was judged."""
+        """Return what the run covered, and the evidence that it used."""
         check = self.check
         faults = Counter(fault.kind for fault in check.faults.done)
         calls = sum((account.successes for account in check.accounts.values()), Counter[str]())
@@ -57,33 +57,33 @@ class Outcome:
 
     def _about_gate(self) -> str:
         if any(account.is_in_user_space for account in self.check.accounts.values()):
-            unseen = "" if self.check.probers else " Without a probe the check believes that it is asked."
+            unseen = "" if self.check.probers else " Without a probe the check assumes that the data path consults it."
             return f"Gate: in user space, so takeover is automatic.{unseen}"
         if any(account.has_gate for account in self.check.accounts.values()):
             return "Gate: a stand-in, so takeover is automatic. Packets count only while its deadline lets them pass."
-        unless = ", unless the probe says that its packets still pass" if self.check.probers else ""
+        unless = ", unless the probe shows that its packets still pass" if self.check.probers else ""
         return (
             "Gate: none. As in production, the clients of a paused or cut-off gateway wait for it. "
-            f"After a crash the check gives the operator's order to fail over{unless}."
+            f"After a crash the check orders a failover as an operator would{unless}."
         )
 
     def _about_witnesses(self) -> str:
         own = "the exit statuses of the hook" if self.check.subject.hook else "`carry`, `release` and `endpoints`"
         if self.check.probers:
             return f"Judged by the probe and by {own}."
-        return f"Judged by {own}. Only a probe can tell whether packets pass."
+        return f"Judged by {own}. Only a probe can show whether packets pass."
 
     def _errors(self) -> list[str]:
         errors = sum((account.errors for account in self.check.accounts.values()), Counter[tuple[str, str]]())
-        alike: dict[tuple[str, str], list[tuple[str, int]]] = {}  # Errors of one line differ only in their clients.
+        alike: dict[tuple[str, str], list[tuple[str, int]]] = {}  # Errors from one line differ only in their clients.
         for (method, text), count in errors.items():
             alike.setdefault((method, text.rpartition("\n")[0]), []).append((text, count))
         shown = [
-            f"`{self.method(method)}` has failed {sum(count for _, count in found)} x, for example:\n{found[0][0]}"
+            f"`{self.method(method)}` failed {sum(count for _, count in found)} x, for example:\n{found[0][0]}"
             for (method, _), found in list(alike.items())[:ERRORS_SHOWN]
         ]
         refusals = {note["what"]: note["text"] for one in self.check.accounts.values() for note in one.refusals}
-        return shown + [f"An extra call of `{method}` has failed:\n{text}" for method, text in refusals.items()]
+        return shown + [f"An extra `{method}` call failed:\n{text}" for method, text in refusals.items()]
 
     def _warnings(self) -> list[str]:
         found = warnings_of(list(self.check.accounts.values()))
@@ -102,13 +102,13 @@ class Outcome:
             f"CONVICTED: {worst.kind}.",
             f"  At {self.check.seconds(worst.at_ns):.2f} s, {worst.sentence}.",
             _wrapped(f"Likely mistake: {self.in_own_words(worst.hint)}", "  "),
-            f"  Faults before it{', the last ones' if len(before) > FAULTS_SHOWN else ''}:{'' if before else ' none'}",
+            f"  Preceding faults{' (most recent)' if len(before) > FAULTS_SHOWN else ''}:{'' if before else ' none'}",
             *(f"    {self._fault(fault)}" for fault in before[-FAULTS_SHOWN:]),
             *(f"  Also found: {count} x {kind}." for kind, count in others.items()),
         ]
 
     def in_own_words(self, text: str) -> str:
-        """Return a text with the names that the user's code has."""
+        """Rewrite a text with the method names of the user's code."""
         return text.replace("`carry`", f"`{self.method('carry')}`")
 
     def _fault(self, fault: InjectedFault) -> str:

@@ -1,7 +1,7 @@
-"""Decides when gateways have had all the time that they can need, so that what is still missing is their fault.
+"""Decides when the gateways have had enough time, so that anything still missing is their fault.
 
-It counts looks and not seconds, and only while every node holds its lease and no call into a data path is under way. So
-a busy machine gets more time, and at worst there is no verdict.
+It counts polls rather than seconds, and only while every node holds its lease and no data path call is in flight. A
+busy machine therefore gets more time, and at worst there is no verdict.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from jepsen_like.check.account import Account
 from jepsen_like.check.journal import now_ns
 
 POLL_S = 0.05
-FRESH_NS = 10**9  # An older sign of life says nothing about the present.
-GRACE_S = 10.0  # for how long all nodes must have been healthy and idle, beyond two leases
-CHECK_WAIT_MAX_S = 90.0  # for one wait, beyond four leases
+FRESH_NS = 10**9  # An older tick says nothing about the current state.
+GRACE_S = 10.0  # how long all nodes must be healthy and idle, in addition to two leases
+CHECK_WAIT_MAX_S = 90.0  # the limit for one wait, in addition to four leases
 
 
 class OverdueTimer:
-    """The patience of one wait."""
+    """The timeout of one wait."""
 
     def __init__(self, accounts: Sequence[Account], clients: Sequence[str], lease_ms: int) -> None:
         self._accounts = accounts
@@ -27,7 +27,7 @@ class OverdueTimer:
         self._deadline = time.monotonic() + CHECK_WAIT_MAX_S + 4 * lease_ms / 1_000
         self._polls_needed = (GRACE_S + 2 * lease_ms / 1_000) / POLL_S
         self._healthy_polls = 0
-        self._enough_ns = 0  # since when the gateways have had enough time. A slow probe must have been asked since.
+        self._enough_ns = 0  # since when the gateways have had enough time. Even a slow probe must have run since then.
 
     @property
     def has_timed_out(self) -> bool:
@@ -35,7 +35,7 @@ class OverdueTimer:
         return time.monotonic() > self._deadline
 
     def poll(self) -> bool:
-        """Count one look, and return whether the gateways are overdue. Call this at most every POLL_S."""
+        """Count one poll, and return whether the gateways are overdue. Call this at most every POLL_S."""
         if not all(one.tick["has_lease"] and one.tick["at"] > now_ns() - FRESH_NS for one in self._accounts):
             self._healthy_polls = 0
         elif not any(one.calls for one in self._accounts):
@@ -50,9 +50,11 @@ class OverdueTimer:
         for account in self._accounts:
             for (method, client), called_ns in account.calls.items():
                 if called_ns < now_ns() - FRESH_NS:
-                    return f"`{method}` of {client} at {account.node} does not return."
+                    return f"`{method}` of {client} at {account.node} has not returned."
             if not account.tick["at"]:
                 return f"{account.node} has not started. Does its import or `prepare` hang?"
             if not account.was_probed(self._clients, now_ns() - int(GRACE_S * 1e9)):
                 return f"The probe of {account.node} hangs or is very slow."
-        return "Not all nodes were healthy. Either a fault goes on, a method blocks, or the machine is too busy."
+        return (
+            "Not all nodes were healthy. Either a fault is still active, a method blocks, or the machine is too busy."
+        )

@@ -1,4 +1,4 @@
-"""Asks the user's probe again and again, in the process of the check. So it also sees what a dead gateway has left."""
+"""Polls the user's probe from the check's own process, so that it also sees what a dead gateway left behind."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PROBE_END_WAIT_S = 2.0  # Then the check ends without the probe.
 
 
 class Answer(NamedTuple):
-    """What the probe has said about one client, at some moment between the two times."""
+    """The probe's result for one client, valid at some moment between the two times."""
 
     client: str
     passes: bool
@@ -38,7 +38,7 @@ class Prober:
         self._answers: deque[Answer] = deque()
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"probe-{node}", daemon=True)  # A probe may hang.
-        self.failure = ""  # why the thread has ended
+        self.failure = ""  # why the thread stopped
         self.last_refusal = ""  # the last OSError, which counts as "no"
 
     def start(self) -> None:
@@ -69,11 +69,11 @@ class Prober:
             answer = self._probe(self._node, client, self._directory)
             if inspect.isawaitable(answer):
                 answer = runner.run(_awaited(answer))
-        except OSError as problem:  # Nobody listens or answers, as after a crash.
+        except OSError as problem:  # Nothing is listening or responding, as after a crash.
             self.last_refusal = explain(problem)
             return False
         if not isinstance(answer, bool):
-            raise TypeError(f"a probe must return True or False, and this one has returned {answer!r}")
+            raise TypeError(f"a probe must return True or False, but returned {answer!r}")
         return answer
 
 

@@ -1,4 +1,4 @@
-"""Writes the files of a check in the form of all other runs, so that their pages can show it."""
+"""Writes the files of a check in the same format as other runs, so that the same report can show it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from jepsen_like.report.pages import LANES_PAGE, write_report
 
 
 def write(outcome: Outcome, directory: Path, **parameters: Any) -> Path:
-    """Write the history, the verdict, the logs and the pages. Returns the page with the lanes."""
+    """Write the history, the verdict, the logs and the pages. Returns the timeline page."""
     check = outcome.check
     events = [*_faults(check), *_ops(check), *_sights(check), *_findings(outcome)]
     events.sort(key=lambda event: event["time"])

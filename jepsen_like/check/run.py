@@ -1,4 +1,4 @@
-"""One check from its start to its verdict: three gateways, their clients, single faults, and the watch over all."""
+"""One check from start to verdict: three gateways, their clients, the faults, and the monitor."""
 
 from __future__ import annotations
 
@@ -27,25 +27,25 @@ from raftstore import InvalidArgument, RaftstoreError
 JUDGE_S = 0.25  # or ten times as long as the last judging took
 AFTERMATH_S = 5.0  # A client that lingers may be about to be served twice, which is the clearer finding.
 MOVE_AGAIN_S = 0.5
-UNEXPECTED_EXITS_MAX = 5  # So many processes that end by themselves are started again. Then there is no verdict.
-FIRST_ERRORS_MAX = 6  # After so many exceptions before any `carry` has succeeded, there is no verdict.
+UNEXPECTED_EXITS_MAX = 5  # Unexpected exits to restart after. One more means no verdict.
+FIRST_ERRORS_MAX = 6  # After this many exceptions before any `carry` has succeeded, there is no verdict.
 
 T = TypeVar("T")
 
 
 class Found(Exception):  # noqa: N818 - an outcome
-    """A promise was broken, so there is no need to go on. `Check.findings` has the details."""
+    """A guarantee was violated, so the check can stop. `Check.findings` has the details."""
 
 
 class Check:
-    """Runs in `directory`. All methods that wait raise Found or CouldNotCheck as soon as either is certain."""
+    """Runs in `directory`. All methods that wait raise Found or CouldNotCheck as soon as either applies."""
 
     def __init__(self, subject: Subject, directory: Path) -> None:
         self.subject = subject
         self.began_ns = now_ns()
         self.gateways = Gateways(subject, directory)
         self.accounts = {node: Account(node, has_probe=subject.probe is not None) for node in NODES}
-        self.clients: list[str] = []  # all that there ever were
+        self.clients: list[str] = []  # including removed ones
         self.wanted: list[str] = []
         self.removals: list[Removal] = []
         self.changes = 0  # of entries
@@ -69,16 +69,16 @@ class Check:
         self._tasks: list[asyncio.Task[None]] = []
 
     def seconds(self, at_ns: int | None = None) -> float:
-        """Return this time, or the present one, in seconds since the check began."""
+        """Return this time, or the current one, in seconds since the check began."""
         return ((now_ns() if at_ns is None else at_ns) - self.began_ns) / 1e9
 
     # --- the beginning and the end ------------------------------------------------------------------------------------
     async def start(self) -> None:
-        """Return when three gateways run. The caller must call `close`, whatever happens."""
+        """Start three gateways, and wait until they run. The caller must call `close`, whatever happens."""
         try:
             await self.gateways.launch()
         except RaftstoreError as problem:
-            raise CouldNotCheck(f"the cluster cannot be set up: {problem}") from None
+            raise CouldNotCheck(f"could not set up the cluster: {problem}") from None
         self._tasks.append(asyncio.create_task(self._watch()))
         try:
             await self.watched(self.gateways.begin())
@@ -93,7 +93,7 @@ class Check:
             self._tasks.append(asyncio.create_task(self._reconnect()))
 
     async def finish(self) -> None:
-        """End all faults, and return when each client is served and no removed one is."""
+        """Heal all faults, and wait until each client is served and no removed one is."""
         await self.watched(self.faults.end_all())
         await self.settle()
         self._read()
@@ -104,10 +104,10 @@ class Check:
             raise CouldNotCheck("no client was ever served, so nothing was checked")
         for method, _ in (key for account in self.accounts.values() for key in account.errors):
             if method != "close" and not any(account.successes[method] for account in self.accounts.values()):
-                raise CouldNotCheck(f"`{method}` has failed each time that it was called")
+                raise CouldNotCheck(f"`{method}` failed every time it was called")
 
     async def close(self) -> None:
-        """End all processes and threads."""
+        """Stop all processes and threads."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -117,7 +117,7 @@ class Check:
 
     # --- the watch ----------------------------------------------------------------------------------------------------
     async def watched(self, work: Coroutine[Any, Any, T]) -> T:
-        """Do this work, unless the watch finds a reason to stop first."""
+        """Run this work, unless the monitor finds a reason to stop first."""
         task = asyncio.create_task(work)
         try:
             done, _ = await asyncio.wait((task, *self._tasks), return_when=asyncio.FIRST_COMPLETED)
@@ -164,29 +164,29 @@ class Check:
             for answer in answers:
                 account.probed(*answer)
             if prober is not None and prober.failure:
-                raise CouldNotCheck(f"the probe has failed:\n{prober.failure}")
+                raise CouldNotCheck(f"the probe failed:\n{prober.failure}")
         self.was_served = self.was_served or any(map(self.serving, self.clients))
 
     def _start_again(self, node: str) -> None:
-        """Do what systemd does for a process that has ended by itself."""
+        """Restart a process that exited unexpectedly, as systemd would."""
         why = self._exit_messages.pop(node, "") or f"its log ends with:\n{self.gateways.log_end(node)}"
         self._unexpected_exits += 1
         if self._unexpected_exits > UNEXPECTED_EXITS_MAX or not self.accounts[node].tick["at"]:
-            raise CouldNotCheck(f"the process of {node} ends by itself: {why}")
-        self.remarks.append(f"The process of {node} ended by itself, and was started again: {why}")
+            raise CouldNotCheck(f"the process of {node} exited unexpectedly: {why}")
+        self.remarks.append(f"The process of {node} exited unexpectedly and was restarted: {why}")
         self.gateways.start(node)
 
     # --- clients ------------------------------------------------------------------------------------------------------
     def serving(self, client: str, since_ns: int = 0, *, trusts_carry: bool = True) -> list[str]:
-        """Return the gateways that were seen to serve the client just now, after this time, and by its entry."""
+        """Return the gateways seen serving the client with its current entry, recently and after this time."""
         since_ns = max(since_ns, now_ns() - FRESH_NS) if not self.probers else since_ns
         current = [one for one in self.accounts.values() if self._judge.has_current_entry(one, client)]
         return [one.node for one in current if one.serves(client, since_ns, trusts_carry=trusts_carry)]
 
     async def add(self, client: str, entry: bytes | None = None) -> None:
-        """Add a client. A gateway begins to serve it about a lease later."""
+        """Add a client. A gateway starts serving it about a lease later."""
         if client in self.wanted:
-            raise ValueError(f"{client} is a client already")
+            raise ValueError(f"{client} is already a client")
         entry = self._next_entry(client, entry)
         self._judge.changed.pop(client, None)
         for removal in self.removals:
@@ -212,7 +212,7 @@ class Check:
         return self.subject.entry_of(client, self._added + 1) if given is None else given
 
     async def remove(self, client: str) -> None:
-        """Remove a client, and return when the cluster has committed that."""
+        """Remove a client, and wait until the removal is committed."""
         removal = Removal(client, now_ns())
         async with self._arriving:
             self.wanted.remove(client)
@@ -229,7 +229,7 @@ class Check:
             await self._table.move(client, to)
 
     async def move(self, client: str, to: str) -> None:
-        """Move a client, and return when that gateway serves it. A move can be refused or undone, so ask again."""
+        """Move a client, and wait until that gateway serves it. Retries, since a move can be refused or undone."""
 
         async def ask() -> None:
             while True:
@@ -253,11 +253,11 @@ class Check:
                 return await attempt()
             except RaftstoreError as problem:
                 if isinstance(problem, InvalidArgument) or time.monotonic() > deadline:
-                    raise CouldNotCheck(f"it was not possible to {what}: {problem}") from None
+                    raise CouldNotCheck(f"could not {what}: {problem}") from None
             await asyncio.sleep(2 * POLL_S)
 
     async def _reconnect(self) -> None:
-        """Let the clients of a hook connect when nobody has them. One that was let in does not try again."""
+        """Reconnect a hook's clients when no gateway has them. An admitted client does not retry."""
         tried_ns: dict[str, int] = {}
         while True:
             await asyncio.sleep(POLL_S)
@@ -280,10 +280,10 @@ class Check:
             if found := [node for node in serving if node in among]:
                 return found[0]
             if is_overdue and serving:
-                raise CouldNotCheck(f"{client} stays at {serving[0]}, and does not come to {' or '.join(among)}")
+                raise CouldNotCheck(f"{client} stays at {serving[0]} and does not move to {' or '.join(among)}")
             if is_overdue:
                 self._convict_of([client], [])
-        raise AssertionError("the looks never end")
+        raise AssertionError("polling never ends")
 
     async def settle(self, *, trusts_carry: bool = False) -> None:
         """Wait until all gateways are ready, each client is served, and no removed one is.
@@ -298,14 +298,14 @@ class Check:
             unready = [one for one in self.accounts.values() if one.tick["at"] < since_ns or one.tick["why_not"]]
             if unready and not is_overdue:
                 since_ns = max(since_ns, min(one.tick["at"] for one in self.accounts.values()))
-                continue  # What a gate hides now shows when it has opened.
+                continue  # Whatever a closed gate hides will show once it opens.
             if not all(account.was_probed(self.clients, since_ns) for account in self.accounts.values()):
                 continue
             is_listed = all(account.was_listed(since_ns) for account in self.accounts.values())
             if not (is_listed or is_overdue or self.subject.hook):
-                continue  # That `endpoints` has not answered yet does not show that a removed client has left.
+                continue  # Until `endpoints` responds, a removed client may still be present.
             unserved = [client for client in self.wanted if not serving(client, since_ns)]
-            if is_overdue:  # One lost packet of the probe convicts nobody.
+            if is_overdue:  # One lost probe packet is not a violation.
                 unserved = [client for client in unserved if seen_ns.get(client, 0) < now_ns() - GRACE_S / 2 * 1e9]
             kept = [
                 (removal, node)
@@ -329,9 +329,9 @@ class Check:
     def _why_nothing_is_served(self) -> str:
         why = f"no client was ever served. {hints.for_not_serving(self.accounts.values(), self.clients[0], now_ns())}"
         if not self.subject.hook and any(key[0] == "carry" for one in self.accounts.values() for key in one.errors):
-            why += " If your clients need other entries, say so with --entry or --entry-from, or `entry=` in a test."
+            why += " If your clients need different entries, pass --entry or --entry-from, or `entry=` in a test."
         refusal = next((prober.last_refusal for prober in self.probers.values() if prober.last_refusal), "")
-        return why + (f"\nThe probe has raised:\n{refusal}" if refusal else "")
+        return why + (f"\nThe probe raised:\n{refusal}" if refusal else "")
 
     async def _until(self, holds: Callable[[], bool], what: str) -> None:
         async for _ in self._polls(what):
@@ -339,7 +339,7 @@ class Check:
                 return
 
     async def _polls(self, what: str) -> AsyncIterator[bool]:
-        """Yield again and again whether the gateways have had all the time that they can need."""
+        """Yield after each poll whether the gateways are overdue."""
         accounts = list(self.accounts.values())
         timer = OverdueTimer(accounts, self.clients, self.subject.lease_ms)
         while not timer.has_timed_out:
@@ -348,4 +348,4 @@ class Check:
             if has_only_failed and sum(one.errors.total() for one in accounts) > FIRST_ERRORS_MAX:
                 raise CouldNotCheck(self._why_nothing_is_served())
             yield timer.poll()
-        raise CouldNotCheck(f"the check has waited in vain for {what}. {timer.why_stuck()}")
+        raise CouldNotCheck(f"timed out waiting for {what}. {timer.why_stuck()}")

@@ -1,7 +1,7 @@
-"""What the command `check` does to the gateways and their clients. The seed decides it.
+"""The seeded schedule of faults and client changes for the `check` command.
 
-Each kind of fault comes once before any comes again, and strikes a gateway that serves somebody. So a short run tries
-them all. The seed cannot decide how fast processes run, so two runs are alike but not the same.
+Every kind of fault occurs once before any repeats, so a short run covers them all. Each one hits a gateway that is
+serving a client. The seed does not control process timing, so two runs are similar but not identical.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ SHORT_LEASES = (0.0, 0.6)
 
 
 class PlannedFault(NamedTuple):
-    """One fault, after a calm time."""
+    """One fault, after a quiet period."""
 
     calm_s: float
     kind: str
@@ -39,7 +39,7 @@ class PlannedFault(NamedTuple):
 
 
 def plan(seed: int) -> Iterator[PlannedFault]:
-    """Yield faults without end. The same seed gives the same ones."""
+    """Yield an endless sequence of faults. The same seed gives the same ones."""
     rng = random.Random(f"{seed}:faults")
     long = [(kind, LONG_LEASES) for kind in (CRASH, PAUSE, CUT_OFF)] + [(DRAIN, SHORT_LEASES)]
     short = [(kind, SHORT_LEASES) for kind in (CRASH, PAUSE, CUT_OFF)]
@@ -49,7 +49,7 @@ def plan(seed: int) -> Iterator[PlannedFault]:
 
 
 async def carry_out(check: Check, seed: int, time_limit_s: float, say: Callable[[str], None]) -> None:
-    """Add the first clients, and when they are served, inflict faults for this long."""
+    """Add the first clients, and when they are served, inject faults for this long."""
     for number in range(1, FIRST_CLIENTS + 1):
         await check.add(f"client-{number}")
     await check.settle(trusts_carry=True)  # If `endpoints` forgets its clients, the faults show what that costs.
@@ -68,7 +68,7 @@ async def carry_out(check: Check, seed: int, time_limit_s: float, say: Callable[
 
 
 async def _slept(seconds: float, end_s: float) -> bool:
-    """Sleep for this long but not beyond the end, and return whether the run goes on."""
+    """Sleep for this long but not beyond the end, and return whether the run continues."""
     left_s = end_s - asyncio.get_running_loop().time()
     await asyncio.sleep(min(seconds, left_s))
     return seconds < left_s
@@ -98,11 +98,11 @@ async def _moves(check: Check, rng: random.Random, end_s: float) -> None:
         for to in targets[:1]:
             await check.try_move(client, to)
         if is_hasty and len(targets) > 1 and await _arrives(check, client, targets[0], began_ns):
-            await check.try_move(client, targets[1])  # So `release` meets the work that `carry` has left for later.
+            await check.try_move(client, targets[1])  # This races `release` against work that `carry` deferred.
 
 
 async def _arrives(check: Check, client: str, node: str, since_ns: int) -> bool:
-    """Wait a moment until this gateway lets the client in, and return whether it does."""
+    """Wait briefly for this gateway to admit the client, and return whether it does."""
     for _ in range(round(ARRIVAL_WAIT_S / POLL_S)):
         await asyncio.sleep(POLL_S)
         if check.accounts[node].holds(client, since_ns):

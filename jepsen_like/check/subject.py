@@ -1,4 +1,4 @@
-"""What is checked: a gateway or a hook, with the user's probe and the entries of the clients."""
+"""The code under test: a gateway or a hook, with the user's probe and the entries of the clients."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Subject:
 
     @property
     def name(self) -> str:
-        """What people call it."""
+        """The display name."""
         return self.gateway or self.hook
 
     @property
@@ -42,15 +42,15 @@ class Subject:
         return self.timing.get("lease_ttl_ms", LEASE_MS)
 
     def entry_of(self, client: str, number: int) -> bytes:
-        """Return what the shared table says about a client."""
+        """Return a client's entry in the shared table."""
         if isinstance(self.entry, str):
             return self.entry.replace("{name}", client).replace("{number}", str(number)).encode()
         try:
             made = self.entry(client, number)
         except Exception as problem:
-            raise CouldNotCheck(f"the function for the entries has failed:\n{explain(problem)}") from None
+            raise CouldNotCheck(f"the entry function failed:\n{explain(problem)}") from None
         if not isinstance(made, bytes | str):
-            raise CouldNotCheck(f"the function for the entries must return bytes or text, and has returned {made!r}")
+            raise CouldNotCheck(f"the entry function must return bytes or str, but returned {made!r}")
         return made.encode() if isinstance(made, str) else made
 
 
@@ -65,9 +65,11 @@ def make_subject(
 ) -> Subject:
     """Return what the user's arguments describe. Raises WrongName, or CouldNotCheck if an import fails."""
     if (gateway is None) == (hook is None):
-        raise WrongName("name either a gateway, such as mymodule:MyGateway, or a hook program")
+        raise WrongName("specify either a gateway, such as mymodule:MyGateway, or a hook program")
     if hook is None and not gate:
-        raise WrongName("only a hook can be told to run without a gate; a gateway passes gate=None to its base class")
+        raise WrongName(
+            "running without a gate is an option for hooks only; a gateway passes gate=None to its base class"
+        )
     if hook is not None and entry is not None:
         raise WrongName("the clients of a hook have no entries")
     reference = ""
@@ -78,7 +80,7 @@ def make_subject(
     if probe is not None:
         _check_arguments(probe, "the probe", "node_id", "client", "directory")
     if callable(entry):
-        _check_arguments(entry, "the function for the entries", "name", "number")
+        _check_arguments(entry, "the entry function", "name", "number")
     program = "" if hook is None else _find_program(os.path.expanduser(hook))
     return Subject(reference, program, gate, probe, ENTRY if entry is None else entry, timing or {})
 
@@ -86,20 +88,20 @@ def make_subject(
 def _find_program(name: str) -> str:
     found = name if os.path.isfile(name) else shutil.which(name)
     if found is None:
-        raise WrongName(f"there is no program {name}")
+        raise WrongName(f"program not found: {name}")
     if not os.access(found, os.X_OK):
         raise WrongName(f"{name} is not executable; run `chmod +x {name}`")
     return os.path.abspath(found)
 
 
 def _check_maker(maker: Callable[..., Any], name: str) -> None:
-    """Raise WrongName if it is plain without a node that this cannot make a gateway."""
+    """Raise WrongName if this obviously cannot create a gateway, which is checked without a node."""
     if inspect.isclass(maker):
         if not issubclass(maker, Gateway):
-            raise WrongName(f"{name} is no subclass of raftstore.Gateway")
+            raise WrongName(f"{name} is not a subclass of raftstore.Gateway")
         if inspect.isabstract(maker):
-            raise WrongName(f"{name} lacks the methods {', '.join(sorted(maker.__abstractmethods__))}")
-    _check_arguments(maker, name, "node", advice="; name a function that takes the node and returns your gateway")
+            raise WrongName(f"{name} does not implement {', '.join(sorted(maker.__abstractmethods__))}")
+    _check_arguments(maker, name, "node", advice="; specify a function that takes the node and returns your gateway")
 
 
 def _check_arguments(function: Callable[..., Any], name: str, *arguments: str, advice: str = "") -> None:
@@ -109,4 +111,4 @@ def _check_arguments(function: Callable[..., Any], name: str, *arguments: str, a
     except TypeError as problem:
         raise WrongName(f"{name} is called with ({', '.join(arguments)}), but: {problem}{advice}") from None
     except ValueError:
-        return  # It is compiled, and does not tell its arguments.
+        return  # A compiled function may have no signature.

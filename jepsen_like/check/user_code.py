@@ -1,4 +1,4 @@
-"""Finds the classes and functions that a user names, and shows their errors without the lines of this project."""
+"""Loads the classes and functions that a user names, and formats their errors without this project's frames."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ class CouldNotCheck(Exception):  # noqa: N818 - an outcome
 
 
 class WrongName(CouldNotCheck):
-    """An argument names nothing that could be used."""
+    """An argument does not refer to anything usable."""
 
 
 def explain(problem: BaseException) -> str:
-    """Return an exception with those lines of its traceback that are the user's, and with its direct cause."""
+    """Format an exception and its direct cause, showing only the user's frames."""
     cause = problem.__cause__
     return _with_frames(problem) + ("" if cause is None else f"\nIts cause:\n{_with_frames(cause)}")
 
@@ -57,7 +57,7 @@ def users_lines(frame: FrameType | None) -> str:
 
 
 def _is_standard(file: str) -> bool:
-    """Return whether a file belongs to Python's library. Installed packages may lie in the same directory."""
+    """Return whether a file belongs to the standard library. Installed packages may be in the same directory."""
     path = Path(file)
     return path.is_relative_to(Path(os.__file__).parent) and "site-packages" not in path.parts
 
@@ -66,21 +66,21 @@ def load(reference: str) -> Callable[..., Any]:
     """Return the class or function that "module:name" or "file.py:name" means. Raises CouldNotCheck."""
     place, _, name = reference.strip().rpartition(":")
     if meant := _meant_by(reference.strip()):
-        raise WrongName(f"{reference!r} names no class or function; did you mean {meant}?")
+        raise WrongName(f"{reference!r} does not name a class or function; did you mean {meant}?")
     if not place or not name:
-        raise WrongName(f"{reference!r} names no class or function; {FORMS}")
+        raise WrongName(f"{reference!r} does not name a class or function; {FORMS}")
     found: Any = _import(place)
     for part in name.split("."):
         if not hasattr(found, part):
             raise WrongName(f"{place} has no {name!r}; it defines {_defined_in(found) or 'no class or function'}")
         found = getattr(found, part)
     if not callable(found):
-        raise WrongName(f"{reference} is no class or function")
+        raise WrongName(f"{reference} is not a class or function")
     return found  # type: ignore[no-any-return]
 
 
 def _meant_by(reference: str) -> str | None:
-    """Return the right form of a reference that is written as for pytest, as a call, or as a dotted name."""
+    """Return the correct form of a reference written as a pytest id, a call or a dotted name."""
     meant = reference.replace("::", ":").removesuffix("()")
     module, _, name = meant.rpartition(".")
     if ":" not in meant and module and name.isidentifier() and name != "py":
@@ -111,7 +111,7 @@ def _import(place: str) -> ModuleType:
     path = Path(os.path.expanduser(place))
     if is_file and not path.is_file():
         hint = f"; did you mean {place}.py?" if os.path.isfile(f"{path}.py") else ""
-        raise WrongName(f"there is no file {place}{hint}")
+        raise WrongName(f"file not found: {place}{hint}")
     if not is_file and not all(place.split(".")):
         raise WrongName(f"{place!r} is not the name of a module; {FORMS}")
     if os.getcwd() not in sys.path:
@@ -120,12 +120,12 @@ def _import(place: str) -> ModuleType:
         return _import_file(path.resolve()) if is_file else importlib.import_module(place)
     except (Exception, SystemExit) as problem:
         if isinstance(problem, ModuleNotFoundError) and f"{place}.".startswith(f"{problem.name}."):
-            raise WrongName(f"there is no module {place} in {os.getcwd()} or among the installed ones") from None
+            raise WrongName(f"module {place} not found in {os.getcwd()} or the installed packages") from None
         raise CouldNotCheck(f"{place} cannot be imported:\n{explain(problem)}") from None
 
 
 def _import_file(path: Path) -> ModuleType:
-    """Import a file so that it finds the files beside it, and the package to which it belongs."""
+    """Import a file so that it finds its sibling modules and its parent package."""
     root = path.parent
     names = [] if path.stem == "__init__" else [path.stem]
     while (root / "__init__.py").exists() and root.name.isidentifier():
@@ -139,7 +139,7 @@ def _import_file(path: Path) -> ModuleType:
     if name in sys.modules:
         if getattr(sys.modules[name], "__file__", None) == str(path):
             return sys.modules[name]
-        name = f"checked_{name}"  # It must not take the place of another module.
+        name = f"checked_{name}"  # Do not shadow another module.
     spec = importlib.util.spec_from_file_location(name, path)
     if spec is None or spec.loader is None:
         raise ImportError("the name of a Python file must end in .py")

@@ -1,4 +1,4 @@
-"""What breaks none of the promises, and yet would cost clients their service. No verdict depends on a warning."""
+"""Problems that violate no guarantee but would still disrupt clients. Warnings never affect the verdict."""
 
 from __future__ import annotations
 
@@ -25,15 +25,16 @@ def warnings_of(accounts: Sequence[Account]) -> Iterator[Caution]:
     blocked = sum((account.blocked for account in accounts), Counter[str]())
     for lines, count in blocked.most_common(PLACES_SHOWN):
         yield Caution(
-            f"Your code has blocked the event loop for more than {BLOCKED_MS} ms, {count} x. Meanwhile no client is "
-            "carried or released, and the gate's deadline stands still. Pass such work to `asyncio.to_thread`:",
+            f"Your code blocked the event loop for more than {BLOCKED_MS} ms, {count} x. Meanwhile no client is "
+            "carried or released, and the gate's deadline does not advance. Move such work to `asyncio.to_thread`:",
             lines,
         )
     thrown_out = [(account.node, one) for account in accounts for one in account.thrown_out]
     for node, first in thrown_out[:1]:
         yield Caution(
-            f"`release` seems to throw other clients out, {len(thrown_out)} x. For example, `endpoints` at {node} lost "
-            f"{first.client} during the release of {first.released}. Such a client is silent until it is carried again."
+            f"`release` seems to drop other clients, {len(thrown_out)} x. For example, `endpoints` at {node} lost "
+            f"{first.client} during the release of {first.released}. Such a client gets no traffic until it is carried "
+            "again."
         )
     if any(account.has_gate and account.successes["carry"] and not account.is_gated for account in accounts):
-        yield Caution(f"`prepare` has never attached `self.gate`, so that stops no packet. {HOW_TO_GATE}")
+        yield Caution(f"`prepare` never attached `self.gate`, so the gate stops no packets. {HOW_TO_GATE}")

@@ -1,15 +1,15 @@
-"""Did everything happen that callers were told, and nothing that they were told would not?
+"""Did every acknowledged op take effect, and no refused op?
 
-    acknowledged      the op stands in the audit trail of every node, exactly once
+    acknowledged      the op appears in every node's audit trail exactly once
     refused           no trail holds a transition of the op
     unknown outcome   there is at most one transition, in an entry that was stamped before the op's deadline
 
 The checker finds the transition of an op by the op's id, where the history knows it. Otherwise it goes by session and
-version, because each version of a session was made by one transition. If no acknowledged op made a transition, and it
-does exactly what a refused op had asked for and no op of unknown outcome had, then the refused op made it. Nodes also
-act by themselves (they undo late commits, drain, sweep), but that never looks like a refused op.
+version, because each version of a session was made by one transition. If a transition belongs to no acknowledged op,
+and matches exactly what a refused op requested but no indeterminate op did, then the refused op caused it. Nodes also
+act on their own (they undo late commits, drain and sweep), but that never looks like a refused op.
 
-Nodes may tell the outcome of an op later (events `outcome`), and that must be true as well.
+Nodes may report an op's outcome later (`outcome` events), and those reports must be correct too.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ REFUSED = "an op that was refused happened all the same"
 TWICE = "an op happened more than once"
 LATE = "an op happened after its deadline"
 UNDONE = ("freeze", "thaw")  # what a refused migration may leave behind
-BY_ITSELF = "DRAIN"  # reason of freezes that nobody asked for
-AUTOMATIC = "AUTOMATIC_FAILOVER"  # reason of failovers that nobody asked for
+BY_ITSELF = "DRAIN"  # the reason of freezes that no caller requested
+AUTOMATIC = "AUTOMATIC_FAILOVER"  # the reason of failovers that no caller requested
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
-    """Compare what callers were told with the audit trail.
+    """Compare the callers' results with the audit trail.
 
-    The verdict is "unknown" if no node left a trail, and "not checked" if nobody asked for a change.
+    The verdict is "unknown" if no node left a trail, and "not checked" if no change was requested.
     """
     errors = Errors(MISSING, REFUSED, TWICE, LATE)
     trails = trails_of(finals_of(history, finals))
@@ -54,7 +54,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     stats["strays"] = _strays(ops, log, made, errors)
     stats["transitions"] = len(log.transitions)
     stats["unknown_happened"] = len({op.index for op in made.values() if op.type == "info"})
-    return errors.verdict(NAME, stats, not_checked="" if ops else "nobody asked for a change")
+    return errors.verdict(NAME, stats, not_checked="" if ops else "no change was requested")
 
 
 class _Entry(NamedTuple):
@@ -91,7 +91,7 @@ class _Log:
         return [t.node for t in self.trails if number not in self._numbers[t.node] and not t.skips(number)]
 
 
-# -- what was acknowledged --------------------------------------------------------------------------------------------
+# -- what was acknowledged ---------------------------------------------------------------------------------------------
 
 
 def _happened(op: Op, log: _Log, made: dict[int, Op], errors: Errors) -> None:
@@ -100,13 +100,13 @@ def _happened(op: Op, log: _Log, made: dict[int, Op], errors: Errors) -> None:
     for one_id in op.op_ids:
         count = len(log.by_id(one_id))
         if count > 1 or (not count and log.is_whole):
-            errors.add(TWICE if count else MISSING, f"{op}: acknowledged, and has {count} transitions under {one_id}")
+            errors.add(TWICE if count else MISSING, f"{op}: acknowledged, but has {count} transitions under {one_id}")
     versions = _versions(op)
     for name, version in versions:
         found = log.by_version(str(op.key), version)
         if len(found) != 1:
             if found or log.is_whole:
-                message = f"{op}: acknowledged, and version {version} has {len(found)} transitions in the log"
+                message = f"{op}: acknowledged, but version {version} has {len(found)} transitions in the log"
                 errors.add(TWICE if found else MISSING, message)
             continue
         entries += found
@@ -116,11 +116,11 @@ def _happened(op: Op, log: _Log, made: dict[int, Op], errors: Errors) -> None:
         missing = log.without(entry.event)
         if missing:
             number = entry.event["number"]
-            errors.add(MISSING, f"{op}: acknowledged, audit event {number}, which {', '.join(missing)} does not have")
+            errors.add(MISSING, f"{op}: acknowledged, but audit event {number} is missing on {', '.join(missing)}")
 
 
 def _versions(op: Op) -> list[tuple[str, int]]:
-    """The transitions that an acknowledged op made, by what was told of its result."""
+    """The transitions that an acknowledged op made, according to its result."""
     if op.session is None:
         return []
     version = op.session["state_version"]
@@ -143,7 +143,7 @@ def _is_mine(op: Op, name: str, event: Event, errors: Errors) -> None:
         errors.add(MISSING, f"{what} under {op_id(event)}, the op is {', '.join(op.op_ids)}")
 
 
-# -- what was not ----------------------------------------------------------------------------------------------------
+# -- what was not ------------------------------------------------------------------------------------------------------
 
 
 def _by_id(op: Op, log: _Log, made: dict[int, Op], errors: Errors) -> None:
@@ -154,14 +154,14 @@ def _by_id(op: Op, log: _Log, made: dict[int, Op], errors: Errors) -> None:
             made.setdefault(entry.place, op)
             if op.type == "fail" and not (op.f == "migrate" and entry.event["op"] in UNDONE):
                 number = entry.event["number"]
-                errors.add(REFUSED, f"{op}: refused ({op.reason}), and has audit event {number}: {one_id}")
+                errors.add(REFUSED, f"{op}: refused ({op.reason}), but has audit event {number}: {one_id}")
             _in_time(op, entry.event, errors)
         if len(entries) > 1:
             errors.add(TWICE, f"{op}: {len(entries)} transitions under {one_id}")
 
 
 def _late_outcomes(history: Iterable[Event], log: _Log, errors: Errors) -> int:
-    """Check what nodes said later about the outcome of an op. Returns how many outcomes they knew."""
+    """Check the outcomes that nodes reported later. Returns how many of them were known."""
     count = 0
     for event in history:
         if event["f"] != "outcome":
@@ -170,11 +170,11 @@ def _late_outcomes(history: Iterable[Event], log: _Log, errors: Errors) -> int:
         outcome = event["value"]["outcome"]
         found = len(log.by_id(one_id))
         count += outcome != "unknown"
-        what = f"event {event.get('index')}: {event['node']} says that {one_id} is {outcome}"
+        what = f"event {event.get('index')}: {event['node']} reports that {one_id} is {outcome}"
         if outcome == "committed" and not found and log.is_whole:
-            errors.add(MISSING, f"{what}, and it has no transition")
+            errors.add(MISSING, f"{what}, but it has no transition")
         elif outcome in ("rejected", "unavailable") and found:
-            errors.add(REFUSED, f"{what}, and it has audit event {log.by_id(one_id)[0].event['number']}")
+            errors.add(REFUSED, f"{what}, but it has audit event {log.by_id(one_id)[0].event['number']}")
     return count
 
 
@@ -187,9 +187,9 @@ def _in_time(op: Op, event: Event, errors: Errors) -> None:
 
 
 def _strays(ops: Sequence[Op], log: _Log, made: dict[int, Op], errors: Errors) -> int:
-    """Looks for the makers of transitions that are not in `made` yet, and returns how many have none.
+    """Find the ops behind transitions that are not in `made` yet, and return how many transitions have none.
 
-    It is an error when only refused ops can have made one. Ops of unknown outcome that can have are added to `made`.
+    It is an error if only refused ops could have caused one. Indeterminate ops that could have are added to `made`.
     """
     asked: dict[tuple[str | None, int, str | None, str], list[Op]] = {}
     for op in ops:
@@ -200,7 +200,7 @@ def _strays(ops: Sequence[Op], log: _Log, made: dict[int, Op], errors: Errors) -
     for place, event in log.transitions:
         if place in made:
             continue
-        version = 1 if _name(event) == "create" else event["state_version"]  # whoever creates names no version
+        version = 1 if _name(event) == "create" else event["state_version"]  # `create` names no version
         at = (event["session_id"], version, event["node"], _name(event))
         fits = [] if _moved_by_node(event, log) else [op for op in asked.get(at, ()) if _fits(op, event)]
         strays += not fits
@@ -211,12 +211,12 @@ def _strays(ops: Sequence[Op], log: _Log, made: dict[int, Op], errors: Errors) -
                 _in_time(unknown[0], event, errors)
         elif fits:
             number = event["number"]
-            errors.add(REFUSED, f"{fits[0]}: refused ({fits[0].reason}), and audit event {number} did just that")
+            errors.add(REFUSED, f"{fits[0]}: refused ({fits[0].reason}), but audit event {number} applied it")
     return strays
 
 
 def _asked(op: Op) -> list[tuple[str, int]]:
-    """The transitions that an op asked for, as (name, version). Leaves out those that a node may make by itself."""
+    """The transitions that an op asked for, as (name, version). Omits those that a node may make on its own."""
     expected = 0 if op.f == "create" else op.args.get("expected_version")
     if expected is None:
         return []
@@ -229,7 +229,7 @@ def _asked(op: Op) -> list[tuple[str, int]]:
 def _moved_by_node(event: Event, log: _Log) -> bool:
     """Whether no caller of this node has moved the session.
 
-    The node does that by itself with an automatic failover, in a drain, or because the client has arrived elsewhere.
+    The node does that on its own with an automatic failover, in a drain, or because the client has arrived elsewhere.
     """
     if event["reason"] == AUTOMATIC or str(event.get("asked_by")).startswith("node:"):
         return True
@@ -241,7 +241,8 @@ def _fits(op: Op, event: Event) -> bool:
     """Whether the op asked for exactly what the transition did."""
     if op.f in BINDS:
         binding = binding_of(op.args.get("binding"))
-        # A node also resumes a session by itself, without a binding. So such a transition proves nothing against an op.
+        # A node also resumes a session on its own, without a binding, so such a transition proves nothing against an
+        # op.
         return bool(binding == event["detail"]) and (binding is not None or op.f != "resume" or op.type == "info")
     if op.f == "migrate":
         return bool(event["owner"] == op.args.get("to") or event["op"] == "freeze")

@@ -1,12 +1,12 @@
-"""Did each call of `attach` keep its rules?
+"""Did every `attach` call follow its rules?
 
 A call is judged by what its node knew, so only the simulator can record it. Each call is one event `attach`:
 
     asked       the arguments: binding, nonce, create, expected_epoch, ttl_ms, policy, value and timeout_ms
     version     of the session at that node when the call began, or 0
     looked      whether the first linearizable read has succeeded
-    first       the session at that first look, or null
-    steps       the operations that the call has asked for. Each has its `op`, the session as it was `seen` before, the
+    first       the session at that first read, or null
+    steps       the operations that the call requested. Each has its `op`, the session as it was `seen` before, the
                 other calls that were `waiting` at that node (the indexes of their events), and how it ended
     end         null, or how the call ended
 
@@ -18,7 +18,7 @@ The end of a step or a call has `outcome` (ok, fail or info), `reason` and `sess
     unreleased  whether a program has failed to release a session during the call
     blind       whether a read of the call has failed, or the node has installed a snapshot
 
-An event `freeze` tells that a move has begun: `to` which node, with which `version` and `nonce` of the session, and
+A `freeze` event records the start of a move: `to` which node, with which `version` and `nonce` of the session, and
 whether that node has `asked` for it.
 """
 
@@ -55,7 +55,7 @@ class Call:
     def __init__(self, event: Event, freezes: Sequence[Fields], *, has_rotted: bool) -> None:
         value = event["value"]
         self.event = event
-        self.has_rotted = has_rotted  # The fault `rot` changes the time of creation, which tells two lives apart.
+        self.has_rotted = has_rotted  # The fault `rot` changes the time of creation, which distinguishes two lives.
         self.asked: Fields = value["asked"]
         self.nonce: int | None = self.asked["nonce"]
         self.has_read: bool = value["looked"]
@@ -71,7 +71,7 @@ class Call:
         return session is not None and self.nonce is not None and self.nonce <= session["nonce"]
 
     def is_repeated(self, session: Fields | None) -> bool:
-        """Whether the session is bound just as this call wants it."""
+        """Whether the session is already bound as this call requests."""
         if session is None or session["owner"] != self.event["node"]:
             return False
         return session["binding"] == self.asked["binding"] and self.nonce in (None, session["nonce"])
@@ -118,57 +118,57 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     for move in moves:
         if move["value"]["asked"] and not any(_explains(call, move) for call in calls.values()):
             what = f"{move['key']} was handed over to {move['value']['to']} (event {move['index']})"
-            errors.add(WRONG_WINNER, f"{what}, but each call there was refused, was over or had a used nonce")
+            errors.add(WRONG_WINNER, f"{what}, but each call there was refused, had finished or had a used nonce")
     stats = {"calls": len(calls), "moves": len(moves)}
-    return errors.verdict(NAME, stats, not_checked="" if calls else "no call of attach was recorded")
+    return errors.verdict(NAME, stats, not_checked="" if calls else "no attach call was recorded")
 
 
 def _ends(call: Call) -> Iterator[Finding]:
-    """A call never undoes an end that it has waited for, and with `create=False` no end at all."""
+    """A call never undoes a termination that it waited for, and with `create=False` it undoes none at all."""
     has_lived = call.first is not None and call.first["lives"]
     for step in call.steps:
         if step["op"] in BEGINS and not call.asked["create"]:
             yield UNDID_AN_END, f"asked for a {step['op']}, although it had create=False"
         if step["op"] in BEGINS and has_lived:
-            yield UNDID_AN_END, f"asked for a {step['op']}, although the session lived at its first look"
+            yield UNDID_AN_END, f"asked for a {step['op']}, although the session was alive at its first read"
         if step["op"] == "failover" and step["seen"]["policy"] == "terminate":
             yield UNDID_AN_END, "asked for the failover of a session with the policy terminate"
     life_ms = call.first["created_at_ms"] if call.first is not None and has_lived else None
     if call.outcome == "ok" and not call.has_rotted and life_ms not in (None, call.end["session"]["created_at_ms"]):
-        yield UNDID_AN_END, "returned another life of the session than that of its first look"
+        yield UNDID_AN_END, "returned a different life of the session than its first read saw"
 
 
 def _arguments(call: Call) -> Iterator[Finding]:
-    """A session gets the binding of the call, and a new one also its time to live, its policy and its value."""
+    """A session gets the binding of the call, and a new one also its TTL, its policy and its value."""
     may_lack_value = call.end.get("blind", True)  # A snapshot keeps no value of a session that has ended since.
     for step in call.steps:
         if step["op"] in BEGINS and step["outcome"] == "ok":
             for name in ("ttl_ms", "policy") if may_lack_value else ("ttl_ms", "policy", "value"):
                 if call.asked[name] not in (None, step["session"].get(name)):
-                    yield IGNORED_ARGUMENTS, f"made a session with the {name} {step['session'].get(name)}"
+                    yield IGNORED_ARGUMENTS, f"created a session with the {name} {step['session'].get(name)}"
     if call.outcome == "ok" and call.end["session"]["binding"] != call.asked["binding"]:
         yield IGNORED_ARGUMENTS, f"returned the binding {call.end['session']['binding']}"
 
 
 def _first_read(call: Call) -> Iterator[Finding]:
-    """The first look alone decides whether the epoch is wrong, and whether the request is a replay."""
+    """The first read alone decides whether the epoch is wrong, and whether the request is a replay."""
     first = call.first
     is_refused_at_once = call.outcome == "fail" and not call.steps
     is_wrong_epoch = first is not None and call.asked["expected_epoch"] not in (None, first["epoch"])
     if is_wrong_epoch and not is_refused_at_once:
-        yield IGNORED_ARGUMENTS, f"went on, although it expected the epoch {call.asked['expected_epoch']}"
+        yield IGNORED_ARGUMENTS, f"proceeded, although it expected epoch {call.asked['expected_epoch']}"
     if call.reason == "EPOCH_MISMATCH" and not is_wrong_epoch:
         yield WRONG_ANSWER, "found the epoch that it expected"
     if call.is_used_up(first) and not call.is_repeated(first) and not is_refused_at_once:
-        yield WRONG_WINNER, "went on, although its nonce was used up at its first look"
+        yield WRONG_WINNER, "proceeded, although its nonce was used up at its first read"
     if call.reason == "REPLAY_DETECTED" and not call.is_used_up(first):
-        yield WRONG_ANSWER, "had a fresh nonce at its first look"
+        yield WRONG_ANSWER, "had a fresh nonce at its first read"
     if call.reason == "REPLAY_DETECTED" and call.is_repeated(first) and call.end["last"] == first:
         yield WRONG_ANSWER, "repeated the last request at the owner"
 
 
 def _steps_in_a_race(call: Call, calls: Mapping[int, Call]) -> Iterator[Finding]:
-    """A call does nothing with a used nonce, and begins nothing while one with a higher nonce waits at its node."""
+    """A call does nothing with a used nonce, and starts nothing while one with a higher nonce waits at its node."""
     if call.nonce is None:
         return
     has_begun = False
@@ -177,7 +177,7 @@ def _steps_in_a_race(call: Call, calls: Mapping[int, Call]) -> Iterator[Finding]
         if call.is_used_up(seen) and not call.is_repeated(seen):
             yield WRONG_WINNER, f"asked for a {step['op']}, although its nonce was used up"
         has_begun |= seen is not None and any(freeze["version"] <= seen["state_version"] for freeze in call.freezes)
-        # Only a call that has succeeded in the end was certainly still waiting, and was not about to give up.
+        # Only a call that eventually succeeded is known to have still been waiting, and was not about to give up.
         competitors = [calls[index] for index in step["waiting"] if calls[index].outcome == "ok"]
         if not has_begun and any(
             competitor.nonce is not None and competitor.nonce > call.nonce for competitor in competitors
@@ -187,7 +187,7 @@ def _steps_in_a_race(call: Call, calls: Mapping[int, Call]) -> Iterator[Finding]
 
 
 def _answer(call: Call) -> Iterator[Finding]:
-    """A refusal has no effect, the loser of a race hears of the owner, and nobody gives up early."""
+    """A refusal has no effect, the loser of a race learns the owner, and no call gives up early."""
     end = call.end
     may_have_acted = any(step["outcome"] != "fail" for step in call.steps)
     has_lost = call.is_used_up(end["last"])
@@ -202,11 +202,11 @@ def _answer(call: Call) -> Iterator[Finding]:
         if call.outcome == "fail" and end["session"] is None:
             yield WRONG_ANSWER, "names no owner"
         if call.outcome == "info" and not (may_have_acted or call.freezes or end["blind"]):
-            yield WRONG_ANSWER, "has certainly had no effect"
+            yield WRONG_ANSWER, "definitely had no effect"
 
 
 def _trace(call: Call) -> Iterator[Finding]:
-    """The refusal of an operation is audited or counted by itself. Any other one the call must count."""
+    """A refused operation is audited or counted automatically. The call must count any other refusal."""
     is_of_a_step = any(step["reason"] == call.reason for step in call.steps)
     if call.outcome == "fail" and not is_of_a_step and not call.end["counted"]:
         yield NO_TRACE, "left no trace"

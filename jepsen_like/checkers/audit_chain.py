@@ -1,7 +1,7 @@
-"""Do the audit trails of all nodes tell the same story, without a hole, and does the hash chain hold?
+"""Do all nodes have the same audit trail, without gaps, and is the hash chain intact?
 
-For each node, the numbers of the events must run without a gap, and log indices must not go back. Every chain head in
-the trail must follow from the events before it, and so must the head in the node's last state. Between nodes, an event
+For each node, event numbers must be consecutive, and log indices must never decrease. Every chain head in
+the trail must follow from the events before it, and so must the head in the node's final state. Between nodes, an event
 with the same number must be the same event.
 """
 
@@ -40,7 +40,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
 
 
 def _numbers(trail: Trail, errors: Errors) -> None:
-    """Check that the events of one node are numbered without a hole, and in the order of the log."""
+    """Check that the events of one node are numbered consecutively and in log order."""
     skipped = {gap.first: gap.last for gap in trail.gaps}
     due = index = 0
     for event in trail.events:
@@ -48,7 +48,7 @@ def _numbers(trail: Trail, errors: Errors) -> None:
         while due in skipped:
             due = skipped[due] + 1
         if due and number != due:
-            errors.add(MISSING, f"{trail.node}: audit event {number} where {due} was due")
+            errors.add(MISSING, f"{trail.node}: audit event {number} where {due} was expected")
         if event["index"] < index:
             errors.add(MISSING, f"{trail.node}: audit event {number}: log index {event['index']} after {index}")
         due = number + 1
@@ -56,10 +56,10 @@ def _numbers(trail: Trail, errors: Errors) -> None:
 
 
 def _chain(trail: Trail, final: Mapping[str, Any], errors: Errors) -> None:
-    """Compute the hash chain again, and compare it with every chain head that the node states.
+    """Recompute the hash chain, and compare it with every chain head that the node reports.
 
-    After a gap, and after a head that does not follow, this goes on from the head that is stated. So one error is
-    reported once.
+    After a gap, and after a head that does not follow, this continues from the reported head, so each error is reported
+    only once.
     """
     head = trail.prev_head
     known = {gap.last + 1: gap.head for gap in trail.gaps}
@@ -76,7 +76,7 @@ def _chain(trail: Trail, final: Mapping[str, Any], errors: Errors) -> None:
     ends_in_gap = any(gap.last >= trail.last for gap in trail.gaps)
     stated = final.get("head")
     if stated is not None and head is not None and not ends_in_gap and stated != head.hex():
-        errors.add(BROKEN, f"{trail.node}: the chain head of its state is not the one of its audit events")
+        errors.add(BROKEN, f"{trail.node}: the chain head in its state does not match its audit events")
     last = trail.events[-1]["index"] if trail.events else 0
     if final.get("index", last) < last:
         errors.add(MISSING, f"{trail.node}: events up to log index {last}, state at {final['index']}")

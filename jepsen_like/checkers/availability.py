@@ -1,7 +1,7 @@
-"""How long did nothing succeed during each fault, and how soon did ops succeed again after it?
+"""How long was the cluster unavailable during each fault, and how quickly did it recover?
 
-These are figures, not a promise, because safety comes before availability. They become a verdict only if the test sets
-`recovery_max_ms`. Then an op must succeed within that time after a fault was healed, unless nobody asked for anything.
+These are statistics, not a guarantee, because safety comes before availability. They become a verdict only if the test
+sets `recovery_max_ms`. Then an op must succeed within that time after a fault was healed, unless no op was invoked.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from jepsen_like.history import Event, Finals, pair
 NAME = "availability"
 TOO_LONG = "nothing succeeded for too long after a fault was healed"
 MS = 1_000_000
-FAULTS_MAX = 1_000  # The figures describe so many faults one by one.
+FAULTS_MAX = 1_000  # The statistics list at most this many faults.
 
 
 class Fault(NamedTuple):
@@ -33,7 +33,7 @@ class Fault(NamedTuple):
 def faults(history: Iterable[Event]) -> list[Fault]:
     """Return the faults that a run had.
 
-    A heal ends all open faults of its kind, and a heal without a kind ends all. Some runs tell both when a fault was
+    A heal ends all open faults of its kind, and a heal without a kind ends all. Some runs record both when a fault was
     ordered and when it took effect (`effective` is true). Then only the effects count.
     """
     history = list(history)
@@ -57,7 +57,7 @@ def faults(history: Iterable[Event]) -> list[Fault]:
 
 
 def sides_of(detail: object) -> str:
-    """Return who is cut off from whom, such as "n1 | n2 n3", if the detail of a fault has its directed `pairs`."""
+    """Return the sides of a partition, such as "n1 | n2 n3", if the detail of a fault has its directed `pairs`."""
     pairs = detail.get("pairs", ()) if isinstance(detail, Mapping) else ()
     left = {(str(sender), str(receiver)) for sender, receiver in pairs}
     cuts = []
@@ -79,7 +79,7 @@ def _details(event: Event) -> Mapping[str, Any]:
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
-    """Measure the outages of a run. "not checked", with the figures, unless the test sets `recovery_max_ms`."""
+    """Measure the outages of a run. "not checked", with the statistics, unless the test sets `recovery_max_ms`."""
     errors = Errors(TOO_LONG)
     ops = [op for op in pair(history) if op.f != "get-local"]
     good = sorted(op.completion["time"] for op in ops if op.type == "ok" and op.completion is not None)
@@ -101,7 +101,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
         "recovery_max_ms": max(recoveries, default=None),
         "faults": per_fault[:FAULTS_MAX],
     }
-    why = "these are figures, and this run sets no limit for them" if limit is None else ""
+    why = "statistics only: this run sets no limit for them" if limit is None else ""
     return errors.verdict(NAME, stats, not_checked=why)
 
 
@@ -134,7 +134,7 @@ def _longest_gap(good: Sequence[int], begin: int, end: int) -> int:
 
 
 def _too_long(healed: int, good: Sequence[int], asked: Sequence[int], end: int, limit_ns: int) -> bool:
-    """Whether nothing succeeded in the time allowed, although that time had passed and somebody had asked."""
+    """Whether nothing succeeded in the time allowed, although that time elapsed and ops were invoked."""
     first = _next(good, healed)
     if end < healed + limit_ns or (first is not None and first <= healed + limit_ns):
         return False

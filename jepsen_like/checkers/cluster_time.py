@@ -1,10 +1,10 @@
-"""Did cluster time pass as it may, and did sessions end when they must, and not before?
+"""Did cluster time advance within its bounds, and did sessions expire on time and never early?
 
-Every event of the audit trail carries a stamp in cluster time. Stamps never go back, and they grow no faster than real
+Every audit event has a timestamp in cluster time. Timestamps never decrease, and they grow no faster than real
 time plus the allowed clock drift. Cluster time may jump only after the whole cluster had stopped (`ClockResumed`), and
 by no more than `clock_resume_max_ms`.
 
-A session ends exactly with its TTL. From then on no op of a caller may change it, and no sweep may end it earlier. The
+A session expires exactly at its TTL. After that no caller may change it, and no sweep may end it earlier. The
 checker computes the end itself, from the `ttl_ms` that callers asked for when they created or renewed the session, and
 from the stamps of the entries that did so. For that it needs a trail without gaps.
 """
@@ -32,7 +32,7 @@ ENDS_BY_TTL = "TTL_EXPIRED"
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
-    """Check the stamps of all audit events, and when sessions ended. "unknown" if no node left a trail."""
+    """Check the timestamps of all audit events, and when sessions ended. "unknown" if no node left a trail."""
     errors = Errors(WENT_BACK, TOO_FAST, WRONG_END)
     events = merged(trails_of(finals_of(history, finals)))
     lasted_ms = max((event["time"] for event in history), default=0) // MILLION
@@ -43,9 +43,9 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
 
 
 def _passes(events: Sequence[Event], test: Mapping[str, Any], lasted_ms: int, errors: Errors) -> int:
-    """Check that cluster time never went back and was not too fast. Returns how often it jumped.
+    """Check that cluster time never went backward or ran too fast. Returns how often it jumped.
 
-    Where no trail holds an event, that may have been a jump. So the time between its neighbours does not count.
+    An event that is missing from every trail may have been a jump, so the time between its neighbors is ignored.
     """
     jumps = passed_ms = 0
     limit_ms = test.get("clock_resume_max_ms")
@@ -60,13 +60,13 @@ def _passes(events: Sequence[Event], test: Mapping[str, Any], lasted_ms: int, er
             if limit_ms is not None and jump_ms > limit_ms:
                 errors.add(
                     TOO_FAST,
-                    f"audit event {event['number']}: cluster time jumped by {jump_ms} ms, {limit_ms} are allowed",
+                    f"audit event {event['number']}: cluster time jumped by {jump_ms} ms, the limit is {limit_ms}",
                 )
     drift_ppm = test.get("max_clock_drift_ppm")
     if events and drift_ppm is not None:
         allowed_ms = lasted_ms * (MILLION + drift_ppm) // MILLION + STAMP_SLACK_MS
         if passed_ms > allowed_ms:
-            passed = f"cluster time went on by {passed_ms} ms, jumps not counted"
+            passed = f"cluster time advanced by {passed_ms} ms, excluding jumps"
             errors.add(TOO_FAST, f"{passed}, while the run lasted {lasted_ms} ms")
     return jumps
 
@@ -84,9 +84,9 @@ def _ttls(events: Sequence[Event], ops: Sequence[Op], test: Mapping[str, Any], e
         end_ms = ends_ms.get(session_id)
         what = f"{session_id}: audit event {event['number']} ({event['event']}) at {at_ms} ms"
         if end_ms is not None and at_ms >= end_ms and event["op"] != "sweep":
-            errors.add(WRONG_END, f"{what}, and its TTL ended at {end_ms} ms")
+            errors.add(WRONG_END, f"{what}, but its TTL expired at {end_ms} ms")
         if end_ms is not None and at_ms < end_ms and event["reason"] == ENDS_BY_TTL:
-            errors.add(WRONG_END, f"{what}: its TTL was called over, and ends at {end_ms} ms")
+            errors.add(WRONG_END, f"{what}: it was expired, but its TTL runs until {end_ms} ms")
         if event["to_state"] == "TERMINATED":
             ends_ms.pop(session_id, None)  # The id may begin a new life.
         ttl_ms = asked.get(op_id(event))

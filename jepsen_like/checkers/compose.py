@@ -1,10 +1,10 @@
 """Runs all checkers on one run.
 
-If a cluster was restored in a run, most checkers judge the clusters before and after it one by one (see `eras`). The
-lost ones have left no audit trail, so nobody can compare with it.
+If a cluster was restored in a run, most checkers analyze the clusters before and after the restore separately (see
+`eras`). The lost clusters left no audit trail to compare against.
 
-A checker may crash, for instance over an event that lacks its fields. Then its verdict is "unknown", with the last line
-of the traceback, because nothing was shown.
+A checker may crash, for instance on an event that lacks its fields. Then its verdict is "unknown", with the last line
+of the traceback, because it proved nothing.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ CHECKERS: dict[str, Checker] = {
     host_rules.NAME: host_rules.check,
 }
 ONE_BY_ONE = (linearizable.NAME, versions.NAME, leaders.NAME, shared_table.NAME)
-WITH_A_TRAIL = (acknowledged.NAME, cluster_time.NAME)  # These judge only the last cluster of a run.
+WITH_A_TRAIL = (acknowledged.NAME, cluster_time.NAME)  # These check only the last cluster of a run.
 
 
 def check_all(
@@ -66,10 +66,10 @@ def check_all(
     finals: Finals | None = None,
     checkers: Mapping[str, Checker] = CHECKERS,
 ) -> dict[str, Verdict]:
-    """Run the checkers one after the other. Returns their verdicts by name; the figures of each tell its `seconds`.
+    """Run the checkers in sequence. Returns their verdicts by name, each with its run time in `seconds`.
 
-    Two entries of `test` say what a run is good for. `checkers` is a list of names, and the others are left out.
-    `remarks` gives a sentence by name, for whoever reads that verdict.
+    Two entries of `test` adapt this to a run. `checkers` lists the names of the checkers to run. `remarks` maps a
+    checker's name to a note for readers of its verdict.
     """
     verdicts: dict[str, Verdict] = {}
     clusters = eras.split(history, finals)
@@ -91,5 +91,5 @@ def _ask(
 ) -> Verdict:
     try:
         return checker(history, test, finals)
-    except Exception:  # A checker that crashes has shown nothing, and the others must still run.
+    except Exception:  # A checker that crashes proves nothing, and the others must still run.
         return Verdict("unknown", name, why=traceback.format_exc().strip().splitlines()[-1])

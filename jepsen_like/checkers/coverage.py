@@ -1,4 +1,4 @@
-"""What did a run try? A pass means little if hardly anything happened in the run."""
+"""What did a run cover? A pass means little if hardly anything happened in the run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from jepsen_like.history import Event, Finals, sessions_of
 
 
 def covered(history: Sequence[Event], finals: Finals, verdicts: Mapping[str, Verdict]) -> dict[str, Any]:
-    """Return figures for results.json: ops by outcome, faults by kind, and how often sessions changed their owner.
+    """Return statistics for results.json: ops by outcome, faults by kind, and how often sessions changed their owner.
 
     `unknown_happened` counts the ops of unknown outcome that the audit trail shows. It is None where there is no trail.
     """
@@ -35,8 +35,8 @@ def covered(history: Sequence[Event], finals: Finals, verdicts: Mapping[str, Ver
 def _owner_changes(history: Sequence[Event], finals: Finals) -> Counter[str]:
     """Return how often each session has changed its owner.
 
-    Each change adds one to the epoch. Only in a cluster that has forgotten sessions, new ones begin higher, and then
-    the figures are too high.
+    Each change adds one to the epoch. In a cluster that has forgotten sessions, new sessions start at a higher epoch,
+    so the counts are too high.
     """
     changes: Counter[str] = Counter()
     for era in eras.split(history, finals):
@@ -48,7 +48,7 @@ def _owner_changes(history: Sequence[Event], finals: Finals) -> Counter[str]:
 
 
 def _highest_epochs(history: Iterable[Event], finals: Finals) -> dict[str, int]:
-    """Return the highest epoch of each session that anybody was told."""
+    """Return the highest epoch of each session that any caller saw."""
     shown = [session for final in finals.values() for session in sessions_of(final).values()]
     for event in history:
         value = event.get("value")
@@ -63,7 +63,7 @@ def _highest_epochs(history: Iterable[Event], finals: Finals) -> dict[str, int]:
 
 
 def lines(found: Mapping[str, Any]) -> list[str]:
-    """Return the figures of `covered` as lines for people."""
+    """Return the statistics from `covered` as readable lines."""
     happened = found["unknown_happened"]
     after_all = "" if happened is None else f" ({happened} of them happened after all)"
     by_kind = ", ".join(f"{count} {kind}" for kind, count in found["faults"].items()) or "none"

@@ -1,18 +1,18 @@
-"""Was there ever a moment at which two nodes acted for one session? The failure that matters most.
+"""Did two nodes ever act for one session at the same time? This is the failure that matters most.
 
-Two kinds of events tell that a node acted for a session. `owns` is the node's own answer. `packet` is what a resource
+Two kinds of events show that a node acted for a session. `owns` is the node's own answer. `packet` is what a resource
 received from the node.
 
-    an interval    A simulation knows exactly from when to when a node owned a session (`from`, `to`).
+    an interval    A simulation knows exactly when a node owned a session (`from`, `to`).
     a moment       Elsewhere a node was seen to act once, at some time between `asked` and the time of the event.
-                   `asked` is when the question was sent. Both ends are widened by test["clock_uncertainty_ms"].
+                   `asked` is when the request was sent. Both ends are widened by test["clock_uncertainty_ms"].
 
-The checker reports only what is certain. It takes one moment to lie before another only if the whole span of the first
-lies before the span of the second. These are errors:
+The checker reports only what it can prove. It orders one moment before another only if the first one's whole span
+precedes the second one's. These are errors:
 
     two nodes acted at overlapping times
-    two nodes acted under the same epoch, at any time, because then the fencing token does not tell them apart
-    a node acted under an epoch after a higher epoch had begun, so an owner went on after its successor had taken over
+    two nodes acted under the same epoch, at any time, because then the fencing token cannot distinguish them
+    a node acted under an epoch after a higher epoch had begun, so an owner kept acting after its successor took over
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Sighting(NamedTuple):
     epoch: int | None
     is_exact: bool
     position: int
-    is_former: bool = False  # seen at a former process of the node, which lived on beside the next one
+    is_former: bool = False  # seen in an old process of the node that outlived the start of its successor
 
     def __str__(self) -> str:
         span = f"{self.begin / 1e9:.6f} s" + ("" if self.begin == self.end else f" to {self.end / 1e9:.6f} s")
@@ -49,7 +49,7 @@ class Sighting(NamedTuple):
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
-    """Look for two nodes that acted for one session. "unknown" if nobody watched who acts."""
+    """Look for two nodes that acted for one session. "unknown" if ownership was never observed."""
     errors = Errors(AT_ONCE, SAME_EPOCH, WENT_ON)
     sights = gather(history, int(test.get("clock_uncertainty_ms", 0)) * 1_000_000)
     for key, its_sights in sights.items():
@@ -59,7 +59,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     count = sum(map(len, sights.values()))
     exact = sum(sight.is_exact for its_sights in sights.values() for sight in its_sights)
     stats = {"sessions": len(sights), "sights": count, "intervals": exact}
-    return errors.verdict(NAME, stats, unknown="" if count else "nobody asked who owns a session")
+    return errors.verdict(NAME, stats, unknown="" if count else "ownership was never observed")
 
 
 def gather(history: Iterable[Event], uncertainty_ns: int) -> dict[str, list[Sighting]]:
@@ -88,7 +88,7 @@ def gather(history: Iterable[Event], uncertainty_ns: int) -> dict[str, list[Sigh
 
 
 def at_once(sights: Sequence[Sighting]) -> Iterator[tuple[Sighting, Sighting]]:
-    """Yield pairs of sights of one session that prove two nodes to have acted at once. The first one began earlier."""
+    """Yield pairs of sightings that prove two nodes acted for a session at once. The first one began earlier."""
     yield from _overlaps([sight for sight in sights if sight.is_exact])
     yield from _inside(sights)
 
@@ -96,8 +96,8 @@ def at_once(sights: Sequence[Sighting]) -> Iterator[tuple[Sighting, Sighting]]:
 def _overlaps(intervals: Sequence[Sighting]) -> Iterator[tuple[Sighting, Sighting]]:
     """Look for exact intervals of two nodes that overlap. They may touch.
 
-    The intervals are gone through in the order of time. To compare each with the one of every node that reaches
-    furthest is enough, because if any earlier interval overlaps, that one does.
+    The intervals are scanned in time order. It is enough to compare each one with every node's furthest-reaching
+    interval, because if any earlier interval overlaps, that one does.
     """
     furthest: dict[str, Sighting] = {}
     for sight in sorted(intervals, key=_in_time):
@@ -134,7 +134,7 @@ def _epochs(key: str, sights: Iterable[Sighting], errors: Errors) -> None:
         other = owners.setdefault(sight.epoch, sight)
         if other.node != sight.node:
             errors.add(SAME_EPOCH, f"{key}: two nodes under one epoch: {other} and {sight}")
-    highest: Sighting | None = None  # the highest epoch that had certainly begun before the sight that is looked at
+    highest: Sighting | None = None  # the highest epoch known to have begun before the current sighting
     by_end = sorted(numbered, key=lambda sight: (_over(sight), sight.position))
     over = 0
     for sight in sorted(numbered, key=lambda sight: (last_moment(sight), sight.position)):
@@ -151,10 +151,10 @@ def _in_time(sight: Sighting) -> tuple[int, int, int]:
 
 
 def _over(sight: Sighting) -> int:
-    """Return a time at which the epoch of this sight had certainly begun."""
+    """Return a time by which this sighting's epoch had definitely begun."""
     return sight.begin if sight.is_exact else sight.end
 
 
 def last_moment(sight: Sighting) -> int:
-    """Return the last time at which the node certainly still acted."""
+    """Return the last time at which the node was definitely still acting."""
     return sight.end if sight.is_exact else sight.begin

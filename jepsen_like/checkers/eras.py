@@ -1,24 +1,24 @@
-"""Did a restored cluster begin above everything that the former one had ever told, and with all that was saved?
+"""Did a restored cluster start above every number that the previous one issued, and with all saved data?
 
-An operator restores a cluster when a majority of its nodes is lost for good. The new cluster remembers the sessions of
-the former one, but not what happened after they were saved. So a history with a restore consists of several **eras**,
-and most checkers judge each of them as if it were a run of its own. Three kinds of events tell what belongs to which:
+An operator restores a cluster when a majority of its nodes is permanently lost. The new cluster remembers the sessions
+of the previous one, but not what happened after they were saved, so a history with a restore consists of several
+**eras**, and most checkers treat each era as a separate run. Three kinds of events mark the boundaries:
 
-    restore   `node` begins a new cluster. The value has the first state of that cluster, like a `final`: its
+    restore   `node` starts a new cluster. The value has the first state of that cluster, like a `final`: its
               `sessions`, its `table`, its `floor` and `last_event`, the number of the last audit event before it.
-              `saved` has the state that was restored. `saved_from` is when somebody began to save it, or null if the
+              `saved` has the state that was restored. `saved_from` is when the backup started, or null if the
               data of a survivor was used, which may lack anything. `former` lists the nodes that may still run on their
-              data of before. They belong to the former era for now.
-    emptied   `node` has got an empty data directory, and belongs to the newest era from then on.
+              old data. They belong to the former era for now.
+    emptied   `node` received an empty data directory, and belongs to the newest era from then on.
     returned  `node` runs on an old data directory again. The value is the number of its era, and the first one is 0.
 
-An op belongs to the era in which it was asked. Events without a node belong to all eras.
+An op belongs to the era in which it was invoked. Events without a node belong to all eras.
 
 These are errors across eras, because a token of the past could be valid again, or a client would lose its session:
 
-    an epoch or a version that is not greater than all that were told in the eras before
-    a session that was saved, and with which the new cluster does not begin
-    a change that was acknowledged before somebody began to save the state, and that is not in what was saved
+    an epoch or a version that is not greater than all those issued in earlier eras
+    a saved session that is missing from the new cluster's initial state
+    a change that was acknowledged before the backup started but is missing from the backup
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Era(NamedTuple):
 
 
 def first_state(history: Sequence[Event]) -> Mapping[str, Any]:
-    """Return the state with which the cluster of this era begins, in the form of a `final`."""
+    """Return the initial state of this era's cluster, in the form of a `final`."""
     return history[0]["value"] if history and history[0]["f"] == RESTORE else NOTHING
 
 
@@ -56,8 +56,8 @@ def split(history: Sequence[Event], finals: Finals | None = None) -> list[Era]:
     if not any(event["f"] == RESTORE for event in history):
         return [Era(history, finals_of(history, finals))]
     eras: list[list[Event]] = [[]]
-    behind: dict[str | None, int] = {}  # by node, the era of those that still run on data of before
-    asked_in: dict[int, int] = {}  # by client, the era of its last question
+    behind: dict[str | None, int] = {}  # by node, the era of those that still run on old data
+    asked_in: dict[int, int] = {}  # by client, the era of its last request
     for event in history:
         node = event.get("node")
         process = event["process"]
@@ -81,7 +81,7 @@ def split(history: Sequence[Event], finals: Finals | None = None) -> list[Era]:
 
 
 def _since(final: Mapping[str, Any], last_event: int) -> Mapping[str, Any]:
-    """Return the last state of a node without the audit events of former eras, which `recover` keeps."""
+    """Return the final state of a node without the audit events of earlier eras, which `recover` keeps."""
     if final.get("events") is None:
         return final
     return {**final, "events": [line for line in final["events"] if _number(line) > last_event]}
@@ -103,13 +103,13 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
         seen = list(_numbers(era))
         for value, what in seen:
             if value <= highest[0]:
-                errors.add(NOT_ABOVE, f"{what} told {value} after a restore, and {highest[1]} told {highest[0]} before")
+                errors.add(NOT_ABOVE, f"{what} saw {value} after a restore, but {highest[1]} saw {highest[0]} earlier")
         highest = max([highest, *seen])
-    return errors.verdict(NAME, {"eras": len(eras)}, not_checked="" if len(eras) > 1 else "nobody restored a cluster")
+    return errors.verdict(NAME, {"eras": len(eras)}, not_checked="" if len(eras) > 1 else "no cluster was restored")
 
 
 def _numbers(era: Era) -> Iterator[tuple[int, str]]:
-    """Yield all epochs and versions that anybody was told in an era, and who was."""
+    """Yield all epochs and versions observed in an era, each with its observer."""
     for op in pair(era.history):
         answer = op.session
         if answer is None and op.type == "ok" and op.completion is not None:
@@ -131,14 +131,14 @@ def _of(seen: Mapping[str, Any], who: str) -> Iterator[tuple[int, str]]:
 
 
 def _kept(before: Iterable[Event], restore: Event, errors: Errors) -> None:
-    """Check what was saved, and that the new cluster begins with all of it."""
+    """Check what was saved, and that the new cluster starts with all of it."""
     value = restore["value"]
     saved = sessions_of(value["saved"])
     begun = sessions_of(value)
     for session_id, session in saved.items():
         now = begun.get(session_id)
         if now is None or now["owner"] != session["owner"]:
-            errors.add(FORGOTTEN, f"{session_id} was saved as {dict(session)}, and the new cluster begins with {now}")
+            errors.add(FORGOTTEN, f"{session_id} was saved as {dict(session)}, but the new cluster starts with {now}")
     if value["saved_from"] is None:
         return
     for op in pair([event for event in before if event["time"] < value["saved_from"]]):
@@ -146,4 +146,6 @@ def _kept(before: Iterable[Event], restore: Event, errors: Errors) -> None:
             continue
         version = saved[str(op.key)]["state_version"] if op.key in saved else value["saved"]["floor"]
         if version < op.session["state_version"]:
-            errors.add(NOT_SAVED, f"{op}: told version {op.session['state_version']}, and version {version} was saved")
+            errors.add(
+                NOT_SAVED, f"{op}: returned version {op.session['state_version']}, but version {version} was saved"
+            )

@@ -1,14 +1,14 @@
-"""Did the handles of `SessionHost` and `WorkerHost` keep their promises?
+"""Did the handles of `SessionHost` and `WorkerHost` keep their guarantees?
 
 A server in the simulator records these events. Each value names its `handle`, and the order of the history is exact.
 
-    handle_opened    the server has got it: whether it is `live`, its `state_version` and `binding`, and the `cluster`
+    handle_opened    the server received it: whether it is `live`, its `state_version` and `binding`, and the `cluster`
                      and `incarnation` of the node's process. A `worker` also names itself, and the session's `life`.
-    handle_turned    its truth has changed to `live`, or its process has died. `is_drained` tells of its node.
+    handle_turned    its truth value changed to `live`, or its process died. `is_drained` refers to its node.
     handle_ended     `wait_ended` has returned this `reason`
     handle_lingers   it is false and has not ended, although its process has run for `false_ms` since
     handle_release   `on_release` was called: its `outcome` (ok, fail or null), `until` when it ran, its last `value`
-    handle_lapsed    its worker has lost its deadline, its connection or its life, for the first time since it got this
+    handle_lapsed    its worker missed its deadline, disconnected or died, for the first time since it got this handle
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ TRUE_AGAIN = "a handle that was false turned true again"
 NEVER_ENDED = "a handle was false and did not end"
 WRONG_RELEASE = "on_release did not run once, between the end of a handle and the next one"
 LOST_WITHOUT_CAUSE = "a worker that had kept its deadline was given up"
-# A handle whose time to live has run out ends with the sweep, or else when its node's lease lapses.
+# A handle whose TTL has expired ends with the sweep, or else when its node's lease lapses.
 RELEASE_MAX_NS = 3_000_000_000  # the documented timeout of `on_release`
 END_SLACK_MS = 5_000
 
@@ -51,7 +51,7 @@ class Handle:
         return str(self.opened["value"].get("worker") or self.opened["value"]["incarnation"])
 
     def has_lapsed_by(self, event: Event) -> bool:
-        """Whether its worker had lost its deadline by then. The node need not wait for such a worker."""
+        """Whether its worker had missed its deadline by then. The node need not wait for such a worker."""
         return self.lapsed is not None and self.lapsed["time"] <= event["time"]
 
     def __str__(self) -> str:
@@ -123,7 +123,7 @@ def _wrong_releases(handles: Sequence[Handle]) -> Iterator[str]:
 
 
 def _early_successors(handles: Sequence[Handle]) -> Iterator[str]:
-    """A living session leaves a worker only after `on_release`, or when the worker's deadline has passed."""
+    """A live session leaves a worker only after `on_release`, or when the worker's deadline has passed."""
     previous: dict[tuple[str, str, int], Handle] = {}  # by cluster, session and life
     for handle in handles:
         opened = handle.opened
@@ -132,7 +132,7 @@ def _early_successors(handles: Sequence[Handle]) -> Iterator[str]:
         life = (opened["value"]["cluster"], opened["key"], opened["value"]["life"])
         before, previous[life] = previous.get(life), handle
         if before is not None and not before.has_lapsed_by(opened) and not _was_released_by(before, opened["time"]):
-            yield f"{handle} was opened while the worker of {before} had its deadline, and had not released it"
+            yield f"{handle} was opened while the worker of {before} was within its deadline and had not released it"
 
 
 def _has_succeeded_in_time(release: Event) -> bool:

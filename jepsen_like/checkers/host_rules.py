@@ -1,6 +1,6 @@
-"""Did each `login` and each `reconnect` of a `SessionHost` keep its rules?
+"""Did every `login` and `reconnect` of a `SessionHost` follow its rules?
 
-Beside the events that `handles.py` explains, the simulator records these two. Both name their `cluster`, because a
+Besides the events that `handles.py` explains, the simulator records these two. Both name their `cluster`, because a
 restored cluster has forgotten what the lost one did last.
 
     host_call    the `call` (login, reconnect, or an operator's migrate), its `outcome` and `until` when it ran. A login
@@ -9,7 +9,7 @@ restored cluster has forgotten what the lost one did last.
     transition   an audit event, as soon as it is committed. It has the session's `value` too, unless the same log entry
                  has changed the session again. The `detail` of a binding transition is the binding.
 
-A life is named by the version at which it began, so nothing here relies on how the product tells lives apart.
+A life is named by the version at which it began, so nothing here relies on how the product distinguishes lives.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ VALUE_LOST = "the last value that on_release returned was lost"
 BIRTHS = ("SessionCreated", "Revived")
 BETWEEN_BINDINGS = ("Renewed", "ValueChanged", "Detached")
 HANDS_ON = ("freeze", "reconnect")
-EVICTIONS = ("MOVED", "REPLACED", "NEW_LOGIN")  # why a handle ends for somebody else's call
-BY_CHOICE = ("MOVED", "REPLACED", "DETACHED")  # why a handle ends whose last value the node must save
-AFTERMATH_NS = 5_000_000_000  # A call that has not succeeded may still make an owner release the session for so long.
+EVICTIONS = ("MOVED", "REPLACED", "NEW_LOGIN")  # reasons for a handle to end because of another call
+BY_CHOICE = ("MOVED", "REPLACED", "DETACHED")  # end reasons after which the node must save the last value
+AFTERMATH_NS = 5_000_000_000  # For this long, an unsuccessful call may still make an owner release the session.
 
 Finding = tuple[str, str]
 
 
 class SessionHistory:
-    """All that one cluster has seen of one session."""
+    """Everything that one cluster has seen of one session."""
 
     def __init__(self) -> None:
         self.calls: list[Event] = []
@@ -49,7 +49,7 @@ class SessionHistory:
         self.handles: list[Handle] = []
 
     def life_at(self, version: int) -> int:
-        """Return the life that has this version. One that a restored cluster has begun with is 0."""
+        """Return the life that has this version. A life inherited through a restore is 0."""
         births = (one["value"]["state_version"] for one in self.transitions if one["value"]["event"] in BIRTHS)
         return max((birth for birth in births if birth <= version), default=0)
 
@@ -144,7 +144,7 @@ def _evictions(story: SessionHistory) -> Iterator[Finding]:
         end = handle.turned_false
         if end is None or not handle.was_live or handle.reason not in EVICTIONS or end["value"]["is_drained"]:
             continue
-        if handle.has_lapsed_by(end):  # It has turned false with its worker's deadline, and heard of the call later.
+        if handle.has_lapsed_by(end):  # It turned false at its worker's deadline, and learned of the call later.
             continue
         suspects = [call for call in stale if _may_act(call, end)]
         if suspects and not any(_may_act(call, end) for call in fresh):
@@ -167,7 +167,7 @@ def _is_stale(story: SessionHistory, call: Event) -> bool:
 
 
 def _may_act(call: Event, event: Event) -> bool:
-    """Whether the call was under way at that event, or may still have had effects."""
+    """Whether the call was in flight at that event, or may still have had effects."""
     fields = call["value"]
     aftermath_ns = 0 if fields["outcome"] == "ok" else AFTERMATH_NS
     return call["index"] < event["index"] and (
@@ -176,7 +176,7 @@ def _may_act(call: Event, event: Event) -> bool:
 
 
 def _has_rotted(handle: Handle, until: Event, rots: Sequence[Event]) -> bool:
-    """Whether the node's copy of the session was corrupted meanwhile. Then the node cannot recognise its binding."""
+    """Whether the node's copy of the session was corrupted meanwhile. Then the node cannot recognize its binding."""
     opened = handle.opened
     place = f"{opened['key']} at {opened['node']}"
     return any(rot["value"]["detail"] == place and opened["index"] < rot["index"] < until["index"] for rot in rots)

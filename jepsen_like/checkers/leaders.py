@@ -1,6 +1,6 @@
-"""Was there ever more than one leader in a term? Raft promises that there is not (section 5.2 of its paper).
+"""Was there ever more than one leader in a term? Raft guarantees that there is not (section 5.2 of the paper).
 
-An observer asks every node for its role and its term, and writes each change into the history (`role`).
+An observer polls every node for its role and term, and records each change in the history (`role`).
 """
 
 from __future__ import annotations

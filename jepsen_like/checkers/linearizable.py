@@ -1,15 +1,13 @@
-"""Is there one order of all ops on a session that explains every answer and keeps to real time?
+"""Is there a total order of the ops on a session that explains every response and respects real time?
 
-This is the search of Wing and Gong, with Lowe's memory of the places where it has been. The search picks an op that was
-invoked before the first answer that is not yet explained, lets it take effect on the model, and goes on from there.
-When no op fits, it turns back and picks another one. A place is the state of the model, and the set of ops that took
-effect, as bits. Those that make no difference any more are left out (`_Over`). Sessions do not depend on each other, so
-each of them is searched alone.
+This is Wing and Gong's search with Lowe's memoization. The search picks an op that was invoked before the first
+unexplained response, applies it to the model, and continues from there. When no op fits, it backtracks and picks
+another. A memoized configuration is the model's state and the bit set of applied ops, excluding those that no longer
+matter (`_Over`). Sessions are independent, so each is searched separately.
 
-An op of unknown outcome has no end, so it may take effect at any later time, or never. When a read fits, the search
-takes it at once and tries nothing else there, because a read changes nothing. Steps that the model takes by itself are
-tried only while the first unexplained answer shows a later version. When the search runs out of its budget, the verdict
-is "unknown".
+An indeterminate op has no end, so it may take effect at any later time, or never. When a read fits, the search takes it
+immediately and tries no alternative, because a read changes nothing. The model's internal steps are tried only while
+the first unexplained response shows a later version. If the search exhausts its budget, the verdict is "unknown".
 """
 
 from __future__ import annotations
@@ -29,9 +27,9 @@ NAME = "linearizable"
 UNEXPLAINED = "no order of the ops on a session explains an answer"
 STEPS_MAX = 2_000_000  # for the search of one session, see `_cost`
 SECONDS_MAX = 120.0  # for all sessions together
-LAST_SHOWN = 4  # An error shows so many ops before the place where the search got stuck.
+LAST_SHOWN = 4  # An error shows this many ops before the place where the search got stuck.
 NOTHING_KNOWN: Mapping[str, Any] = {}
-DRAINS = ("drain", "member")  # During these faults nodes hand sessions over by themselves.
+DRAINS = ("drain", "member")  # During these faults nodes hand sessions over on their own.
 
 
 class OutOfBudgetError(Exception):
@@ -57,7 +55,7 @@ class Budget:
 class SearchResult(NamedTuple):
     """The result of one search.
 
-    `stuck` is the first answer that nothing explains. `state` and `last` show how far the longest attempt came.
+    `stuck` is the first response that cannot be linearized. `state` and `last` show how far the longest attempt got.
     """
 
     valid: bool
@@ -67,9 +65,9 @@ class SearchResult(NamedTuple):
 
 
 class _Link:
-    """The begin or the end of a step, in a list in the order of the history.
+    """The start or end of a step, in a linked list in history order.
 
-    It is taken out of the list once the step has taken effect, and put back when the search turns back.
+    It is unlinked once the step takes effect, and relinked when the search backtracks.
     """
 
     __slots__ = ("bit", "end", "next", "previous", "step")
@@ -77,13 +75,13 @@ class _Link:
     def __init__(self, step: Step | None, bit: int = 0) -> None:
         self.step = step
         self.bit = bit
-        self.end: _Link | None = None  # of a begin that has one
+        self.end: _Link | None = None  # set on a start that has an end
         self.previous: _Link | None = None
         self.next: _Link | None = None
 
 
 def search(model: Model, steps: Sequence[Step], budget: Budget, initial: Any = None) -> SearchResult:
-    """Find out whether the steps can have taken effect in some order, from the first state of the model or `initial`.
+    """Determine whether the steps can be linearized, starting from the model's initial state or `initial`.
 
     Raises OutOfBudgetError if that takes too long.
     """
@@ -127,10 +125,10 @@ def search(model: Model, steps: Sequence[Step], budget: Budget, initial: Any = N
 
 
 class _Over:
-    """Tells which steps of unknown outcome can take effect no more, because the version has grown beyond theirs.
+    """Tracks the indeterminate steps that can no longer take effect, because the version has passed theirs.
 
-    Whether they have taken effect before makes no difference to what comes. Without this, many callers who have asked
-    for the same in vain would give the search as many ways to go on as there are subsets of them.
+    Whether they took effect earlier no longer matters. Without this, many failed attempts at the same change would give
+    the search one branch for every subset of them.
     """
 
     def __init__(self, head: _Link) -> None:
@@ -149,7 +147,7 @@ class _Over:
         return self._known[version]
 
 
-_Move = tuple[_Link | None, Any]  # None: the model moves by itself
+_Move = tuple[_Link | None, Any]  # None: the model moves on its own
 
 
 def _moves(head: _Link, state: Any, model: Model) -> tuple[list[_Move], Step | None]:
@@ -179,7 +177,7 @@ def _moves(head: _Link, state: Any, model: Model) -> tuple[list[_Move], Step | N
 
 
 def _chain(steps: Iterable[Step]) -> _Link:
-    """Return the head of a list with all begins and ends, in order. The `bit` of an end is 0."""
+    """Return the head of a list with all starts and ends, in order. The `bit` of an end is 0."""
     marks: list[tuple[int, int, _Link]] = []
     for number, step in enumerate(steps):
         begin = _Link(step, 1 << number)
@@ -208,7 +206,7 @@ def _take_out(begin: _Link) -> int:
 
 
 def _put_back(begin: _Link) -> int:
-    """Undo `_take_out`. The links come back in the opposite order, so that each finds its neighbours."""
+    """Undo `_take_out`. The links come back in the opposite order, so that each finds its neighbors."""
     for link in (begin.end, begin):
         if link is not None:
             assert link.previous is not None
@@ -219,7 +217,7 @@ def _put_back(begin: _Link) -> int:
 
 
 def _cost(steps: Sequence[Step]) -> int:
-    """Return what one turn of a search costs in time and memory. More steps need more bits."""
+    """Return what one iteration of a search costs in time and memory. More steps need more bits."""
     return 1 + len(steps) // 512
 
 
@@ -232,7 +230,7 @@ def _last(path: Sequence[tuple[Any, _Link | None, Any]]) -> tuple[Op, ...]:
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
-    """Search an order for the ops on each session.
+    """Search for a linearization of the ops on each session.
 
     `test` may set linearizable_steps_max and linearizable_seconds_max. Its `nodes` name the members at the start.
     """
@@ -245,10 +243,10 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
 def session_model(
     history: Sequence[Event], test: Mapping[str, Any], keys: Mapping[str, Sequence[Op]], trails: Sequence[Trail]
 ) -> Session:
-    """Return the model of a session for this run. If nodes are drained in it, they hand sessions over by themselves.
+    """Return the model of a session for this run. If nodes are drained in it, they hand sessions over on their own.
 
-    The audit trails tell with which versions its lives began, because the callers may never have been told. When all
-    nodes together lack an event, it may have been such a birth. Then the model assumes nothing about them.
+    The audit trails give the versions at which its lives began, because the callers may never have seen them. If an
+    event is missing from every node, it may have been such a birth, and the model then assumes nothing about births.
     """
     owners = {str(op.session["owner"]) for ops in keys.values() for op in ops if op.session is not None}
     nodes = tuple(sorted(owners.union(map(str, test.get("nodes") or ()))))  # The cluster may have grown in this run.
@@ -281,7 +279,7 @@ def _is_drain(event: Event) -> bool:
 def check_ops(
     keys: Mapping[str, Sequence[Op]], model: Model, test: Mapping[str, Any], known: Mapping[str, Any] = NOTHING_KNOWN
 ) -> Verdict:
-    """Search an order for the ops of each key on any model. `known` has the first states that are not the usual one."""
+    """Search for a linearization of each key's ops on any model. `known` holds non-default initial states."""
     errors = Errors(UNEXPLAINED)
     until = time.monotonic() + float(test.get("linearizable_seconds_max", SECONDS_MAX))
     steps_max = int(test.get("linearizable_steps_max", STEPS_MAX))
@@ -301,13 +299,13 @@ def check_ops(
             errors.add(UNEXPLAINED, _explain(key, outcome, model))
     stats = {"keys": len(keys), "ops": ops, "turns": turns, "unknown": len(unknown)}
     why = f"out of budget for {len(unknown)} of {len(keys)} sessions: {', '.join(unknown[:5])}" if unknown else ""
-    return errors.verdict(NAME, stats, unknown=why, not_checked="" if ops else "nobody asked for a session")
+    return errors.verdict(NAME, stats, unknown=why, not_checked="" if ops else "no session was accessed")
 
 
 def _explain(key: str, outcome: SearchResult, model: Model) -> str:
     assert outcome.stuck is not None  # a search without an answer to explain succeeds
     after = f"after {'; '.join(map(str, outcome.last))}" if outcome.last else "before any op"
     return (
-        f"{key}: nothing explains {outcome.stuck.op}, which was told {outcome.stuck.op.answer}. "
+        f"{key}: nothing explains {outcome.stuck.op}, which returned {outcome.stuck.op.answer}. "
         f"The longest attempt ends with {model.words(outcome.state)}, {after}"
     )

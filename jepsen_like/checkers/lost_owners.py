@@ -1,12 +1,12 @@
 """Did the policy "terminate" end exactly the sessions whose owner was lost?
 
-From protocol level 4 on, such a session has ended with the first log entry by whose time its owner is lost, whether or
-not the sweep has come. Its next version is its end, no later read shows it alive, and its owner never acts for it
-again. Below that level, and in a cluster whose only member is the owner, a session may outlive the loss. Then only a
-sweep in an entry that finds the owner lost may end it, so a raise of the level does not revisit an earlier loss.
+From protocol level 4 on, such a session has ended with the first log entry at whose timestamp its owner is lost,
+whether or not the sweep has run. Its next version is its end, no later read shows it alive, and its owner never acts
+for it again. Below that level, and in a cluster whose only member is the owner, a session may outlive the loss. Then
+only a sweep in an entry that finds the owner lost may end it, so raising the level does not revisit an earlier loss.
 
 The audit trail does not show leases, so only the simulator can record the losses. It writes an event `owner_lost` for
-each entry in which the owner (`node`) of a living "terminate" session (`key`) is lost. The value has the session's
+each entry in which the owner (`node`) of a live "terminate" session (`key`) is lost. The value has the session's
 `epoch` and `state_version`, and the entry's `index`, protocol `level` and cluster `members`.
 """
 
@@ -60,7 +60,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
 
 
 def final_losses(history: Sequence[Event]) -> dict[tuple[str, int], Event]:
-    """Return the losses that have ended a session, by its id and its last living version."""
+    """Return the losses that have ended a session, by its id and its last live version."""
     final: dict[tuple[str, int], Event] = {}
     for event in history:
         value: Mapping[str, Any] = event.get("value") or {}
@@ -77,9 +77,9 @@ def _answers(loss: Event, ops: Sequence[Op]) -> Iterator[tuple[str, str]]:
         if session is None or session["state"] == "TERMINATED":
             continue
         if session["state_version"] == version + 1:
-            yield SURVIVED, f"{op} was told {op.answer}"
+            yield SURVIVED, f"{op} returned {op.answer}"
         elif op.f == "get" and op.index > loss["index"] and session["state_version"] == version:
-            yield STALE_READ, f"{op} was told {op.answer}"
+            yield STALE_READ, f"{op} returned {op.answer}"
 
 
 def _words(loss: Event) -> str:

@@ -1,4 +1,4 @@
-"""What a single copy of a session would do. The search in `linearizable.py` compares real answers with it.
+"""The sequential model of a session. The search in `linearizable.py` compares real answers with it.
 
 A model turns each op of the history into steps. A step is a function from a state to the next one. It returns None if
 the step could not have happened in that state. A step with an end must have taken effect before that end. A step
@@ -26,9 +26,8 @@ Each of them needs the version that it names, and adds one. `create` names none.
 after a while, and the floor is the greatest version that it has forgotten. A session gets its value from `create`,
 `revive`, `login`, `set_value` and `reconnect`, keeps it through all other changes, and loses it at its end.
 
-Some changes happen although nobody asked, for instance when a session ends by its TTL. `internal` names those. The
-search may assume them at any time. A wrong guess shows, because each of them adds to the version, which the answers
-tell.
+Some changes happen without a request, for instance when a session's TTL expires. `internal` lists those. The search may
+assume them at any time. A wrong guess is detected, because each one increments the version, which the responses show.
 """
 
 from __future__ import annotations
@@ -47,8 +46,8 @@ TERMINATED = "TERMINATED"
 LIVE = (ATTACHED, RECOVERING)
 UNBOUNDED = 1 << 62  # a version that no session reaches
 
-# With these reasons the ownership machine refused, at one moment between the question and the answer. So the session in
-# such an answer is the one of that moment.
+# The ownership machine refuses with these reasons at one moment between request and response, so the session in such a
+# response is the state at that moment.
 DECIDED_IN_LOG = frozenset(
     (
         *("OWNERSHIP_CONFLICT", "VERSION_MISMATCH", "SESSION_EXISTS", "SESSION_EXPIRED", "SESSION_TERMINATED"),
@@ -74,7 +73,7 @@ class Step(NamedTuple):
 
 
 class Model(Protocol):
-    """What the search needs to know of a thing that clients share. States must be hashable."""
+    """What the search needs to know about a shared object. States must be hashable."""
 
     initial: Any
 
@@ -82,13 +81,13 @@ class Model(Protocol):
         """Return what the op did or may have done. The list is empty if the op says nothing about the state."""
 
     def internal(self, state: Any) -> list[Any]:
-        """Return the states that may follow although nobody asked for a change."""
+        """Return the states that may follow without a request."""
 
     def version(self, state: Any) -> int:
-        """Return a number that never gets smaller, or always 0 if the thing has no versions."""
+        """Return a number that never decreases, or always 0 if the object has no versions."""
 
     def words(self, state: Any) -> str:
-        """Return the state as text for people."""
+        """Return the state as readable text."""
 
 
 # -- the ownership session ---------------------------------------------------------------------------------------------
@@ -140,7 +139,7 @@ def ended(state: State) -> State:
 
 
 def _revive(state: State, asked: Arguments) -> State | None:
-    """Begin the session again. Even its last owner is a new one then."""
+    """Revive the session. Even its last owner then counts as a new one."""
     begun = state._replace(owner=None, value=asked.value)
     return bound(begun, asked.node, asked.binding) if state.state == TERMINATED else None
 
@@ -221,7 +220,7 @@ Seen = tuple[Any, ...]  # the first fields of a `State`
 def seen_of(session: Mapping[str, Any]) -> Seen:
     """Return the part of an answer's session that the model predicts.
 
-    A snapshot keeps no value of a session that has ended since. So an answer `from_snapshot` may lack its value.
+    A snapshot keeps no value of a session that has ended since, so an answer `from_snapshot` may lack its value.
     """
     owner = session.get("owner")
     state = session.get("state")
@@ -231,12 +230,12 @@ def seen_of(session: Mapping[str, Any]) -> Seen:
 
 
 class Session:
-    """The model of one session. With `transfers`, nodes also hand sessions over by themselves, as a drain does.
+    """The model of one session. With `transfers`, nodes also hand sessions over on their own, as a drain does.
 
-    `floor` is the last floor of the cluster. `births` tells for each session with which versions its lives began, in
-    order. If it is None, nobody knows them all, and a life may begin with any version above the one before. If `floor`
-    is None, nobody knows which sessions the cluster has forgotten. `first_floor` is the one with which it began.
-    `successors` take sessions over from lost owners by themselves, and keep their bindings. `orphans` are the ids and
+    `floor` is the last floor of the cluster. `births` lists, for each session, the versions at which its lives began,
+    in order. If it is None, they are not all known, and a life may begin at any version above the previous one. If
+    `floor` is None, it is unknown which sessions the cluster has forgotten. `first_floor` is the initial floor.
+    `successors` take sessions over from lost owners on their own, and keep their bindings. `orphans` are the ids and
     last versions of the sessions that have ended with their owner (`lost_owners.py`).
     """
 
@@ -312,7 +311,7 @@ class Session:
         return [self._not_there(op, self._floor)] if absent and self._floor is not None else []
 
     def _not_there(self, op: Op, floor: int) -> Step:
-        """Return the step of a read that found no session. A forgotten one stood at the floor or below it."""
+        """Return the step of a read that found no session. A forgotten session's version was at or below the floor."""
         before = floor and floor + 1
         return Step(op.call, op.ret, lambda state: None if state.state else state, op, True, before)
 
@@ -327,7 +326,7 @@ class Session:
         follow += self._handed_over(state)
         follow += [bound(state, node, state.binding) for node in self._successors if node != state.owner]
         # The search tries the last one first. If the session is not found later, it may have moved any number of times
-        # before. To try all these ways before its end would take too long.
+        # before. Trying all those paths before its end would take too long.
         return [*follow, ended(state)]
 
     def _handed_over(self, state: State) -> Iterator[State]:
@@ -340,7 +339,7 @@ class Session:
 
 
 def _step(op: Op, f: str, expected: int | None, session: Mapping[str, Any] | None) -> Step:
-    """Return the step of one transition. `session` is what the caller was told of the result, if anything."""
+    """Return the step of one transition. `session` is the result that the caller received, if any."""
     effect = EFFECTS[f]
     args = op.args
     binding = binding_of(args.get("binding"))
@@ -363,7 +362,7 @@ def _read(op: Op, seen: Seen) -> Step:
 
 
 def _refused_as_orphan(op: Op, seen: Seen) -> Step:
-    """Return the step of a refusal that shows the last living version, although reads may show the end already."""
+    """Return the step of a refusal that shows the last live version, although reads may show the end already."""
     tombstone = ended(State(*seen))
 
     def apply(state: State) -> State | None:

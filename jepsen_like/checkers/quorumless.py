@@ -1,16 +1,17 @@
-"""Does a node that has lost the majority stop, and say so at once?
+"""Does a node that has lost its quorum stop serving and refuse promptly?
 
-A node that loses the majority may go on until its lease has run out, because no other node can take over before that.
-It must have stopped when the longest election timeout and the lease have passed since the loss. From then on, no op may
-succeed at this node, except a local read, and its data path may act for no session. The checker also tells how fast the
-node refused. That is part of the verdict only if the test sets `refusal_max_ms`.
+A node that loses the majority may keep serving until its lease expires, because no other node can take over before
+that. It must have stopped when the longest election timeout and the lease have passed since the loss. From then on, no
+op may succeed at this node, except a local read, and its data path may act for no session. The checker also reports how
+fast the node refused. That is part of the verdict only if the test sets `refusal_max_ms`.
 
-A node that needs other voters and hears no node at all (events `deaf`) must know it after two election timeouts. From
-then on it has to refuse every op. It is an error if the node takes an op and leaves the caller in doubt.
+A node that needs other voters and receives nothing from any node (`deaf` events) must notice within two election
+timeouts. From then on it has to refuse every op. It is an error if the node accepts an op and leaves its outcome
+indeterminate.
 
-The runner knows the network. Its `quorum` events say when a node loses or regains the way to a majority. An answer may
-be on its way for `answer_delay_max_ms`. An answer to a question from before the loss may have been held up for longer,
-so it is not judged.
+The runner knows the network. Its `quorum` events say when a node loses or regains its connection to a majority. A
+response may be in flight for `answer_delay_max_ms`. A response to a request from before the loss may have been delayed
+for longer, so it is not checked.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ DEFAULTS_MS = {"election_timeout_max_ms": 600, "lease_ttl_ms": 3_000}
 
 
 class QuorumTimeline:
-    """When each node lacked a majority, or whatever else the events `f` say with a true or a false value."""
+    """When each node lacked a majority, or any other boolean condition that the `f` events record."""
 
     def __init__(self, history: Iterable[Event], f: str = "quorum") -> None:
         self._times: dict[str, list[int]] = {}
@@ -87,7 +88,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     refused.sort()
     limit = test.get("refusal_max_ms")
     if limit is not None and refused and refused[-1] > limit:
-        errors.add(SLOW, f"a refusal without quorum took {refused[-1]:.1f} ms, {limit} ms are allowed")
+        errors.add(SLOW, f"a refusal without quorum took {refused[-1]:.1f} ms, the limit is {limit} ms")
     had_to_stop = minority.longest_ns(history[-1]["time"] if history else 0) > allowed_ns
     why = "" if had_to_stop or doubtful else "no node lacked a majority for longer than its lease may last"
     stats = {"answers_without_quorum": len(refused), "deaf": doubtful, **_quantiles(refused)}
@@ -97,20 +98,20 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
 def _judge(
     op: Op, minority: QuorumTimeline, allowed_ns: int, late_ns: int, answered: list[float], errors: Errors
 ) -> None:
-    """Check one op. If its node lacked a majority and had to refuse, note how long the refusal took."""
+    """Check one op. If its node lacked a majority and had to refuse, record how long the refusal took."""
     if op.completion is None or op.f == "get-local":
         return
     begin = op.invoke["time"]
     end = op.completion["time"]
     since = minority.lacking_since(op.node, end)
     if op.type == "ok" and since is not None and begin > since and end > since + late_ns:
-        errors.add(ANSWERED, f"{op}: succeeded {(end - since) / MS:.0f} ms after {op.node} had lost the majority")
+        errors.add(ANSWERED, f"{op}: succeeded {(end - since) / MS:.0f} ms after {op.node} lost the majority")
     elif op.type != "ok" and since is not None and begin > since + allowed_ns:
         answered.append((end - begin) / MS)
 
 
 def _in_doubt(history: Sequence[Event], test: Mapping[str, Any], errors: Errors) -> int:
-    """Look for ops that a node took although it heard nobody. Returns how many ops were asked of such nodes."""
+    """Look for ops that a node accepted while isolated. Returns how many ops were sent to such nodes."""
     turned = [{**event, "value": not event["value"]} for event in history if event["f"] == "deaf"]
     deaf = QuorumTimeline(turned, "deaf")
     election_ms = int(test.get("election_timeout_max_ms", DEFAULTS_MS["election_timeout_max_ms"]))
@@ -124,7 +125,9 @@ def _in_doubt(history: Sequence[Event], test: Mapping[str, Any], errors: Errors)
         count += 1
         if op.type == "info" and op.completion is not None and op.reason != "CALLER_LEFT":
             deaf_ms = (op.invoke["time"] - since) / MS
-            errors.add(IN_DOUBT, f"{op}: taken {deaf_ms:.0f} ms after {op.node} last heard anybody, and left in doubt")
+            errors.add(
+                IN_DOUBT, f"{op}: accepted {deaf_ms:.0f} ms after {op.node} last heard from a peer; outcome unknown"
+            )
     return count
 
 
@@ -137,7 +140,7 @@ def _data_path(event: Event, position: int, minority: QuorumTimeline, allowed_ns
     since = minority.lacking_since(event["node"], at)
     if since is not None and at > since + allowed_ns:
         what = f"event {event.get('index', position)}: {event['node']} acts for {event['key']}"
-        errors.add(ACTED, f"{what} {(at - since) / MS:.0f} ms after it had lost the majority")
+        errors.add(ACTED, f"{what} {(at - since) / MS:.0f} ms after it lost the majority")
 
 
 def _quantiles(sorted_ms: Sequence[float]) -> dict[str, float]:

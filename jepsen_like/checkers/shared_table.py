@@ -1,11 +1,10 @@
-"""Was there one table at every moment, and did nobody give one address to two clients?
+"""Was the shared table consistent at every moment, and was no address ever given to two clients?
 
-Each change of the table names the version on which it is based, and makes the next one. So the versions tell the order
-of all changes, and nothing has to be searched. The checker makes every change in this order on a copy of its own, and
-compares the copy with everything that callers have read and with the last state of each node. A change of unknown
-outcome counts if it is needed to explain the next version.
+Each change names the version it is based on and creates the next one. The versions therefore order all changes, and no
+search is needed. The checker replays the changes in that order on its own copy, and compares the copy with every read
+and with each node's final state. An indeterminate change counts if it is needed to explain the next version.
 
-The operators of the simulator give each client an address that was free in the table that they had read.
+The simulator's operators give each client an address that was free in the table that they had read.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     _never_back(ops, errors)
     _contents(changes, seen, errors)
     stats = {"ops": len(ops), "versions": max(seen)}
-    return errors.verdict(NAME, stats, not_checked="" if ops else "nobody asked for the table")
+    return errors.verdict(NAME, stats, not_checked="" if ops else "the table was never accessed")
 
 
 def _see(seen: dict[int, list[tuple[str, Entries]]], who: str, table: Mapping[str, Any]) -> None:
@@ -69,12 +68,12 @@ def _never_back(ops: Iterable[Op], errors: Errors) -> None:
         version = op.completion["value"]["version"]
         floor = floors[op.call]
         if version < floor + (op.f == "change_table"):
-            errors.add(WENT_BACK, f"{op}: version {version}, and version {floor} was there before it began")
+            errors.add(WENT_BACK, f"{op}: version {version}, but version {floor} existed before it began")
         highest = max(highest, version)
 
 
 def _contents(changes: Mapping[int, list[Op]], seen: dict[int, list[tuple[str, Entries]]], errors: Errors) -> None:
-    """Make all changes in the order of their versions, and compare the result with what was seen."""
+    """Replay all changes in version order, and compare the result with what was seen."""
     first = next(iter(seen))
     possible = [entries for _, entries in seen[first]]
     for version in range(first, max(seen) + 1):
@@ -82,7 +81,7 @@ def _contents(changes: Mapping[int, list[Op]], seen: dict[int, list[tuple[str, E
             if len(set(entries.values())) < len(entries):
                 errors.add(GIVEN_TWICE, f"version {version}, as {who} shows it: {entries}")
             if entries not in possible:
-                errors.add(UNEXPLAINED, f"version {version}, as {who} shows it: {entries} and not {possible}")
+                errors.add(UNEXPLAINED, f"version {version}, as {who} shows it: {entries} instead of {possible}")
             possible = [entries]
         based = changes.get(version, [])
         based = [op for op in based if op.type == "ok"] or based

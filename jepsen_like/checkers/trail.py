@@ -1,6 +1,6 @@
-"""Reads the audit trail of a node as an auditor does: JSON objects, and the hash chain over them.
+"""Reads the audit trail of a node as an auditor would: JSON objects, and the hash chain over them.
 
-The format is written down here a second time on purpose. If the product changed a number by mistake, its own table
+The format is specified here a second time on purpose. If the product changed a number by mistake, its own table
 would change with it, and this one would not.
 
     event line    all of FIELDS; the last one of a log entry may carry "head", the chain head after it. From protocol
@@ -69,7 +69,7 @@ class Trail(NamedTuple):
     prev_head: bytes | None  # before the first event; None: not known
 
     def skips(self, number: int) -> bool:
-        """Whether the trail says itself that it does not hold the event with that number."""
+        """Whether the trail declares that it lacks the event with that number."""
         before = bool(self.events) and number < self.events[0]["number"]
         return before or any(gap.first <= number <= gap.last for gap in self.gaps)
 
@@ -141,7 +141,7 @@ def is_transition(event: Event) -> bool:
 def floor_after(event: Event, floor: int) -> int:
     """Return the floor after an event: the greatest version of all sessions that the cluster has forgotten.
 
-    `floor` is the one before the event. New sessions begin one above the floor, which tells it again if events are
+    `floor` is the one before the event. New sessions begin one above the floor, which recovers the floor if events are
     missing.
     """
     if event["event"] == "TombstonesForgotten":
@@ -169,7 +169,7 @@ def fields(event: Event) -> tuple[Any, ...]:
             *(event[name] for name in LATER_FIELDS if name in event),
         )
     except (KeyError, TypeError) as problem:
-        raise ValueError(f"audit event {event.get('number')} cannot be spelled: {problem!r}") from None
+        raise ValueError(f"audit event {event.get('number')} cannot be encoded: {problem!r}") from None
 
 
 def chain_next(head: bytes, index: int, batch: Sequence[Event]) -> bytes:

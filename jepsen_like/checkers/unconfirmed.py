@@ -1,18 +1,18 @@
-"""Did a node act for a session on the strength of a binding whose caller was never told that it succeeded?
+"""Did a node act for a session based on a binding that was never acknowledged to its caller?
 
-A binding may commit late, after its caller gave up or was told "unknown". The node must not act on such a binding
-unless its embedder confirms it. So whenever a node acts for a session under some epoch, there must be a reason at that
+A binding may commit late, after its caller gave up or received "unknown". The node must not act on such a binding
+unless its embedder confirms it, so whenever a node acts for a session under some epoch, there must be a reason at that
 node, with the same epoch:
 
     a binding that was acknowledged, or whose caller still waits for the answer
     a confirmation: an event `confirmed` with node, key and, in its value, the session's `epoch` and `state_version`
 
-A reason no longer counts once the node was told that it has given up the session, by detach, migration or termination.
-What the next process of a node was told, a former one that lives on does not know.
+A reason no longer counts once the node learns that it has given up the session, by detach, migration or termination.
+An old process that is still running does not know what the node's next process has learned.
 
-The checker can judge only callers inside the node's process, because a remote caller may be told "unknown" although
-the node had said "yes". So a run asks for this check with test["callers_in_process"]. A binding of unknown outcome
-counts as a reason until `give_up_delay_ms` after its caller was told so.
+The checker works only for callers inside the node's process, because a remote caller may receive "unknown" even though
+the node answered "yes". A run therefore enables this check with test["callers_in_process"]. A binding of unknown
+outcome counts as a reason until `give_up_delay_ms` after its caller learns that.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Ground(NamedTuple):
     """A reason why a node may act for a session: a binding, from the moment it was asked for, or its confirmation."""
 
     begin: int
-    end: int  # from then on it is no reason any more, because its caller was told "unknown"
+    end: int  # when it stops counting, because its caller received "unknown"
     epoch: int | None  # None: not known
     version: int | None
 
@@ -44,7 +44,7 @@ class Ground(NamedTuple):
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Look for nodes that acted for a session without a reason.
 
-    The verdict is "not checked" if callers are remote, or if nobody saw a node act.
+    The verdict is "not checked" if callers are remote, or if no node was seen acting.
     """
     errors = Errors(NO_GROUND)
     if not test.get("callers_in_process"):
@@ -60,8 +60,8 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
             at = (sight.node, key)
             ends = () if sight.is_former else given_up.get(at, ())
             if not any(_founds(ground, sight, ends) for ground in grounds.get(at, ())):
-                errors.add(NO_GROUND, f"{key}: {sight} acts for it, and no binding there was acknowledged")
-    return errors.verdict(NAME, {"sights": count}, not_checked="" if count else "nobody asked who owns a session")
+                errors.add(NO_GROUND, f"{key}: {sight} acts for it, but no binding there was acknowledged")
+    return errors.verdict(NAME, {"sights": count}, not_checked="" if count else "ownership was never observed")
 
 
 def _grounds(ops: Iterable[Op], history: Iterable[Event], delay_ns: int) -> dict[Place, list[Ground]]:
@@ -82,7 +82,7 @@ def _grounds(ops: Iterable[Op], history: Iterable[Event], delay_ns: int) -> dict
 
 
 def _given_up(ops: Iterable[Op]) -> dict[Place, list[tuple[int, int]]]:
-    """Return when each node was told that it had given a session up, and with which version."""
+    """Return when each node learned that it had given up a session, and with which version."""
     ends: dict[Place, list[tuple[int, int]]] = {}
     for op in ops:
         if op.f in GIVES_UP and op.type == "ok" and op.session is not None and op.completion is not None:

@@ -1,7 +1,7 @@
-"""What a checker says of a run: its verdict, and the errors behind it.
+"""A checker's verdict on a run, and the errors behind it.
 
-A run that went badly wrong has thousands of errors, and most of them follow from a few. So a checker sorts its errors
-into kinds, and names the kinds from the worst to the least. Every kind is counted in full and keeps its first examples,
+A run that went badly wrong has thousands of errors, and most of them follow from a few. A checker therefore sorts its
+errors into kinds, and names the kinds in order of severity. Every kind is counted in full and keeps its first examples,
 so the worst error is always shown, however many lesser ones there are.
 """
 
@@ -21,17 +21,17 @@ class ErrorKind(NamedTuple):
 
     what: str
     total: int
-    examples: list[str]  # the first EXAMPLES_MAX; each names the events that it rests on
+    examples: list[str]  # the first EXAMPLES_MAX; each names the events it is based on
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What one checker says.
+    """The verdict of one checker.
 
-    True            The checker looked, and found nothing wrong.
-    False           The promise was broken. `kinds` says how, the worst first.
-    "unknown"       The checker could not find out, and `why` says what kept it from that. The run does not pass.
-    "not checked"   The run held nothing for this checker to look at, and `why` says what was missing. This is no
+    True            The checker ran and found nothing wrong.
+    False           The guarantee was violated. `kinds` says how, most severe first.
+    "unknown"       The checker could not decide, and `why` gives the reason. The run does not pass.
+    "not checked"   The run had nothing for this checker to analyze, and `why` says what was missing. This is not a
                     pass either, but the verdict on the run is left to the other checkers.
     """
 
@@ -40,15 +40,15 @@ class Verdict:
     kinds: list[ErrorKind] = field(default_factory=list)
     why: str = ""
     stats: Mapping[str, Any] = field(default_factory=dict)
-    remark: str = ""  # what a reader must know of this run to judge the verdict fairly
+    remark: str = ""  # what a reader must know about this run to interpret the verdict
 
     @property
     def errors(self) -> list[str]:
-        """Everything that speaks against a pass, in sentences: why nothing is known, and the examples of all kinds."""
+        """Every reason why this is not a pass: why the verdict is unknown, and the examples of all kinds."""
         return [self.why] * (self.valid == "unknown") + [text for kind in self.kinds for text in kind.examples]
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the verdict as results.json keeps it. `from_dict` reads it back."""
+        """Return the verdict as stored in results.json. `from_dict` reads it back."""
         return {**asdict(self), "kinds": [kind._asdict() for kind in self.kinds]}
 
     @classmethod
@@ -58,7 +58,7 @@ class Verdict:
 
 
 class Errors:
-    """Gathers the errors of one checker. `kinds` says what its errors can mean, from the worst to the least."""
+    """Collects the errors of one checker. `kinds` lists the possible kinds, most severe first."""
 
     def __init__(self, *kinds: str) -> None:
         self._counts = dict.fromkeys(kinds, 0)
@@ -74,7 +74,7 @@ class Errors:
         """Return the verdict of the checker.
 
         It is False if there are errors. Otherwise it is "unknown" or "not checked" if a reason for that is given, and
-        else True.
+        True if not.
         """
         kinds = [ErrorKind(what, count, self._examples[what]) for what, count in self._counts.items() if count]
         if kinds:
@@ -85,7 +85,7 @@ class Errors:
 
 
 def joined(verdicts: Sequence[Verdict]) -> Verdict:
-    """Return one verdict for several of the same checker. Its figures are those of the last one."""
+    """Merge several verdicts of the same checker. The statistics come from the last one."""
     kinds: dict[str, ErrorKind] = {}
     for kind in (kind for verdict in verdicts for kind in verdict.kinds):
         _, total, examples = kinds.get(kind.what, (kind.what, 0, []))

@@ -1,11 +1,11 @@
 """Does the version of every session grow by one with each transition, and its epoch with each new owner?
 
-Once a session has ended, its id may begin a new life. A revived session goes on from where it was. If the cluster has
-forgotten the id, both numbers begin above everything that was ever forgotten. So neither ever goes back.
+Once a session has ended, its id may begin a new life. A revived session continues from its last version. If the cluster
+has forgotten the id, both numbers begin above everything that was ever forgotten, so neither ever decreases.
 
-Three witnesses tell of versions, and they share nothing: the answers that callers got, the audit events, and the state
-in which the nodes ended. The checker tests each witness by itself. It also compares them, because all of them must tell
-the same state for the same version of a session. So it finds changes that were acknowledged and then lost.
+Three independent sources report versions: the callers' responses, the audit events, and the nodes' final states. The
+checker validates each source separately. It also compares them, because all must show the same state for the same
+version of a session. This finds changes that were acknowledged and then lost.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Line = dict[str, list[Event]]  # transitions of each session, in order
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
-    """Check the versions in all answers, and in the audit events and last states that nodes left."""
+    """Check the versions in all answers, and in the audit events and final states that nodes left."""
     errors = Errors(LOST, FORKED, BROKEN_LINE, WENT_BACK, WRONG_STEP)
     ops = pair(history)
     last_states = finals_of(history, finals)
@@ -50,7 +50,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
         seen.hear_final(node, final)
     _nothing_lost(ops, last_states, floor, errors)
     stats = {"ops": len(ops), "sessions": len(lines), "transitions": sum(map(len, lines.values()))}
-    return errors.verdict(NAME, stats, not_checked="" if ops or lines else "nobody asked for a session")
+    return errors.verdict(NAME, stats, not_checked="" if ops or lines else "no session was accessed")
 
 
 def transitions(trails: Sequence[Trail], floor: int) -> tuple[Line, int]:
@@ -111,7 +111,7 @@ def _follows(what: str, event: Event, before: Event, errors: Errors) -> None:
 
 
 class _Witnesses:
-    """Remembers the state that the first witness told for each version of a session, and compares all others to it."""
+    """Remembers the state first reported for each version of a session, and compares all later reports with it."""
 
     def __init__(self, lines: Line, errors: Errors) -> None:
         self._known: dict[tuple[str, int], tuple[tuple[Any, ...], str]] = {}
@@ -124,12 +124,12 @@ class _Witnesses:
                 self._known.setdefault((session_id, event["state_version"]), (state, source))
 
     def hear_op(self, op: Op) -> None:
-        """Compare the session that a caller was told of."""
+        """Compare the session that a caller received."""
         if op.session is not None and op.key is not None:
             self._hear(op.key, op.session, str(op))
 
     def hear_final(self, node: str, final: Mapping[str, Any]) -> None:
-        """Compare the sessions in the last state of a node."""
+        """Compare the sessions in the final state of a node."""
         for session_id, session in sessions_of(final).items():
             self._hear(session_id, session, f"the last state of {node}")
 
@@ -153,7 +153,7 @@ def _words(state: tuple[Any, ...]) -> str:
 
 
 def _arithmetic(op: Op, errors: Errors) -> None:
-    """Tests the version that an answer shows against the one that the caller expected.
+    """Check the version that an answer shows against the one that the caller expected.
 
     An op that succeeded added as many versions as it has transitions. VERSION_MISMATCH must not name the very version
     that the caller expected.
@@ -165,7 +165,7 @@ def _arithmetic(op: Op, errors: Errors) -> None:
     version = session["state_version"]
     if op.type == "fail":
         if op.reason == "VERSION_MISMATCH" and version == expected and op.f != "migrate":
-            errors.add(WRONG_STEP, f"{op}: VERSION_MISMATCH, though version {expected} was expected and stands")
+            errors.add(WRONG_STEP, f"{op}: VERSION_MISMATCH, although the expected version {expected} is current")
         return
     if op.f == "create":
         if version != session["epoch"]:
@@ -197,7 +197,7 @@ def _never_back(ops: Iterable[Op], errors: Errors) -> None:
 
 
 def _nothing_lost(ops: Iterable[Op], finals: Mapping[str, Mapping[str, Any]], floor: int, errors: Errors) -> None:
-    """Every node must end with at least the highest version that any caller was told, or have forgotten the session.
+    """Every node must end with at least the highest version that any caller saw, or have forgotten the session.
 
     What was forgotten has a version up to the floor.
     """
@@ -215,4 +215,4 @@ def _nothing_lost(ops: Iterable[Op], finals: Mapping[str, Mapping[str, Any]], fl
         short = [node for node, end in ends.items() if end < version]
         if short:
             missing = f"{', '.join(short)} ended with version {ends[short[0]]}"
-            errors.add(LOST, f"{op}: its caller was told version {version}, but {missing}")
+            errors.add(LOST, f"{op}: its caller saw version {version}, but {missing}")

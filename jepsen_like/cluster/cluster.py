@@ -1,7 +1,7 @@
 """Runs a cluster of real processes on hosts that can be separated.
 
-`on_change` is called whenever a node starts or stops, and whenever others can or cannot reach it any more. So the
-history knows which nodes lack a majority. `faulty.py` adds what only nemeses need.
+`on_change` is called whenever a node starts or stops, or its reachability changes, so that the history records which
+nodes lack a majority. `faulty.py` adds what only nemeses need.
 """
 
 from __future__ import annotations
@@ -52,28 +52,28 @@ class Cluster(ProcessCluster):
         self._isolated: str | None = None
 
     def write_files(self) -> None:
-        """Make the directories of the cluster, and let the program write its files."""
+        """Create the directories of the cluster, and let the program write its files."""
         (self.directory / "run").mkdir(mode=0o700)
         (self.directory / "data").mkdir(mode=0o700)
         self.program.write(self.directory, self.node_ids, self.hosts)
 
     async def begin(self) -> None:
-        """Let the nodes, which all run on empty directories, begin a cluster."""
+        """Bootstrap a cluster from nodes that all run on empty directories."""
         await self._wait_for_all(self.node_ids, "answer", self.answers)
         async with Client(self.endpoint(self.node_ids[0]), timeout_s=READY_WAIT_S) as client:
             try:
                 await client.bootstrap()
             except RaftstoreError as problem:
-                raise ClusterError(f"the cluster did not begin: {problem}") from None
+                raise ClusterError(f"could not bootstrap the cluster: {problem}") from None
 
     async def close(self) -> None:
-        """End all processes, and remove everything but `directory`."""
+        """Stop all processes, and remove everything but `directory`."""
         kill_all(self.processes.values())
         for client in self._onlookers.values():
             await client.close()
         await self.hosts.close()
 
-    # -- processes ---------------------------------------------------------------------------------------------------
+    # -- processes -----------------------------------------------------------------------------------------------------
 
     def data_dir(self, node: str) -> Path:
         """Return the data directory of a node. It is one level below the node's disk, because `recover` renames it."""
@@ -83,7 +83,7 @@ class Cluster(ProcessCluster):
         return self.directory / "data" / node
 
     def start(self, node: str) -> None:
-        """Start the node's process, unless it runs already. Does not wait until the node serves."""
+        """Start the node's process, unless it is already running. Does not wait until the node serves."""
         if not self.is_running(node):
             command = [*in_namespace(self.hosts.namespace(node)), *self._command_of(node)]
             self.start_process(node, command, self._environment_of(node))
@@ -97,7 +97,7 @@ class Cluster(ProcessCluster):
         return {}
 
     def kill(self, *node_ids: str) -> None:
-        """Kill those of these nodes that run."""
+        """Kill whichever of these nodes are running."""
         if running := [node for node in node_ids if self.is_running(node)]:
             super().kill(*running)
             self.on_change()
@@ -124,7 +124,7 @@ class Cluster(ProcessCluster):
     def log_end(self, node: str) -> str:
         return self.log(node)[-LOG_SHOWN_CHARS:] if self.log_path(node).exists() else "(no log)"
 
-    # -- the network -------------------------------------------------------------------------------------------------
+    # -- the network ---------------------------------------------------------------------------------------------------
 
     async def cut(self, pairs: Collection[Pair]) -> None:
         """Cut exactly these directed pairs from now on. All other cuts end, except those of `isolate`."""
@@ -157,13 +157,13 @@ class Cluster(ProcessCluster):
         return {node: node in with_quorum for node in self.node_ids}
 
     def _may_have_quorum(self, node: str) -> bool:
-        """Return whether a running node may have a majority, whomever it reaches."""
+        """Return whether a running node may have a majority, regardless of which nodes it reaches."""
         return False
 
     def _reached(self, node: str, live: set[str]) -> set[str]:
         return {n for n in live if (node, n) not in self.cuts and (n, node) not in self.cuts}
 
-    # -- what nodes say ----------------------------------------------------------------------------------------------
+    # -- what nodes say ------------------------------------------------------------------------------------------------
 
     async def status(self, node: str) -> Status | None:
         """Return the status that a node reports, or None if it does not answer."""
@@ -175,11 +175,11 @@ class Cluster(ProcessCluster):
         return None
 
     async def answers(self, node: str) -> bool:
-        """Return whether a node tells its status."""
+        """Return whether a node reports its status."""
         return await self.status(node) is not None
 
     async def serves(self, node: str) -> bool:
-        """Return whether a node serves and votes. If it had lost its disk, it has everything again."""
+        """Return whether a node serves and votes. If it lost its disk, this means that it has caught up."""
         status = await self.status(node)
         return status is not None and bool(status.get("ready")) and status.get("role") != "learner"
 
@@ -201,14 +201,14 @@ class Cluster(ProcessCluster):
         await self._wait_for(nodes, holds, READY_WAIT_S, lambda: self._too_late(f"{', '.join(nodes)} to {what}"))
 
     def _ended(self, node_id: str) -> ClusterError:
-        return ClusterError(f"{node_id} ended:\n{self.log_end(node_id)}")
+        return ClusterError(f"{node_id} exited:\n{self.log_end(node_id)}")
 
     def _too_late(self, what: str) -> ClusterError:
         logs = "\n".join(map(self.log_end, self.node_ids))
-        return ClusterError(f"{what}: not within {READY_WAIT_S:g} s\n{logs}")
+        return ClusterError(f"timed out after {READY_WAIT_S:g} s waiting for {what}\n{logs}")
 
     async def leader(self) -> str | None:
-        """Return the node that says that it leads a majority, or None."""
+        """Return the node that reports being leader with a quorum, or None."""
         for status in await asyncio.gather(*(self.status(node) for node in self.node_ids)):
             if status is not None and status.get("role") == "leader" and status.get("quorum"):
                 return str(status["node"])
@@ -231,7 +231,7 @@ class Cluster(ProcessCluster):
         return len(found) == 1 and all(status["applied_index"] == status["commit_index"] for status in statuses)
 
     async def final(self, node: str) -> dict[str, Any]:
-        """Return the last state of a node: its sessions, its audit events and the head of their hash chain."""
+        """Return the final state of a node: its sessions, its audit events and the head of their hash chain."""
         async with Client(self.endpoint(node), timeout_s=CALL_TIMEOUT_S) as client:
             status = await client.status()
             sessions: list[SessionJson] = []
@@ -246,7 +246,7 @@ class Cluster(ProcessCluster):
         }
 
     def agree(self, finals: Mapping[str, Mapping[str, Any]]) -> bool:
-        """Whether all last states are from the same point of the log, and the audit files hold all events until there.
+        """Whether all final states are from the same point of the log, and the audit files hold all events up to it.
 
         Equal files are not enough. Nodes write their events only twice a second, so all files may lack the same ones.
         """
@@ -272,7 +272,7 @@ def audit_lines(directory: Path) -> list[dict[str, Any]]:
         for line in path.read_bytes().splitlines(keepends=True):
             if line.endswith(b"\n"):
                 found = json.loads(line)
-                if isinstance(found, list):  # an event; the header has said what its columns are
+                if isinstance(found, list):  # an event; the header defines its columns
                     found = dict(zip(columns, found, strict=False))
                 lines.append(found)
                 columns = found.get("columns", columns)

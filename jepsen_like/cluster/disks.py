@@ -1,10 +1,10 @@
 """Gives each node a disk that can lose power. It is an ext4 file system in a file.
 
-The file system is shut down as a power cut would do it. That drops everything that it holds in memory, even its
-journal. With the mount options `noauto_da_alloc,commit=600`, unsynced writes stay in memory for long. So after the next
-mount, synced data is there and unsynced data is gone.
+The file system is shut down as in a power cut. That drops everything that it holds in memory, even its
+journal. With the mount options `noauto_da_alloc,commit=600`, unsynced writes stay in memory for a long time, so after
+the next mount, synced data is there and unsynced data is gone.
 
-The mounts are in a mount namespace of this process and its children, so they vanish when the process ends in any way.
+The mounts are in a mount namespace of this process and its children, so they vanish however the process exits.
 This needs root on the machine, because root in a user namespace may not mount file systems from files.
 """
 
@@ -70,7 +70,7 @@ class PowerDisks:
                 os.close(handle)
 
     def unmount(self, node: str) -> None:
-        """Unmount a disk after `cut_power`. No process may use it any more."""
+        """Unmount a disk after `cut_power`. No process may still be using it."""
         if node in self._mounted:
             _run("umount", str(self._points[node]))
             self._mounted.discard(node)
@@ -92,7 +92,7 @@ def _own_mount_namespace() -> None:
     if os.geteuid() != 0:
         raise DiskError("only root can mount file systems")
     if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNS) != 0:
-        raise DiskError(f"cannot make a mount namespace: {os.strerror(ctypes.get_errno())}")
+        raise DiskError(f"cannot create a mount namespace: {os.strerror(ctypes.get_errno())}")
     _run("mount", "--make-rprivate", "/")
 
 

@@ -1,7 +1,7 @@
-"""The cluster on which nemeses work. It remembers what they have done to each node, and judges why a node has ended.
+"""The cluster that nemeses act on. It tracks each node's faults, and checks whether an exit was expected.
 
-Nemeses have no state of their own, because two faults at a time must know of each other. So all of it is here. Closing
-the cluster ends all processes, but does not undo faults.
+Nemeses have no state of their own, because two faults at a time must know about each other, so all state lives here.
+Closing the cluster stops all processes, but does not undo faults.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ RUN_S = 0.02
 HALT_S = 0.08
 REFUSAL_CHARS = 600
 REFUSAL = "move the data directory away"  # part of the message of a node that refuses damaged files
-REPLACED = "to join the new cluster"  # part of the message of a node that has met the successor of its cluster
-TOO_OLD = "RELEASE_TOO_OLD"  # stands in the message of a node whose release does not speak the protocol level
+REPLACED = "to join the new cluster"  # part of the message of a node that has contacted its cluster's replacement
+TOO_OLD = "RELEASE_TOO_OLD"  # part of the message of a node whose release does not speak the protocol level
 
 
 @dataclass
 class Restoration:
-    """What becomes of each node when a cluster is restored, and how far that is."""
+    """Each node's role in a restore, and the restore's progress."""
 
-    first: str  # begins the new cluster
+    first: str  # bootstraps the new cluster
     former: str  # comes back with its old disk, and must be refused
     lost: list[str]  # have lost their disks
-    backup: Path | None  # the file from which the cluster is restored, or None to go on from the disk of `first`
-    saved_from: int  # when somebody began to save that file, in nanoseconds of the run
-    lives_on_s: float  # how long `former` lives on beside the new cluster
+    backup: Path | None  # the file from which the cluster is restored, or None to recover from the disk of `first`
+    saved_from: int  # when the backup started, in nanoseconds of the run
+    lives_on_s: float  # how long `former` keeps running alongside the new cluster
     has_begun: bool = False
     has_returned: bool = False  # whether `former` has come back with its old disk, and has lost that since
 
@@ -58,26 +58,26 @@ class FaultyCluster(Cluster):
         self.unavailable = dict(hosts.unavailable)
         self._starving: dict[str, asyncio.Task[None]] = {}
         self.lost_disks: set[str] = set()  # nodes whose disk was wiped or damaged, until they have caught up
-        self.may_end: set[str] = set()  # nodes that may end by themselves, because their disk has failed
+        self.may_end: set[str] = set()  # nodes that may exit because their disk has failed
         self.surprises: list[str] = []  # what nodes have done that no fault explains
         self.damaged: set[str] = set()  # nodes whose files were damaged, so that they may refuse to start
         self.refused: dict[str, str] = {}  # damaged nodes that refused their last start, and what they logged
         self.rebuilding: set[str] = set()  # nodes that start again with an empty disk, until they serve
         # Called with "fault" when a node is rebuilt, and with "heal" when it serves again.
         self.on_rebuild: Callable[[str, str, str], None] = lambda f, node, why: None
-        # Writes an event about a node into the history, whose times `now_ns` tells.
+        # Writes an event about a node into the history, with the time from `now_ns`.
         self.record: Callable[[str, str, Any], None] = lambda f, node, value: None
         self.now_ns: Callable[[], int] = time.monotonic_ns
         self.disks: PowerDisks | None = None
         self.without_power: set[str] = set()
-        self.changing: set[str] = set()  # nodes that one nemesis has taken for itself
-        self.removed: set[str] = set()  # nodes that are not, or soon will not be, members. They end by themselves.
+        self.changing: set[str] = set()  # nodes reserved by one nemesis
+        self.removed: set[str] = set()  # nodes that are not, or soon will not be, members. They exit on their own.
         self.is_fast = False  # whether the timing of all nodes was changed
-        self.is_upgrading = False  # whether a fault restarts one node after the other with another release
+        self.is_upgrading = False  # whether a fault restarts the nodes one by one with another release
         self.upgraded: set[str] = set()  # nodes that run the next release whenever they start
         self.regrowing: set[str] = set()  # nodes of a restored cluster that has not given all of them a vote yet
         self.restoration: Restoration | None = None
-        self.may_go_back = True  # whether a node may run the present release again. Not after a higher protocol level.
+        self.may_go_back = True  # whether a node may run the current release again. Not after a higher protocol level.
 
     async def open(self, *, can_lose_power: bool = False) -> None:
         """Write the files, start all nodes, and wait until all serve. Raises ClusterError if they do not.
@@ -107,7 +107,7 @@ class FaultyCluster(Cluster):
             self.shims[node] = Shim(library, page, self.disk(node))
 
     async def close(self) -> None:
-        """End all processes, and remove everything but `directory`."""
+        """Stop all processes, and remove everything but `directory`."""
         await self.feed()
         await super().close()
         if self.disks is not None:
@@ -115,16 +115,16 @@ class FaultyCluster(Cluster):
         for shim in self.shims.values():
             shim.close()
 
-    # -- processes ---------------------------------------------------------------------------------------------------
+    # -- processes -----------------------------------------------------------------------------------------------------
 
     def start_all(self) -> None:
-        """Start every node that no nemesis has taken for itself."""
+        """Start every node that no nemesis has reserved."""
         for node in self.node_ids:
             if node not in self.changing:
                 self.start(node)
 
     def start(self, node: str) -> None:
-        """Start the node's process, unless it runs already or has no power. Does not wait until the node serves."""
+        """Start the node's process, unless it is running or has no power. Does not wait until the node serves."""
         if self.is_running(node) or node in self.without_power:
             return
         self.note_ends()
@@ -139,7 +139,7 @@ class FaultyCluster(Cluster):
         return self.shims[node].environment() if node in self.shims else {}
 
     def note_ends(self) -> None:
-        """Note which nodes have ended by themselves, and whether they had a reason."""
+        """Record which nodes have exited on their own, and whether that was expected."""
         for node, child in list(self.processes.items()):
             if child.is_running:
                 continue
@@ -164,12 +164,12 @@ class FaultyCluster(Cluster):
     async def stop(self, node: str) -> int | None:
         self.note_ends()
         status = await super().stop(node)
-        # A removed node may have ended by itself just before the signal. Note that now, while it counts as removed.
+        # A removed node may have exited just before the signal. Record that now, while it counts as removed.
         self.note_ends()
         return status
 
     def starve(self, node: str) -> None:
-        """Let the node's process run only a part of the time, as under a tight quota, until `feed` is called."""
+        """Throttle the node's process, as under a tight CPU quota, until `feed` is called."""
 
         async def starving() -> None:
             while True:
@@ -183,7 +183,7 @@ class FaultyCluster(Cluster):
             self._starving[node] = asyncio.create_task(starving())
 
     async def feed(self) -> None:
-        """Let all nodes run all the time again."""
+        """Stop throttling all nodes."""
         for node, task in self._starving.items():
             task.cancel()
             child = self.processes.get(node)
@@ -214,7 +214,7 @@ class FaultyCluster(Cluster):
     # -- disks ---------------------------------------------------------------------------------------------------------
 
     def wipe(self, node: str) -> None:
-        """Empty the disk of a node that does not run."""
+        """Empty the disk of a stopped node."""
         if self.is_running(node):
             raise ClusterError(f"the disk of {node} cannot be wiped while the node runs")
         self.note_ends()
@@ -229,7 +229,7 @@ class FaultyCluster(Cluster):
         return self.refused.get(node)
 
     def rebuild(self, node: str) -> None:
-        """Start a node that refused its files again with an empty disk, as an operator would."""
+        """Restart a node that refused its files with an empty disk, as an operator would."""
         why = self.refused[node]
         self.wipe(node)
         self.rebuilding.add(node)
@@ -237,7 +237,7 @@ class FaultyCluster(Cluster):
         self.start(node)
 
     def note_serving(self, node: str) -> None:
-        """Note that the node serves, so that it has again what was lost with its disk."""
+        """Record that the node is serving, which means that it has recovered the data lost with its disk."""
         self.lost_disks.discard(node)
         if node in self.rebuilding:
             self.rebuilding.discard(node)
@@ -251,5 +251,5 @@ class FaultyCluster(Cluster):
             self.note_serving(node)
 
     def _may_have_quorum(self, node: str) -> bool:
-        """While a restored cluster grows, nobody knows how many votes are a majority. So each node may have one."""
+        """While a restored cluster grows, the size of a majority is unknown, so any node may have one."""
         return node in self.regrowing

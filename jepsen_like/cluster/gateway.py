@@ -42,7 +42,7 @@ class GatewayDataPath(asyncio.DatagramProtocol):
 
 @contextlib.asynccontextmanager
 async def data_path(node: Node, host: str, port: int) -> AsyncIterator[None]:
-    """Answer clients on this UDP port while the context lasts."""
+    """Answer clients on this UDP port for the duration of the context."""
     loop = asyncio.get_running_loop()
     transport, _ = await loop.create_datagram_endpoint(lambda: GatewayDataPath(node), local_addr=(host, port))
     try:

@@ -1,7 +1,7 @@
-"""Keeps the nodes apart, so that their network can be cut: by network namespaces, or by proxies on loopback.
+"""Isolates the nodes with network namespaces or loopback proxies, so that their network can be partitioned.
 
-`choose` decides between the two. `unavailable` says which faults this machine cannot inflict, and why. A cut is a set
-of directed pairs of nodes. Each new cut replaces the one before as a whole.
+`choose` decides between the two. `unavailable` says which faults this machine cannot inject, and why. A cut is a set
+of directed pairs of nodes. Each new cut replaces the previous one entirely.
 """
 
 from __future__ import annotations
@@ -180,9 +180,9 @@ def can_become_root_of_a_namespace() -> bool:
 
 
 def choose(kind: str, nodes: Sequence[str], directory: Path, seed: int, *, shaped: bool) -> Hosts:
-    """Return hosts of this `kind`, or with "auto" the best that this machine can do.
+    """Return hosts of this `kind`, or with "auto" the best that this machine supports.
 
-    Raises CommandError if the kind is not possible here.
+    Raises CommandError if the kind is not supported here.
     """
     if kind == "loopback":
         return LoopbackHosts(nodes, seed)

@@ -1,4 +1,4 @@
-"""Another installation of raftstore, such as an earlier release, with which a measurement takes turns."""
+"""Another installation of raftstore, such as an earlier release, to compare against in a benchmark."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _SAYS_VERSION = "raftstore, version "
 
 @dataclass(frozen=True)
 class Installation:
-    """A virtual environment that has raftstore. Make it with `Installation.at`."""
+    """A virtual environment that has raftstore. Create it with `Installation.at`."""
 
     directory: str
     version: str
@@ -26,14 +26,14 @@ class Installation:
                 [*unknown.program, "--version"], capture_output=True, text=True, timeout=ANSWER_WAIT_S, check=False
             )
         except (OSError, subprocess.TimeoutExpired):
-            raise ValueError(f"{directory} is no virtual environment, because its bin/python does not run") from None
+            raise ValueError(f"{directory} is not a virtual environment: its bin/python does not run") from None
         if not ended.stdout.startswith(_SAYS_VERSION):
             raise ValueError(f"raftstore is not installed in {directory}")
         return cls(unknown.directory, ended.stdout.removeprefix(_SAYS_VERSION).strip())
 
     @property
     def name(self) -> str:
-        """What tables call it."""
+        """Its name in result tables."""
         return Path(self.directory).name
 
     @property
@@ -43,5 +43,5 @@ class Installation:
 
     @property
     def program(self) -> list[str]:
-        """The command `raftstore`. It imports nothing from the working directory or from PYTHONPATH."""
+        """The `raftstore` command. It imports nothing from the working directory or from PYTHONPATH."""
         return [self.python, "-I", "-m", "raftstore"]

@@ -1,7 +1,8 @@
 """Network namespaces for the nodes. Each vanishes with the process that holds it, so none is ever left behind.
 
-Each node has a namespace, and so has the switch between them. There is no way out and no IPv6, and hardware addresses
-are static, so that a cut loses packets and nothing else. A second network, which is never cut, is for clients on UDP.
+Each node has a namespace, and so has the switch between them. There is no external route and no IPv6, and MAC addresses
+are static, so that a cut drops packets and has no other effect. A second network, which is never cut, is for clients on
+UDP.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ table bridge jepsen_like {
 
 
 def why_no_namespaces() -> str:
-    """Return why this process cannot use network namespaces, or an empty text if it can."""
+    """Return why this process cannot use network namespaces, or an empty string if it can."""
     try:
         probe = Namespace()
         try:
@@ -48,9 +49,9 @@ def why_no_namespaces() -> str:
 
 
 def in_namespace(pid: int | None) -> list[str]:
-    """Return what to put before a command, so that it runs in the network namespace of process `pid`.
+    """Return the prefix that runs a command in the network namespace of process `pid`.
 
-    For None that is nothing. The process id stays the same, because `nsenter` replaces itself by the command.
+    For None, the prefix is empty. The process id stays the same, because `nsenter` execs the command.
     """
     return [] if pid is None else ["nsenter", "--target", str(pid), "--net", "--"]
 
@@ -84,7 +85,7 @@ class Network:
         return f"{NODE_NET}.{self.number(node) + SECOND * (node in self._moved)}"
 
     def move(self, node: str) -> None:
-        """Let `address` return the other one of the node's two addresses. Both work all the time."""
+        """Switch `address` to the other of the node's two addresses. Both work all the time."""
         self._moved ^= {node}
 
     def client_address(self, node: str) -> str:
@@ -138,7 +139,7 @@ class Network:
         namespace.run("ip", "-batch", "-", text="\n".join(lines) + "\n")
 
     def cut(self, pairs: Sequence[tuple[str, str]]) -> None:
-        """Let nothing pass from a to b for each pair (a, b), and everything else. The change happens all at once."""
+        """Block traffic from a to b for each pair (a, b), and allow everything else. The change is atomic."""
         found = ", ".join(f'"{self.port(a)}" . "{self.port(b)}"' for a, b in pairs)
         add = f"add element bridge jepsen_like cuts {{ {found} }}\n" if pairs else ""
         self.switch.run("nft", "-f", "-", text="flush set bridge jepsen_like cuts\n" + add)
@@ -150,12 +151,12 @@ class Network:
 
 
 def mac(number: int) -> str:
-    """Return the hardware address of node `number`."""
+    """Return the MAC address of node `number`."""
     return f"02:00:00:00:00:{number:02x}"
 
 
 def offloads_off(device: str) -> None:
-    """Let this device deliver packets as they would be on a wire, with checksums, because our own switch reads them."""
+    """Make this device deliver packets as they would be on a wire, with checksums, because our switch reads them."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
         for command in _OFFLOADS_OFF:
             value = ctypes.create_string_buffer(struct.pack("II", command, 0))
@@ -164,7 +165,7 @@ def offloads_off(device: str) -> None:
                 fcntl.ioctl(control, _SIOCETHTOOL, request)
             except OSError as problem:
                 if command == _OFFLOADS_OFF[0]:
-                    raise CommandError(f"{device}: offloads cannot be switched off: {problem.strerror}") from None
+                    raise CommandError(f"{device}: cannot disable offloads: {problem.strerror}") from None
 
 
 def has_nft() -> bool:

@@ -1,9 +1,9 @@
-"""Runs a program with the next release of raftstore, which speaks one protocol level more.
+"""Runs a program with the next release of raftstore, which supports one more protocol level.
 
-Nobody has written that release. `jepsen_like/sim/releases.py` says what is different in it.
+That release is hypothetical. `jepsen_like/sim/releases.py` describes how it differs.
 
 `python -m jepsen_like.cluster.next_release raftstore run --node n1` does what `python -m raftstore run --node n1` does
-with the present release.
+with the current release.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ DATA = "files"  # the data directory on the disk of each node
 STORAGE = {
     "disk_free_min_bytes": 0,
     "wal_segment_bytes": 2 << 20,
-    "snapshot_every_entries": 400,  # often, so that logs are cut and snapshots sent within a minute
+    "snapshot_every_entries": 400,  # often, so that logs are compacted and snapshots sent within a minute
 }
 
 
@@ -56,10 +56,10 @@ class Raftstore:
         write_cluster(directory, _tables(nodes, hosts), **self._settings())
 
     def write_config(self, directory: Path, nodes: Sequence[str], hosts: Hosts) -> None:
-        """Write cluster.conf again, because nodes have other addresses now. The certificates stay."""
+        """Rewrite cluster.conf after node addresses have changed. The certificates stay."""
         new = directory / "cluster.conf.new"
         write_config(new, _tables(nodes, hosts), **self._settings())
-        new.replace(directory / "cluster.conf")  # A node that starts just now reads the old file or the new one.
+        new.replace(directory / "cluster.conf")  # A node that is starting right now reads the old file or the new one.
 
     def _settings(self) -> dict[str, object]:
         timing = {**self.timing_ms, "max_clock_drift_ppm": MAX_CLOCK_DRIFT_PPM}

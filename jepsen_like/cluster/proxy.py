@@ -2,7 +2,8 @@
 
 The proxy does not read from a direction that is cut. As in a real cut, what was sent waits, and arrives after the cut
 or never. To find out which node dials, the proxy looks for the process that holds the other end of the connection. It
-can add delay, but it cannot lose, duplicate or reorder packets, because it sees only the stream that TCP makes of them.
+can add delay, but it cannot lose, duplicate or reorder packets, because it sees only the stream that TCP reassembles
+from them.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import NamedTuple
 
 READ_BYTES_MAX = 65_536
 DIAL_WAIT_S = 0.2  # how long to keep a connection to a node that does not listen, before it is closed
-PIPES_MAX = 256  # connections at the same time; more are closed at once
+PIPES_MAX = 256  # connections at the same time; any more are closed immediately
 
 
 class Shape(NamedTuple):
@@ -50,7 +51,7 @@ class Proxies:
             await self.listen(node, port)
 
     async def listen(self, node: str, port: int) -> None:
-        """Lead to the node from this port too."""
+        """Forward this port to the node too."""
         self._servers.append(await asyncio.start_server(self._server_of(node), "127.0.0.1", port))
 
     def _server_of(self, target: str) -> Callable[[asyncio.StreamReader, asyncio.StreamWriter], None]:
@@ -66,7 +67,7 @@ class Proxies:
         return accepted
 
     def cut(self, pairs: frozenset[tuple[str, str]]) -> None:
-        """Let nothing pass from a to b for each pair (a, b), and everything else."""
+        """Block traffic from a to b for each pair (a, b), and allow everything else."""
         self._cuts = pairs
         self._open.set()
         self._open = asyncio.Event()

@@ -1,4 +1,4 @@
-/* Makes the clocks of one process wrong and its disk fail. It is loaded before libc (LD_PRELOAD), and a page of shared
+/* Skews the clocks of one process and makes its disk fail. It is loaded before libc (LD_PRELOAD), and a page of shared
  * memory tells it what to do. shim.py writes that page, and must know the same layout.
  *
  * Clocks: CLOCK_REALTIME is off by wall_offset_ns. CLOCK_MONOTONIC, _RAW and _BOOTTIME run faster by rate_ppb (parts
@@ -32,8 +32,8 @@ struct page {
   int64_t write_errno;
   int64_t sync_errno;
   int64_t sync_delay_us;
-  int64_t clock_reads; /* told back: how often the process asked */
-  int64_t disk_faults; /* told back: how often it was lied to about the disk */
+  int64_t clock_reads; /* output: number of clock reads */
+  int64_t disk_faults; /* output: number of injected disk faults */
 };
 
 static struct page quiet, *page = &quiet;
@@ -51,7 +51,7 @@ static void from_ns(int64_t ns, struct timespec *t) {
   if (t->tv_nsec < 0) { t->tv_nsec += SECOND; t->tv_sec -= 1; }
 }
 
-/* vDSO through libc's own symbol, found once; a constructor runs before any thread is made. */
+/* vDSO through libc's own symbol, found once; a constructor runs before any thread is created. */
 static int (*real_gettime)(clockid_t, struct timespec *);
 
 __attribute__((constructor)) static void begin(void) {
@@ -80,7 +80,7 @@ static int slot(clockid_t id) {
 
 static int64_t scaled(int64_t ns, int64_t ppb) { return ns + (int64_t)((__int128)ns * ppb / SECOND); }
 
-/* What the process sees when the clock of this slot truly stands at `real`. */
+/* What the process sees when this slot's real clock reads `real`. */
 static int64_t shown_at(int which, int64_t real) {
   int64_t rate = *(volatile int64_t *)&page->rate_ppb;
   pthread_mutex_lock(&turn);
@@ -99,7 +99,7 @@ static int64_t shown_at(int which, int64_t real) {
   return shown;
 }
 
-/* When the clock truly stands so that the process sees `shown`. */
+/* The real clock value at which the process sees `shown`. */
 static int64_t real_for(int which, int64_t shown) {
   pthread_mutex_lock(&turn);
   int64_t real = shown;

@@ -1,7 +1,7 @@
-"""Compiles and controls the shim (shim.c), which makes the clocks of a node wrong and its disk fail.
+"""Compiles and controls the shim (shim.c), which skews a node's clocks and makes its disk fail.
 
 A page of shared memory tells the shim what to do. Each node has its own page. The page outlives the processes of the
-node, so a fault lasts over a restart.
+node, so a fault persists across restarts.
 """
 
 from __future__ import annotations
@@ -74,18 +74,18 @@ class Shim:
         return value
 
     def jump_wall(self, offset_ms: int) -> None:
-        """Let the wall clock differ from the true time by this offset."""
+        """Offset the wall clock from real time."""
         self._set("wall_offset_ns", offset_ms * 1_000_000)
 
     def run_at(self, ppm: int) -> None:
-        """Let the monotonic clocks run faster by `ppm` parts per million, or slower if that is negative."""
+        """Make the monotonic clocks run faster by `ppm` parts per million, or slower if that is negative."""
         ppb = ppm * 1_000
         if abs(ppb) > RATE_PPB_MAX:
-            raise ValueError(f"a rate of {ppm} ppm is not possible")
+            raise ValueError(f"a rate of {ppm} ppm is out of range")
         self._set("rate_ppb", ppb)
 
     def fail_writes(self, error: str) -> None:
-        """Let writes fail with "EIO" or "ENOSPC", or with "" succeed again."""
+        """Make writes fail with "EIO" or "ENOSPC". Pass "" to let them succeed again."""
         self._set("write_errno", ERRORS[error])
 
     def fail_syncs(self, error: str) -> None:
@@ -100,7 +100,7 @@ class Shim:
         self.slow_syncs(0)
 
     def heal_clock(self) -> None:
-        """Let all clocks run at their true rate, and correct the wall clock. The monotonic clocks do not jump back."""
+        """Restore all clocks to their true rate, and correct the wall clock. The monotonic clocks do not jump back."""
         self.jump_wall(0)
         self.run_at(0)
 

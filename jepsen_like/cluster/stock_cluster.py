@@ -18,7 +18,7 @@ from raftstore.status import Status
 CALL_TIMEOUT_S = 3.0
 OLD_READS = (
     "The adapter for stock PySyncObj answers reads from the node's own copy of the data, as the documentation of the "
-    "library shows, and that copy may be old. So old answers alone are no defect of the library."
+    "library shows, and that copy may be stale. Stale reads alone are therefore not a defect of the library."
 )
 CHECKERS = (
     "dual_owner",
@@ -52,7 +52,7 @@ class StockCluster(FaultyCluster):
     """A cluster whose nodes run plain PySyncObj. They report less about themselves than raftstore nodes."""
 
     async def begin(self) -> None:
-        """Do nothing, because these nodes begin by themselves."""
+        """Do nothing, because these nodes need no bootstrap."""
 
     async def ask(self, node: str, asked: Mapping[str, Any]) -> dict[str, Any] | None:
         """Ask a node something. Returns None if it does not answer."""
@@ -68,7 +68,7 @@ class StockCluster(FaultyCluster):
             lines.close()
 
     async def status(self, node: str) -> Status | None:
-        # A stock node tells only those keys that the harness reads.
+        # A stock node reports only the keys that the harness reads.
         return cast("Status | None", await self.ask(node, {"f": "status"}))
 
     async def owned_epoch(self, node: str, key: str) -> int | None:
@@ -85,7 +85,7 @@ class StockCluster(FaultyCluster):
 
 
 class Lines:
-    """One connection to a node. Ask only one question at a time."""
+    """One connection to a node. Supports one request at a time."""
 
     def __init__(self, endpoint: str) -> None:
         self._path = endpoint.removeprefix("unix:")
@@ -94,9 +94,9 @@ class Lines:
         self.was_sent = False
 
     async def ask(self, asked: Mapping[str, Any]) -> dict[str, Any]:
-        """Send a question and return the answer. Without an answer this raises OSError or ValueError.
+        """Send a request and return the response. If there is none, this raises OSError or ValueError.
 
-        `was_sent` then says whether the node may have received the question.
+        `was_sent` then says whether the node may have received the request.
         """
         self.was_sent = False
         if self._reader is None or self._writer is None:

@@ -1,7 +1,7 @@
-"""A packet switch in user space. It can cut links, and delay, lose, duplicate and reorder packets, as a seed decides.
+"""A packet switch in user space. It can cut links, and delay, drop, duplicate and reorder packets, driven by a seed.
 
 `Forwarding` decides what happens to each frame, and does no I/O. `Switch` moves frames between packet sockets. Each
-node has one port and a hardware address that is known from the start. So the switch learns no addresses, and only
+node has one port and a MAC address that is known from the start, so the switch learns no addresses, and only
 broadcasts go to all nodes. It is a process of its own (switch_process.py), in its own network namespace.
 """
 
@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from jepsen_like.cluster.proxy import Shape
 
-QUEUE_FRAMES_MAX = 20_000  # frames in the switch; more are lost, as in a real switch
+QUEUE_FRAMES_MAX = 20_000  # frames in the switch; any more are dropped, as in a real switch
 BURST_FRAMES = 64  # taken from one port before the others have their turn
 REORDER_EXTRA_MS = 5.0  # extra delay for a frame that others overtake
 FRAME_BYTES_MAX = 65_600
@@ -39,7 +39,7 @@ class Due(NamedTuple):
 
 
 class Forwarding:
-    """Decides when and where each frame leaves. `stations` has the hardware address of each node."""
+    """Decides when and where each frame leaves. `stations` has the MAC address of each node."""
 
     def __init__(self, stations: Mapping[str, bytes], rng: random.Random) -> None:
         self._node_at = {address: node for node, address in stations.items()}
@@ -53,7 +53,7 @@ class Forwarding:
         self.counts = dict.fromkeys(("passed", "cut", "lost", "doubled", "reordered", "overflowed"), 0)
 
     def cut(self, pairs: Iterable[tuple[str, str]]) -> None:
-        """Let nothing pass from a to b for each pair (a, b), not even frames that are on their way already."""
+        """Block traffic from a to b for each pair (a, b), including frames already in flight."""
         self._cuts = frozenset(pairs)
 
     def shape(self, shape: Shape) -> None:
@@ -119,7 +119,7 @@ class Forwarding:
 
 
 class Switch:
-    """Moves frames between packet sockets. It takes orders over a Unix socket, as JSON lines, and answers each."""
+    """Moves frames between packet sockets. It accepts JSON line commands on a Unix socket, and answers each."""
 
     def __init__(self, ports: Mapping[str, str], stations: Mapping[str, bytes], control: str, seed: str) -> None:
         self._forwarding = Forwarding(stations, random.Random(seed))

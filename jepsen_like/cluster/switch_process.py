@@ -1,4 +1,4 @@
-"""Starts the packet switch as a process in its own network namespace, and gives it orders."""
+"""Starts the packet switch as a process in its own network namespace, and sends it commands."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class SwitchProcess:
         self._child = ChildProcess([*in_namespace(namespace), *command], log=self._log, env=python_environment())
         self._reader: asyncio.StreamReader | None = None
         self._writer: asyncio.StreamWriter | None = None
-        self._turn = asyncio.Lock()  # Two faults at a time may give orders.
+        self._turn = asyncio.Lock()  # Concurrent faults may send commands.
         self.counts: dict[str, int] = {}
 
     async def start(self) -> None:
@@ -42,7 +42,7 @@ class SwitchProcess:
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         if not self._child.is_running:
-            raise CommandError(f"the packet switch ended: {self._log.read_text(errors='replace')[-500:]}")
+            raise CommandError(f"the packet switch exited: {self._log.read_text(errors='replace')[-500:]}")
         return await asyncio.open_unix_connection(str(self._control))
 
     async def cut(self, pairs: Iterable[tuple[str, str]]) -> None:
@@ -57,7 +57,7 @@ class SwitchProcess:
             self._writer.write(json.dumps(order).encode() + b"\n")
             line = await self._reader.readline()
         if not line:
-            raise CommandError("the packet switch has ended")
+            raise CommandError("the packet switch has exited")
         self.counts = json.loads(line)
 
     async def close(self) -> None:

@@ -1,9 +1,9 @@
-"""Faults of disks: they fail or are slow while the node runs, and are damaged or wiped while it does not.
+"""Disk faults: errors and latency while the node runs, and corruption or wipes while it is stopped.
 
-A node may end when its disk fails. It is started again when the disk works. A node whose files were damaged may refuse
-to start, now or at a later start. Then it is rebuilt, at once or when the faults are healed: it starts again with an
-empty disk, and the history notes that. Only one disk at a time is damaged or wiped, because the cluster promises to
-keep only what a majority has on disk.
+A node may exit when its disk fails, and is restarted once the disk works. A node whose files were damaged may refuse to
+start, now or later. It is then rebuilt, either immediately or when the faults are healed: it restarts with an empty
+disk, and the history records that. Only one disk at a time is damaged or wiped, because the cluster guarantees only the
+data that a majority has on disk.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from raftstore.testing.waiting import WaitFailed, until
 
 ERRORS = {"write-eio": ("writes", "EIO"), "full": ("writes", "ENOSPC"), "sync-eio": ("syncs", "EIO")}
 DAMAGES = ("flip", "truncate")
-START_WAIT_S = 6.0  # how long a node may need to find that its files are damaged, and to end
-EXIT_WAIT_S = 0.5  # how long a process may go on after a failed write
+START_WAIT_S = 6.0  # how long a node may need to detect damaged files and exit
+EXIT_WAIT_S = 0.5  # how long a process may keep running after a failed write
 POLL_S = 0.1
 DAMAGED_BYTES_MIN = 8_192  # smaller files are not damaged
-SNAPSHOT_SHARE = 0.5  # the share of damages that hit a snapshot, if there is one
+SNAPSHOT_SHARE = 0.5  # the share of corruptions that hit a snapshot, if there is one
 BACK_WAIT_S = 20.0  # how long to wait until a node with an empty disk has caught up
 
 
 class Disk:
-    """Let a disk fail or be slow through the shim, or damage a file while the node is down (`flip`, `truncate`)."""
+    """Inject disk errors or latency through the shim, or damage a file while the node is down (`flip`, `truncate`)."""
 
     name = "disk"
 
@@ -96,13 +96,13 @@ class Disk:
             shim.heal_disk()
         ailing = set(cluster.may_end)
         if ailing:
-            await asyncio.sleep(EXIT_WAIT_S)  # a node that has just met the error may be about to end
+            await asyncio.sleep(EXIT_WAIT_S)  # a node that has just hit the error may be about to exit
         cluster.start_all()
         cluster.may_end -= ailing
 
 
 async def judged_its_files(cluster: FaultyCluster, node: str) -> None:
-    """Wait until a node that was started answers or ends, but not for ever."""
+    """Wait until a node that was started responds or exits, with a timeout."""
 
     async def answers_or_has_ended() -> bool:
         return not cluster.is_running(node) or await cluster.status(node) is not None
@@ -112,7 +112,7 @@ async def judged_its_files(cluster: FaultyCluster, node: str) -> None:
 
 
 async def rebuild_refusing(cluster: FaultyCluster) -> None:
-    """Rebuild every node that refuses its damaged files, one after the other.
+    """Rebuild every node that refuses its damaged files, one after another.
 
     A node stays down until the next call if another node still lacks its data after the time that `back` waits.
     """
@@ -143,7 +143,7 @@ def damage(data_dir: Path, form: str, which: float, place: float) -> str | None:
     """Damage one log segment or snapshot. Returns which one and where, or None if there is none.
 
     `which` and `place`, from 0 to 1, choose the file and the place in it. The end of a log is never damaged, because a
-    node cannot tell such damage from a crash, and repairs it without a complaint.
+    node cannot distinguish such damage from a crash, and repairs it silently.
     """
     files = [path for path in sorted(data_dir.rglob("*")) if path.is_file() and written_bytes(path) > DAMAGED_BYTES_MIN]
     logs = [path for path in files if path.suffix == ".wal"]
@@ -165,7 +165,7 @@ def damage(data_dir: Path, form: str, which: float, place: float) -> str | None:
 
 
 def written_bytes(path: Path) -> int:
-    """How far a file is filled. Segments have their full size from the beginning, and end with zeros."""
+    """How far a file is filled. Segments are preallocated and padded with zeros."""
     return len(path.read_bytes().rstrip(b"\0"))
 
 

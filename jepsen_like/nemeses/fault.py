@@ -1,8 +1,8 @@
-"""Defines a nemesis. It plans the faults of one family from a seed, inflicts them on a cluster, and undoes them.
+"""Defines a nemesis. It plans the faults of one family from a seed, injects them into a cluster, and heals them.
 
 A plan is plain data, so that the same seed gives the same plan and a report can show it. What only the running cluster
-knows, such as who leads, is filled in when the fault starts. `stop` must undo the fault, even if it took effect only in
-part. `heal` may be called at any time, and must undo all faults of the family.
+knows, such as the leader, is filled in when the fault starts. `stop` must undo the fault, even if it took effect only
+in part. `heal` may be called at any time, and must undo all faults of the family.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from jepsen_like.cluster.faulty import FaultyCluster
 
 Detail = dict[str, Any]  # plain JSON
 
-LEADER = "leader"  # stands for the node that leads when the fault starts
-REFUSED_WAIT_S = 10.0  # how long a node may need to say why it must not serve
+LEADER = "leader"  # placeholder for the leader at the time the fault starts
+REFUSED_WAIT_S = 10.0  # how long a node may need to log why it must not serve
 POLL_S = 0.1
 
 
 class Done(NamedTuple):
-    """What was really done, and to which nodes."""
+    """What was actually done, and to which nodes."""
 
     nodes: list[str]
     detail: Detail
     kind: str = ""  # the kind of fault in the history; empty for the name of the nemesis
 
 
-class NotNow(Exception):  # noqa: N818 - an outcome: the fault is left out, and the history says why
-    """The fault would go beyond what the cluster promises to survive, or there is nothing that it could strike."""
+class NotNow(Exception):  # noqa: N818 - an outcome: the fault is skipped, and the history says why
+    """The fault would exceed what the cluster guarantees to survive, or it has no target."""
 
 
 class Nemesis(Protocol):
@@ -39,13 +39,13 @@ class Nemesis(Protocol):
     name: str
 
     def why_not(self, cluster: FaultyCluster) -> str:
-        """Return why this machine cannot inflict these faults, or an empty text if it can."""
+        """Return why this machine cannot inject these faults, or an empty string if it can."""
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
         """Plan one fault. The same state of `rng` gives the same fault."""
 
     async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
-        """Inflict the fault, and return when it has taken effect."""
+        """Inject the fault, and return when it has taken effect."""
 
     async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         """Undo the fault. The cluster may still need time to recover afterwards.
@@ -58,13 +58,13 @@ class Nemesis(Protocol):
 
 
 def check_whole(cluster: FaultyCluster) -> None:
-    """Raise NotNow unless all disks are there, and no other fault is changing a node."""
+    """Raise NotNow unless all disks are intact, and no other fault is changing a node."""
     if cluster.lost_disks or cluster.changing or cluster.without_power:
         raise NotNow("another disk has been lost and is not replaced yet, or another fault is changing a node")
 
 
 async def named(cluster: FaultyCluster, target: str) -> str:
-    """Return the id of the node that a plan means. Raises NotNow if that is the leader and nobody leads."""
+    """Return the id of the node that a plan means. Raises NotNow if that is the leader and there is none."""
     if target != LEADER:
         return target
     leader = await cluster.leader()
@@ -74,7 +74,7 @@ async def named(cluster: FaultyCluster, target: str) -> str:
 
 
 def one_or_leader(rng: random.Random, nodes: Sequence[str]) -> str:
-    """Choose a random node, or in one of three cases the leader."""
+    """Choose a random node, or the leader one time in three."""
     node = rng.choice(list(nodes))
     return LEADER if rng.random() < 0.33 else node
 
@@ -93,10 +93,10 @@ def minority(rng: random.Random, nodes: Sequence[str]) -> list[str]:
 
 
 async def started_to_be_refused(cluster: FaultyCluster, node: str, words: str) -> str:
-    """Start a node that must not serve, and return the line of its log that says so. These words stand in it.
+    """Start a node that must not serve, and return the log line that reports this, which contains `words`.
 
-    It is a surprise if the node says nothing although it reaches the others. The line is empty in that case, and if the
-    node does not reach them.
+    It is recorded as a surprise if the node logs nothing although it reaches the others. The result is empty in that
+    case, and also if the node cannot reach them.
     """
     log = cluster.directory / f"{node}.log"
     before = log.stat().st_size

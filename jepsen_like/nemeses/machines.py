@@ -21,7 +21,7 @@ BETWEEN_S = 1.0  # the pause between two nodes that are restarted one by one
 
 
 class Kill:
-    """SIGKILL one node, a minority, or all at once. They come back when the fault stops, or at once (`flap`)."""
+    """SIGKILL one node, a minority, or all at once. They come back when the fault stops, or immediately (`flap`)."""
 
     name = "kill"
 
@@ -50,9 +50,9 @@ class Kill:
 
 
 class Pause:
-    """SIGSTOP one node, a minority, or all at once, while time goes on and requests queue up.
+    """SIGSTOP one node, a minority, or all at once, while time passes and requests queue up.
 
-    `starve` stops and continues one node many times a second, as if it got too little processor time.
+    `starve` stops and continues one node many times a second, as if it got too little CPU time.
     """
 
     name = "pause"
@@ -84,7 +84,7 @@ class Pause:
 
 
 class Power:
-    """Cut the power of one node, a minority, or all at once. The disks forget what was not synced."""
+    """Cut the power of one node, a minority, or all at once. Unsynced data is lost."""
 
     name = "power"
 
@@ -125,7 +125,7 @@ class Power:
 
 
 class Clock:
-    """Let wall clocks jump anywhere, and monotonic clocks run too fast or too slow within the configured bound.
+    """Jump wall clocks arbitrarily, and skew the rate of monotonic clocks within the configured bound.
 
     The bound is for the difference between two nodes, so each clock stays within half of it.
     """

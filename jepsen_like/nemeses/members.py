@@ -16,10 +16,11 @@ from raftstore.errors import RaftstoreError
 from raftstore.members import ClusterMap, Member, Setting
 from raftstore.testing.waiting import WaitFailed, until
 
-CHANGE_WAIT_S = 12.0  # how long to ask for a change until it is given up
+CHANGE_WAIT_S = 12.0  # how long to retry a change before giving up
 DRAIN_WAIT_S = 4.0
 POLL_S = 0.1
-# The usual timing is in jepsen_like/cluster/programs.py. The checkers rely on it as an upper bound, so all is shorter.
+# The usual timing is in jepsen_like/cluster/programs.py. The checkers rely on it as an upper bound, so all values are
+# shorter.
 FAST: Mapping[str, Setting] = {
     "timing.election_timeout_min_ms": 200,
     "timing.election_timeout_max_ms": 400,
@@ -27,13 +28,13 @@ FAST: Mapping[str, Setting] = {
     "timing.lease_ttl_ms": 1_000,
 }
 
-Edit = Callable[[ClusterMap], ClusterMap | None]  # returns the map that is wanted, or None if nothing is left to do
+Edit = Callable[[ClusterMap], ClusterMap | None]  # returns the desired map, or None if nothing is left to do
 
 
 class Members:
     """Remove a node and add it again, give it another address, or change the timing of all nodes and change it back.
 
-    With `remove` the node gives its sessions away first, and comes back with its old disk. With `replace` it is killed,
+    With `remove` the node hands off its sessions first, and comes back with its old disk. With `replace` it is killed,
     and comes back with an empty one.
     """
 
@@ -42,7 +43,7 @@ class Members:
     def why_not(self, cluster: FaultyCluster) -> str:
         if not isinstance(cluster.program, Raftstore):
             return "the members of this program cannot change while it runs"
-        return "" if len(cluster.node_ids) > 2 else "a cluster needs three nodes to go on without one of them"
+        return "" if len(cluster.node_ids) > 2 else "a cluster needs three nodes to continue without one of them"
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
         return {"form": rng.choice(("remove", "replace", "address", "timing")), "target": one_or_leader(rng, nodes)}
@@ -63,7 +64,7 @@ class Members:
         try:
             await self._remove(cluster, node, form)
         except NotNow:
-            await self.heal(cluster)  # Nobody knows whether the change came into force after all.
+            await self.heal(cluster)  # The change may have taken effect after all.
             raise
         return Done([node], {"form": form})
 
@@ -115,7 +116,7 @@ class Members:
             cluster.is_fast = False
         for node in sorted(cluster.removed):
             await change(cluster, adding(Member(node, cluster.hosts.peer(node))))
-            await cluster.stop(node)  # It may not have heard yet that it was removed.
+            await cluster.stop(node)  # It may not know yet that it was removed.
             cluster.lost_disks.add(node)  # Until it has its vote again, no other disk may be lost.
             cluster.removed.discard(node)
             cluster.changing.discard(node)
@@ -128,7 +129,7 @@ def adding(member: Member) -> Edit:
 
 
 async def change(cluster: FaultyCluster, edit: Edit) -> None:
-    """Ask for a changed cluster map until it is in force.
+    """Request a cluster map change until it takes effect.
 
     Raises NotNow with the last refusal if that takes too long.
     """
@@ -147,9 +148,9 @@ async def change(cluster: FaultyCluster, edit: Edit) -> None:
 
 
 async def asked(cluster: FaultyCluster, edit: Edit) -> str | None:
-    """Ask one node after the other for a changed cluster map. Returns None if it is in force, or the last refusal.
+    """Request a cluster map change from each node in turn. Returns None if it is in effect, or the last refusal.
 
-    Nodes that are being removed are not asked. If no node answers, the text is empty.
+    Nodes that are being removed are not asked. If no node answers, the result is empty.
     """
     said = ""
     for node in cluster.node_ids:

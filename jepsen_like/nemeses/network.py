@@ -1,4 +1,4 @@
-"""Faults of the network: cuts between directed pairs of nodes, and packets that come late, doubled or not at all."""
+"""Network faults: partitions between directed pairs of nodes, and delayed, duplicated or dropped packets."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ KEPT_ON_LOOPBACK = ("delay_ms", "jitter_ms")
 class Partition:
     """Cut the network in one of several forms.
 
-    `isolate` cuts off one node. A `deaf` node hears nobody, and nobody hears a `mute` one. `one-way` cuts one direction
-    of one link. `halves` do not hear each other. A `bridge` is one node that hears both halves. In a `ring` every node
-    hears a majority, but no two hear the same one.
+    `isolate` cuts off one node. A `deaf` node receives nothing, and nothing that a `mute` node sends arrives. `one-way`
+    cuts one direction of one link. `halves` cannot reach each other. A `bridge` is one node that reaches both halves.
+    In a `ring` every node reaches a majority, but no two reach the same one.
     """
 
     name = "partition"
@@ -50,7 +50,7 @@ class Partition:
 
 
 def pairs_of(form: str, order: Sequence[str]) -> set[Pair]:
-    """The directed pairs that a form cuts. The order of the nodes says who has which role."""
+    """The directed pairs that a form cuts. The order of the nodes determines their roles."""
     first = order[0]
     others = order[1:]
     half = len(order) // 2
@@ -70,7 +70,7 @@ def pairs_of(form: str, order: Sequence[str]) -> set[Pair]:
         case "ring":
             return _ring(order)
         case _:
-            raise ValueError(f"no partition {form!r}")
+            raise ValueError(f"unknown partition {form!r}")
 
 
 def both_ways(some: Collection[str], others: Collection[str]) -> set[Pair]:
@@ -78,7 +78,7 @@ def both_ways(some: Collection[str], others: Collection[str]) -> set[Pair]:
 
 
 def _ring(order: Sequence[str]) -> set[Pair]:
-    """Every node keeps the links to its nearest neighbours on a ring, just enough for a majority with itself."""
+    """Every node keeps the links to its nearest neighbors on a ring, just enough for a majority with itself."""
     size = len(order)
     reach = (size // 2 + 1) // 2  # on each side
     cut: set[Pair] = set()
@@ -87,13 +87,13 @@ def _ring(order: Sequence[str]) -> set[Pair]:
             distance = min((i - j) % size, (j - i) % size)
             if distance > reach:
                 cut.add((a, b))
-    if size == 3:  # all three are neighbours, so cut one link
+    if size == 3:  # all three are neighbors, so cut one link
         cut = both_ways([order[0]], [order[2]])
     return cut
 
 
 class Packet:
-    """Delay, lose, duplicate and reorder packets between all nodes."""
+    """Delay, drop, duplicate and reorder packets between all nodes."""
 
     name = "packet"
 

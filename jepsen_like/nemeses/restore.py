@@ -1,11 +1,11 @@
-"""Loses a majority of the disks for good, and restores the cluster, as docs/maintain.md describes. Load goes on.
+"""Destroys a majority of the disks, and restores the cluster under load, as docs/maintain.md describes.
 
-With the form `snapshot`, a backup is saved, the disks are lost a moment later, and a new cluster begins with the
-backup. With `recover`, it begins with the disk of one survivor.
+With the form `snapshot`, a backup is saved, the disks are lost a moment later, and a new cluster starts from the
+backup. With `recover`, it starts from the disk of one survivor.
 
-One other node of the former cluster keeps its disk. It may live on beside the new cluster, cut off from all others.
-Then it acts for its sessions until its lease ends. Later it comes back with its old disk, and must stop. After
-that it gets an empty disk, and joins the new cluster.
+One other node of the previous cluster keeps its disk. It may keep running alongside the new cluster, cut off from all
+others, and then acts for its sessions until its lease expires. Later it comes back with its old disk, and must stop.
+After that it gets an empty disk, and joins the new cluster.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from raftstore.members import Member
 from raftstore.store.ownership import StateMachine
 from raftstore.testing.waiting import WaitFailed, until
 
-BEGINS_WAIT_S = 45.0  # how long to wait for a restored cluster, which waits for the leases of the former one
+BEGINS_WAIT_S = 45.0  # how long to wait for a restored cluster, which waits for the leases of the previous one
 POLL_S = 0.1
-REFUSED = "REPLACED"  # stands in the log of a node that meets the successor of its cluster
+REFUSED = "REPLACED"  # logged by a node that contacts its cluster's replacement
 
 
 class Restore:
@@ -105,7 +105,7 @@ class Restore:
 
 
 async def return_with_old_disk(cluster: FaultyCluster, former: str) -> None:
-    """Start a node again with its disk of the former cluster. The new cluster must refuse it, and it must stop."""
+    """Restart a node with its disk from the previous cluster. The new cluster must refuse it, and it must stop."""
     cluster.kill(former)
     await cluster.isolate(None)
     await started_to_be_refused(cluster, former, REFUSED)
@@ -114,13 +114,13 @@ async def return_with_old_disk(cluster: FaultyCluster, former: str) -> None:
 
 
 def lose(cluster: FaultyCluster, case: Restoration) -> None:
-    """Kill all nodes but the former one, and empty the disks that are lost for good."""
+    """Kill all nodes but `former`, and wipe the disks that are permanently lost."""
     members = [case.first, *case.lost]
     for node in members:
         cluster.kill(node)
     for node in case.lost if case.backup is None else members:
         cluster.wipe(node)
-    cluster.lost_disks.discard(case.first)  # It gets the data that the new cluster begins with.
+    cluster.lost_disks.discard(case.first)  # It gets the data that the new cluster starts from.
 
 
 def state_in(directory: Path) -> StateMachine:
@@ -130,7 +130,7 @@ def state_in(directory: Path) -> StateMachine:
 
 
 async def begin_again(cluster: FaultyCluster, case: Restoration) -> None:
-    """Begin a new cluster, unless that is done, and wait until it serves. Raises NotNow if that takes too long."""
+    """Start a new cluster, unless already done, and wait until it serves. Raises NotNow if that takes too long."""
     members = [case.first, *case.lost]
     program = cluster.program
     assert isinstance(program, Raftstore)

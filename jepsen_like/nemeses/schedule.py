@@ -1,8 +1,8 @@
-"""Plans from a seed which faults happen, when and for how long, and carries that plan out.
+"""Generates a seeded fault schedule, and executes it.
 
 There are two lanes of faults, so that faults of different families happen together. One family is never in both lanes
-at the same time. Each family comes once before any comes again, so that a short run tries as many as it can. The
-history notes every start and stop twice: when it was ordered, and when it had taken effect.
+at the same time. Every family occurs once before any repeats, so that a short run covers as many as possible. The
+history records every start and stop twice: when it was ordered, and when it had taken effect.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ NEMESES: dict[str, Nemesis] = {
     )
 }
 ALL = "all"
-# Not in ALL, because most checkers know less about a cluster that was lost than about one that lives on to the end.
+# Not in ALL, because most checkers know less about a cluster that was lost than about one that survives to the end.
 APART = (Restore.name,)
 LANES = 2
 CALM_S = (1.0, 4.0)  # between two faults of a lane
@@ -63,7 +63,7 @@ class Planned(NamedTuple):
 
 
 def parse_names(text: str) -> list[str]:
-    """Read "kill,pause", "all", "all,restore" or "none". Raises ValueError if a name is unknown."""
+    """Parse "kill,pause", "all", "all,restore" or "none". Raises ValueError if a name is unknown."""
     names = [name.strip() for name in text.split(",") if name.strip()]
     if names == ["none"] or not names:
         return []
@@ -71,7 +71,7 @@ def parse_names(text: str) -> list[str]:
         return [name for name in NEMESES if name not in APART or name in names]
     unknown = [name for name in names if name not in NEMESES]
     if unknown:
-        raise ValueError(f"there is no nemesis {unknown[0]!r}; choose from {', '.join(NEMESES)}, {ALL} and none")
+        raise ValueError(f"unknown nemesis {unknown[0]!r}; choose from {', '.join(NEMESES)}, {ALL} and none")
     return list(dict.fromkeys(names))
 
 
@@ -105,7 +105,7 @@ def _lane(
 
 
 class Nemeses:
-    """Carries out a plan. `tell(f, value)` writes into the history, and `current` says what happens now."""
+    """Executes a plan. `record(f, value)` writes to the history, and `current` lists the active faults."""
 
     def __init__(
         self, cluster: FaultyCluster, lanes: Sequence[Sequence[Planned]], now_s: Callable[[], float], record: Record
@@ -122,19 +122,19 @@ class Nemeses:
         cluster.on_rebuild = self._rebuild
 
     def why_never(self, name: str) -> str:
-        """Return why no fault of this family has happened, or an empty text if one has."""
+        """Return why no fault of this family has happened, or an empty string if one has."""
         if name in self.done:
             return ""
         return self._why_left_out.get(name, "the run was too short for it; raise --time-limit")
 
     async def run(self) -> None:
-        """Carry out all lanes. Whoever cancels this must call `heal` afterwards."""
+        """Run all lanes. A caller that cancels this must call `heal` afterwards."""
         async with asyncio.TaskGroup() as group:
             for lane in self._lanes:
                 group.create_task(self._run_lane(lane))
 
     async def _run_lane(self, lane: Sequence[Planned]) -> None:
-        late_s = 0.0  # Some faults take longer than planned. Those behind them keep their distance and their length.
+        late_s = 0.0  # Some faults take longer than planned. Later ones keep their spacing and duration.
         for fault in lane:
             await asyncio.sleep(max(0.0, fault.at_s + late_s - self._now_s()))
             await self._one(NEMESES[fault.name], fault, fault.until_s + late_s)
@@ -174,7 +174,7 @@ class Nemeses:
                 await asyncio.sleep(UNDO_AGAIN_S)
 
     def _rebuild(self, f: str, node: str, why: str) -> None:
-        """Note that a node that refused its damaged files starts with an empty disk, or serves again after that."""
+        """Record that a node that refused its damaged files starts with an empty disk, or serves again after that."""
         if f == "fault":
             self.rebuilt.append(node)
         self._say(f, "rebuild", True, [node], {"refused": why} if why else {})

@@ -1,10 +1,10 @@
-"""Upgrades the cluster to its next release, node by node, and raises the protocol level. All that happens under load.
+"""Upgrades the cluster to its next release, node by node, and raises the protocol level, all under load.
 
-Nobody has written that release. `jepsen_like/sim/releases.py` says what is different in it.
+That release is hypothetical. `jepsen_like/sim/releases.py` describes how it differs.
 
-Until the level rises, nodes of both releases work together, and a node may go back to the old one. Operators try to
-raise the level all the while, and must be refused. After the level has risen, there is no way back. So from then on
-each fault starts one node with the old release, and that node must not serve.
+Until the level rises, nodes of both releases work together, and a node may roll back to the old one. Operators keep
+trying to raise the level, and must be refused. Once the level has risen, rollback is impossible. From then on each
+fault starts one node with the old release, and that node must not serve.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from raftstore.errors import RaftstoreError, Unavailable
 from raftstore.members import ClusterMap
 from raftstore.testing.waiting import WaitFailed, until
 
-SERVES_WAIT_S = 10.0  # how long an operator waits for a node that has another release now
+SERVES_WAIT_S = 10.0  # how long an operator waits for a node after changing its release
 CHANGE_ANSWER_S = 12.0  # A node asks the leader for up to ten seconds.
 POLL_S = 0.1
-NEEDED = f"speaks level {NEW}"  # stands in the sentence that says which release to install
+NEEDED = f"speaks level {NEW}"  # part of the message that says which release to install
 
 
 class Upgrade:
@@ -35,7 +35,7 @@ class Upgrade:
     name = "upgrade"
 
     def why_not(self, cluster: FaultyCluster) -> str:
-        return "" if isinstance(cluster.program, Raftstore) else "nobody has made a next release of this program"
+        return "" if isinstance(cluster.program, Raftstore) else "this program has no next release"
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
         return {
@@ -85,19 +85,19 @@ class Upgrade:
 
 
 async def install(cluster: FaultyCluster, node: str, *, is_next: bool = True) -> None:
-    """Stop a node in good order, start it with the next or the present release, and wait a while until it serves."""
-    cluster.note_ends()  # before the cluster forgets which release has ended
+    """Stop a node gracefully, start it with the next or the current release, and wait briefly until it serves."""
+    cluster.note_ends()  # before the cluster forgets which release exited
     (cluster.upgraded.add if is_next else cluster.upgraded.discard)(node)
     cluster.changing.add(node)
     await cluster.stop(node)
     cluster.changing.discard(node)
     cluster.start(node)
-    with contextlib.suppress(WaitFailed):  # Perhaps other faults keep it from serving.
+    with contextlib.suppress(WaitFailed):  # Other faults may keep it from serving.
         await until(lambda: cluster.serves(node), within_s=SERVES_WAIT_S, poll_s=POLL_S)
 
 
 def raising(now: ClusterMap) -> ClusterMap | None:
-    """Return the map with the higher protocol level, or None if that is in force."""
+    """Return the map with the higher protocol level, or None if it is already in effect."""
     return now._replace(version=now.version + 1, level=NEW) if now.level < NEW else None
 
 
@@ -124,7 +124,7 @@ async def raise_too_early(cluster: FaultyCluster) -> None:
 
 
 async def raise_level(cluster: FaultyCluster, order: Sequence[str]) -> str | None:
-    """Raise the protocol level, unless that is done. Raises NotNow if nobody knows after a while that it is in force.
+    """Raise the protocol level, unless already done. Raises NotNow if that is not confirmed in time.
 
     If possible, one follower is paused meanwhile, and killed afterwards. Then its log does not say that the level has
     risen. That node is returned.
@@ -146,7 +146,7 @@ async def raise_level(cluster: FaultyCluster, order: Sequence[str]) -> str | Non
 
 
 async def start_outdated(cluster: FaultyCluster, node: str) -> str:
-    """Start a node with the old release after the level has risen. Returns how it says which release it needs."""
+    """Start a node with the old release after the level has risen. Returns its log line about the required release."""
     cluster.note_ends()
     cluster.upgraded.discard(node)
     await cluster.stop(node)

@@ -1,4 +1,4 @@
-"""The page that lists all runs of a store, the newest first, each with its verdict if there is one."""
+"""The page that lists all runs of a store, newest first, each with its verdict if there is one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from jepsen_like.report.index_page import page, word_of
 from jepsen_like.report.material import checks_of, valid_of
 from raftstore.system.times import format_time
 
-RUNS_MAX = 1_000  # So many runs are listed. The page says how many older ones there are.
+RUNS_MAX = 1_000  # At most this many runs are listed. The page says how many older ones there are.
 RESULT_BYTES_MAX = 16 << 20
 FAILED_SHOWN = 6
 RUN_FILES = ("history.jsonl", "test.json", "results.json")  # A directory with one of these is the run of a test.
@@ -24,8 +24,8 @@ PICTURES = (".png",)  # shown in the page of a directory
 class Listed(NamedTuple):
     """One row of the list.
 
-    `word` is PASS, FAIL or UNKNOWN. It is "no verdict" while the run goes on and after a crash, and "bench" for a
-    benchmark. `failed` names the checkers that did not pass.
+    `word` is PASS, FAIL or UNKNOWN. It is "no verdict" while the run is in progress and after a crash, and "bench" for
+    a benchmark. `failed` names the checkers that did not pass.
     """
 
     path: str  # below the store: NAME/TIME, or sim-SEED
@@ -39,7 +39,7 @@ class Listed(NamedTuple):
 
 
 def directories(store: Path) -> list[Path]:
-    """Return the directories of all runs, the newest first. Most are STORE/NAME/TIME, and some lie in the store itself.
+    """Return the directories of all runs, newest first. Most are STORE/NAME/TIME, and some are in the store itself.
 
     Links such as `latest` do not count, because they name runs that are listed anyway.
     """
@@ -114,9 +114,9 @@ def render(store: Path) -> str:
             escape(failed),
         ]
         rows.append('<tr class="run">' + "".join(f"<td>{cell}</td>" for cell in cells) + "</tr>")
-    heads = "".join(f"<th>{name}</th>" for name in ("verdict", "run", "began", "events", "seed", "did not pass"))
+    heads = "".join(f"<th>{name}</th>" for name in ("verdict", "run", "started", "events", "seed", "did not pass"))
     more = f"<p>and {len(runs) - RUNS_MAX} older runs</p>" if len(runs) > RUNS_MAX else ""
-    none = "" if rows else "<p>No run is kept here yet.</p>"
+    none = "" if rows else "<p>No runs yet.</p>"
     table = f'<div class="scroll"><table><tr>{heads}</tr>{"".join(rows)}</table></div>'
     body = f"<h1>Runs in {escape(str(store))}</h1>{none}{table}{more}"
     return page("Runs", body)
@@ -134,7 +134,7 @@ def render_directory(directory: Path, title: str) -> str:
     )
     if (directory / "history.jsonl").exists() and (directory / "test.json").exists():
         how = "<code>python -m jepsen_like analyze</code>"
-        hint += f"<p>This run has no report yet; it gets one at its end, or from {how}.</p>"
+        hint += f"<p>This run has no report yet; one is written when the run ends, or by {how}.</p>"
     return page(
         title, f'<p><a href="/">all runs</a></p><h1>{escape(title)}</h1>{hint}<ul id="files">{"".join(items)}</ul>'
     )

@@ -1,11 +1,11 @@
-"""Says in words what each checker has looked at. results.json keeps the figures under their short names."""
+"""Describes each checker's statistics in words. results.json stores them under short keys."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
 
-# Each figure takes the place of {}. One that is not listed here is told by its name.
+# Each value replaces {}. A key that is not listed here is shown by its name.
 WORDS = {
     "sessions": "Sessions: {}",
     "keys": "Sessions: {}",
@@ -15,24 +15,24 @@ WORDS = {
     "fail": "Ops that were refused: {}",
     "info": "Ops of unknown outcome: {}",
     "unknown_happened": "Ops of unknown outcome that happened after all: {}",
-    "told_later": "Outcomes that a node told later: {}",
+    "told_later": "Outcomes that a node reported later: {}",
     "transitions": "Transitions in the audit trail: {}",
-    "strays": "Transitions for which no recorded op has asked: {}",
-    "sights": "Times that a node was seen to act for a session: {}",
-    "intervals": "Of these, with an exact beginning and end: {}",
+    "strays": "Transitions that no recorded op requested: {}",
+    "sights": "Observations of a node acting for a session: {}",
+    "intervals": "Of these, with an exact start and end: {}",
     "events": "Audit events: {}",
     "gaps": "Gaps in the audit trails: {}",
     "jumps": "Jumps of cluster time: {}",
-    "ttls": "Times to live that were checked: {}",
-    "turns": "Steps of the search for an order: {}",
+    "ttls": "TTLs checked: {}",
+    "turns": "Steps of the linearizability search: {}",
     "unknown": "Sessions for which the search gave up: {}",
-    "leaders_seen": "Times that a node said that it leads: {}",
+    "leaders_seen": "Observations of a node as leader: {}",
     "terms": "Terms with a leader: {}",
     "highest_term": "Highest term: {}",
     "answers_without_quorum": "Refusals by a node without a majority: {}",
-    "deaf": "Ops asked of a node that heard no other node: {}",
+    "deaf": "Ops sent to an isolated node: {}",
     "refusal_p50_ms": "Median time to refuse: {} ms",
-    "refusal_p99_ms": "p99 of the time to refuse: {} ms",
+    "refusal_p99_ms": "p99 time to refuse: {} ms",
     "refusal_max_ms": "Slowest refusal: {} ms",
     "longest_gap_ms": "Longest time without a success: {} ms",
     "recovery_max_ms": "Longest wait for a success after a fault was healed: {} ms",
@@ -48,7 +48,7 @@ WORDS_OF_THE_RUN = {
     "ops": "Ops: {}",
     "faults": "Faults: {}",
     "fault_kinds": "Kinds of fault that the seed allows: {}",
-    "left_out": "Faults that were left out: {}",
+    "left_out": "Skipped faults: {}",
     "rebuilt": "Nodes that got an empty disk: {}",
     "run_s": "The simulation took {} s",
     "check_s": "Its checks took {} s",
@@ -57,7 +57,7 @@ WORDS_OF_THE_RUN = {
 
 
 def sentences(checker: str, figures: Mapping[str, Any]) -> list[str]:
-    """Return a sentence for each figure of a checker. What has never happened gets none."""
+    """Return a sentence for each of a checker's statistics. Zero values are omitted."""
     words = WORDS_OF_THE_RUN if checker == "run" else WORDS
     found = []
     for name, value in figures.items():

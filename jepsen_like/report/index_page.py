@@ -1,6 +1,6 @@
 """The main page of a run: its verdict, what the run covered, why it failed, and how to repeat it.
 
-Each error has a link to the moment that it is about, on the page of `ownership_page.py`.
+Each error has a link to the moment it refers to, on the page of `ownership_page.py`.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from jepsen_like.report.material import Material
 from jepsen_like.report.ownership_page import part
 from jepsen_like.report.places import Places
 
-EXAMPLES_SHOWN = 2  # of each kind of error; the others unfold
+EXAMPLES_SHOWN = 2  # of each kind of error; the others are collapsed
 ERROR_CHARACTERS_MAX = 2_000
 VALUE_CHARACTERS_MAX = 400
 FAULTS_SHOWN = 200
 FILES_SHOWN = 200
-CUT_SHORT = "the simulation has found two owners itself, and has stopped before the history could show them"
+CUT_SHORT = "the simulation itself detected two owners, and stopped before the history could show them"
 FIRST_FILES = ("history.jsonl", "history.edn", "results.json", "test.json", "cluster.conf")
 FAULT_COLUMNS = {
     "kind": "fault",
@@ -39,7 +39,7 @@ FAULT_COLUMNS = {
 
 
 def word_of(valid: Valid) -> tuple[str, str]:
-    """Return the word for a verdict, and the CSS class of its colour."""
+    """Return the word for a verdict, and the CSS class of its color."""
     if valid == "not checked":
         return "not checked", "none"
     if valid == "unknown":
@@ -50,8 +50,8 @@ def word_of(valid: Valid) -> tuple[str, str]:
 def render(material: Material, plots: Mapping[str, str], *, with_lanes: bool = True) -> str:
     """Return the page of a run.
 
-    `plots` has an empty text for each picture, or the reason why there is none. `with_lanes` says whether the page with
-    the lanes exists, so that this one may link to it.
+    `plots` maps each plot to an empty string, or to the reason why it is missing. `with_lanes` says whether the
+    timeline page exists, so that this one may link to it.
     """
     word, look = word_of(material.valid)
     body = [
@@ -101,13 +101,15 @@ def _again(material: Material) -> str:
     line = material.test.get("replay")
     seed = material.test.get("seed")
     said = "" if seed is None else f" (seed {_text(seed)})"
-    shown = "The parameters do not tell how." if line is None else f'<pre id="again">{_text(line)}</pre>'
-    return f"<h2>The same run again{said}</h2>{shown}"
+    shown = (
+        "The parameters do not include a replay command." if line is None else f'<pre id="again">{_text(line)}</pre>'
+    )
+    return f"<h2>Repeat this run{said}</h2>{shown}"
 
 
 def _checks(material: Material, with_lanes: bool) -> str:
     if not material.checks:
-        return "<h2>Checkers</h2><p>No checker has said anything.</p>"
+        return "<h2>Checkers</h2><p>No checker results.</p>"
     places = Places(material.events if with_lanes else ())
     rows = []
     for check in material.checks:
@@ -118,7 +120,7 @@ def _checks(material: Material, with_lanes: bool) -> str:
             f'<tr class="check"><td>{_text(check.checker)}</td><td><span class="word {look}">{word}</span></td>'
             f"<td>{_said_by(shown, places)}</td></tr>"
         )
-    heads = "<tr><th>checker</th><th>verdict</th><th>what it says</th></tr>"
+    heads = "<tr><th>checker</th><th>verdict</th><th>details</th></tr>"
     return f'<h2>Checkers</h2><div class="scroll"><table id="checks">{heads}{"".join(rows)}</table></div>'
 
 
@@ -171,7 +173,7 @@ def _plots(plots: Mapping[str, str]) -> str:
 
 
 def _availability(material: Material) -> str:
-    """Return a table of what each fault cost, from the figures of the checker `availability`."""
+    """Return a table of what each fault cost, from the `availability` checker's statistics."""
     rows = next((check.stats.get("faults") for check in material.checks if check.checker == "availability"), None)
     if not isinstance(rows, list) or not rows:
         return ""
@@ -206,7 +208,7 @@ def _parameters(material: Material) -> str:
     ]
     plan = material.test.get("plan")
     parts = (
-        "" if plan is None else f"<details><summary>plan of faults</summary><pre>{_text(_plan(plan))}</pre></details>"
+        "" if plan is None else f"<details><summary>fault schedule</summary><pre>{_text(_plan(plan))}</pre></details>"
     )
     return (
         f'<h2>Parameters</h2><div class="scroll"><table id="test">{"".join(rows)}</table></div>{parts}' if rows else ""

@@ -1,7 +1,7 @@
-"""Reads the directory of a run for its pages and plots, whatever is missing there.
+"""Reads the directory of a run for its pages and plots, tolerating missing or damaged files.
 
-People need a report most when something went wrong. So nothing in this file raises an exception over a damaged piece.
-It adds one sentence to `missing` and keeps what it had read before. Checkers are stricter: they refuse such a history.
+A report is needed most when something went wrong, so nothing in this module raises on damaged input. It adds a sentence
+to `missing` and keeps what it has read so far. Checkers are stricter: they reject such a history.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from jepsen_like.checkers.coverage import lines
 from jepsen_like.checkers.verdict import ErrorKind, Valid, Verdict
 from jepsen_like.history import TYPES, Event, HistoryError, Op, Reader
 
-FINAL_BYTES_MAX = 256 << 20  # A larger last state of a node is not read, and the page says so.
+FINAL_BYTES_MAX = 256 << 20  # A larger final state of a node is skipped, with a note on the page.
 RESULT_BYTES_MAX = 64 << 20
 
 _NUMBERS = re.compile(r"(\d+)")
@@ -35,18 +35,18 @@ class Material:
     test: dict[str, Any] = field(default_factory=dict)
     results: dict[str, Any] = field(default_factory=dict)
     checks: list[Verdict] = field(default_factory=list)
-    covered: list[str] = field(default_factory=list)  # what the run tried, in words
+    covered: list[str] = field(default_factory=list)  # what the run covered, in words
     finals: dict[str, dict[str, Any]] = field(default_factory=dict)
     missing: list[str] = field(default_factory=list)
 
     @property
     def valid(self) -> Any:
-        """True, False or "unknown". Without results it is "unknown", because nothing was shown."""
+        """True, False or "unknown". Without results it is "unknown", because nothing was proved."""
         return valid_of(self.results)
 
     @property
     def name(self) -> str:
-        """The name of the run for people."""
+        """The run's display name."""
         return str(self.test.get("name") or self.test.get("workload") or self.directory.name)
 
     @property
@@ -63,7 +63,7 @@ class Material:
 
 
 def read(directory: Path) -> Material:
-    """Return what there is of a run. Never raises because of what the files hold."""
+    """Read whatever exists of a run. Never raises because of the files' contents."""
     found = Material(directory)
     found.results = _object(directory / "results.json", RESULT_BYTES_MAX, found.missing)
     found.test = _object(directory / "test.json", RESULT_BYTES_MAX, found.missing)
@@ -75,7 +75,7 @@ def read(directory: Path) -> Material:
     for path in sorted((directory / "final").glob("*.json")):
         found.finals[path.stem] = _object(path, FINAL_BYTES_MAX, found.missing)
     if not found.finals:
-        found.missing.append("final/ is empty: no node told of its last state")
+        found.missing.append("final/ is empty: no node reported its final state")
     return found
 
 
@@ -96,7 +96,7 @@ def _object(path: Path, bytes_max: int, missing: list[str]) -> dict[str, Any]:
 
 
 def _events(path: Path, missing: list[str]) -> list[Event]:
-    """Return the history up to its first damaged line, without the events that have no place in time."""
+    """Return the history up to its first damaged line, without the events that lack a valid time."""
     events: list[Event] = []
     left_out = 0
     reader = Reader(path)
@@ -114,7 +114,7 @@ def _events(path: Path, missing: list[str]) -> list[Event]:
     if reader.torn:
         missing.append(reader.torn.removeprefix(f"{path.parent}/"))
     if left_out:
-        missing.append(f"{path.name}: {left_out} lines without time, type, f or process were left out")
+        missing.append(f"{path.name}: {left_out} lines without time, type, f or process were skipped")
     events.sort(key=lambda event: int(event["time"]))  # stable: ties keep their order
     return events
 
@@ -123,7 +123,7 @@ def _faults(events: Sequence[Event], missing: list[str]) -> list[Fault]:
     try:
         return faults(events)
     except (TypeError, ValueError) as problem:
-        missing.append(f"faults cannot be told: {problem}")
+        missing.append(f"faults cannot be read: {problem}")
         return []
 
 
@@ -135,7 +135,7 @@ def _is_event(event: Event) -> bool:
 
 
 def pair_leniently(events: Iterable[Event]) -> list[Op]:
-    """Return the ops of clients, in the order of their invokes. Leaves out what a checker would refuse."""
+    """Return the ops of clients, in the order of their invokes. Skips what a checker would reject."""
     ops: list[Op] = []
     open_ops: dict[int, Op] = {}
     for position, event in enumerate(events):
@@ -154,7 +154,7 @@ def pair_leniently(events: Iterable[Event]) -> list[Op]:
 
 
 def checks_of(results: Mapping[str, Any]) -> list[Verdict]:
-    """Return the verdicts of the checkers, failures first. Leaves out what is damaged in them."""
+    """Return the verdicts of the checkers, failures first. Skips damaged parts."""
     data = results.get("checkers")
     checks = [_check(str(name), value) for name, value in _dict(data).items() if isinstance(value, Mapping)]
     order = {False: 0, "unknown": 1, True: 2, "not checked": 3}
@@ -164,7 +164,7 @@ def checks_of(results: Mapping[str, Any]) -> list[Verdict]:
 def _covered(results: Mapping[str, Any]) -> list[str]:
     try:
         return lines(results["covered"])
-    except (AttributeError, KeyError, TypeError):  # not judged yet, or damaged
+    except (AttributeError, KeyError, TypeError):  # not checked yet, or damaged
         return []
 
 
@@ -181,7 +181,7 @@ def _check(name: str, data: Mapping[str, Any]) -> Verdict:
 
 
 def valid_of(data: Mapping[str, Any]) -> bool | Literal["unknown"]:
-    """Whether a run passed. Anything but True and False is "unknown", because it is no verdict."""
+    """Whether a run passed. Anything but True and False is "unknown", because it is not a verdict."""
     valid = data.get("valid")
     return valid if valid is True or valid is False else "unknown"
 

@@ -1,4 +1,4 @@
-// Pointer, wheel, keys, buttons, filters, and the address of a moment: #t=SECONDS&session=ID
+// Pointer, wheel, keys, buttons, filters, and the URL fragment for a moment: #t=SECONDS&session=ID
 const $ = (id) => document.getElementById(id);
 const make = (tag, props = {}, ...children) => {
   const made = Object.assign(document.createElement(tag), props);
@@ -8,7 +8,7 @@ const make = (tag, props = {}, ...children) => {
 let waiting = 0;
 const redraw = () => { waiting ||= requestAnimationFrame(() => { waiting = 0; drawHead(); drawLanes(); }); };
 
-// -- what stands around the lanes --------------------------------------------------------------------------------------
+// -- the elements around the lanes-------------------------------------------------------------------------------------
 
 const buttons = new Map();
 function buildNames() {
@@ -19,8 +19,8 @@ function buildNames() {
     const button = make("button", { type: "button", className: "lane", tabIndex: -1, title: lane.id },
       make("span", { className: "id", textContent: lane.id }), flag);
     const last = lane.own.at(-1);
-    button.setAttribute("aria-label", `session ${lane.id}, ${lane.ops.length} ops, ${lane.bad.length} objections` +
-      (lane.two ? `, TWO OWNERS: ${lane.two}` : "") + (last ? `; in the end ${sayOwn(last)}` : ""));
+    button.setAttribute("aria-label", `session ${lane.id}, ${lane.ops.length} ops, ${lane.bad.length} anomalies` +
+      (lane.two ? `, TWO OWNERS: ${lane.two}` : "") + (last ? `; finally ${sayOwn(last)}` : ""));
     button.addEventListener("focus", () => pick(lane, view.lane === lane ? view.step : -1));
     button.addEventListener("click", () => pick(lane, view.lane === lane ? view.step : -1));
     buttons.set(lane, button);
@@ -72,8 +72,8 @@ function buildControls() {
   data.kinds.forEach((kind, place) => check($("kinds"), kind, true, (on) => { wanted.kinds[place] = on; },
     make("span", { className: "swatch", style: `background:${BANDS[place % BANDS.length]};width:12px` })));
   $("kinds").hidden = data.kinds.length === 0;
-  check($("sessions"), "only with objections", false, (on) => { wanted.problems = on; });
-  check($("sessions"), "only with events in sight now", false, (on) => { wanted.within = on ? [view.from, view.to] : null; });
+  check($("sessions"), "only with anomalies", false, (on) => { wanted.problems = on; });
+  check($("sessions"), "only with events in view", false, (on) => { wanted.within = on ? [view.from, view.to] : null; });
   $("find").addEventListener("input", () => { wanted.text = $("find").value.trim().toLowerCase(); filter(); });
   const actions = { "zoom-in": () => zoom(0.5), "zoom-out": () => zoom(2), left: () => pan(-0.3), right: () => pan(0.3), fit: () => look(0, data.end) };
   for (const [id, act] of Object.entries(actions)) $(id).addEventListener("click", () => { act(); redraw(); });
@@ -87,10 +87,10 @@ function buildText() {
   const word = data.valid === true ? "PASS" : data.valid === false ? "FAIL" : "UNKNOWN";
   Object.assign($("verdict"), { textContent: word, className: "verdict " + word.toLowerCase() });
   $("count").textContent = `${data.lanes.length} sessions, ${ops} ops, ${seconds(lasts, 1)}` + (two ? ", " : "");
-  if (two) $("count").append(make("b", { textContent: `two owners: ${two} objection${two > 1 ? "s" : ""}` }));
+  if (two) $("count").append(make("b", { textContent: `two owners: ${two} ${two > 1 ? "anomalies" : "anomaly"}` }));
   for (const note of data.notes) $("notes-list").append(make("li", { textContent: note }));
   $("notes").hidden = data.notes.length === 0;
-  const rows = [["the run", 2], ["seconds", HEAD.whole + 2], ...data.kinds.map((kind, place) => [kind, kindTop(place)]), ["who leads", kindTop(data.kinds.length) + 1]];
+  const rows = [["the run", 2], ["seconds", HEAD.whole + 2], ...data.kinds.map((kind, place) => [kind, kindTop(place)]), ["leader", kindTop(data.kinds.length) + 1]];
   for (const [label, y] of rows) $("corner").append(make("span", { textContent: label, style: `top:${y}px` }));
   $("head").style.height = headHeight() + 1 + "px";
 }
@@ -107,8 +107,8 @@ function buildLegend() {
     Object.assign(view, kept);
   };
   $("legend-list").replaceChildren();
-  entry(own("ATTACHED", 42), "the owner, as answers showed it, and its epoch; each node has its own colour, pattern and name");
-  entry(own("ATTACHED", 20), "thin and pale: nobody has asked since, so this may have changed");
+  entry(own("ATTACHED", 42), "the owner and its epoch, as responses showed them; each node has its own color, pattern and name");
+  entry(own("ATTACHED", 20), "thin and pale: not observed since, so this may have changed");
   entry(own("RECOVERING", 42), "narrow: recovering, so it has an owner but no binding");
   entry(own("FROZEN", 42), "narrow, with a dashed frame: frozen, because it is being moved to another node");
   entry(own("TERMINATED", 42), "dotted line: the session has ended");
@@ -120,14 +120,14 @@ function buildLegend() {
     data.fs.pop();
     Object.assign(view, kept);
   };
-  entry(mark(0, "op"), "▲ an op that succeeded; the line reaches from the question to the answer");
+  entry(mark(0, "op"), "▲ an op that succeeded; the line runs from invocation to completion");
   entry(mark(0, "get"), "| a read that succeeded");
   entry(mark(1, "op"), "× an op that was refused: it did not happen and never will");
-  entry(mark(2, "op"), "? an op of which nobody knows whether it happened");
-  entry((pen) => nodeBar(pen, 1, 0, 6, 44, 4, 1, []), "thin line: the node that really acted for the session");
+  entry(mark(2, "op"), "? an indeterminate op: it may or may not have happened");
+  entry((pen) => nodeBar(pen, 1, 0, 6, 44, 4, 1, []), "thin line: the node that actually acted for the session");
   entry((pen) => { pen.globalAlpha = 0.35; pen.fillStyle = BANDS[0]; pen.fillRect(0, 0, 44, 16); }, "band behind the lanes: a fault; the rows above say which kind");
-  entry((pen) => { pen.fillStyle = colours.bad; pen.fillRect(10, 0, 2, 16); pen.fillText("!", 15, 8); }, "! a checker objects to what happened here");
-  entry((pen) => { pen.fillStyle = hatch("/", colours.bad, 0.5); pen.fillRect(0, 0, 44, 16); pen.strokeStyle = colours.bad; pen.lineWidth = 3; pen.strokeRect(1, 1, 42, 14); }, "TWO OWNERS: two nodes acted, or one went on after its successor had begun");
+  entry((pen) => { pen.fillStyle = colours.bad; pen.fillRect(10, 0, 2, 16); pen.fillText("!", 15, 8); }, "! a checker found an anomaly here");
+  entry((pen) => { pen.fillStyle = hatch("/", colours.bad, 0.5); pen.fillRect(0, 0, 44, 16); pen.strokeStyle = colours.bad; pen.lineWidth = 3; pen.strokeRect(1, 1, 42, 14); }, "TWO OWNERS: two nodes acted, or one kept acting after its successor took over");
 }
 
 // -- choosing a lane, a moment, a problem ------------------------------------------------------------------------------
@@ -140,7 +140,7 @@ function pick(lane, step, at) {
   buttons.get(lane).tabIndex = 0;
   const found = lane.steps[step];
   if (found && (found.at < view.from || found.at > view.to)) { const half = (view.to - view.from) / 2; look(found.at - half, found.at + half); }
-  const said = found ? `${step + 1} of ${lane.steps.length}: ${sayStep(found)}` : `${lane.steps.length} events; the arrow keys go through them`;
+  const said = found ? `${step + 1} of ${lane.steps.length}: ${sayStep(found)}` : `${lane.steps.length} events; use the arrow keys to step through them`;
   const moment = found ? found.at : at;
   const around = moment === undefined ? [] : [...(found?.kind !== "own" ? [ownerAt(lane, moment)].filter(Boolean).map((row) => sayOwn(row, moment)) : []), ...faultsAt(moment).map(sayFault)];
   $("detail").textContent = [`session ${lane.id}, ${said}`, ...around].join("\n");

@@ -1,4 +1,4 @@
-// The head (whole run, axis, faults, leaders), and what a lane shows here beside the owner. Nothing here changes data.
+// The head (whole run, axis, faults, leaders), and what a lane shows besides the owner. Nothing here changes data.
 const HEAD = { whole: 16, axis: 18, row: 14 };
 const FILLS = ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#8c6bb1", "#b8a900", "#7f7f7f"];
 const INKS = ["#ffffff", "#000000", "#ffffff", "#000000", "#000000", "#ffffff", "#000000", "#ffffff"];
@@ -89,7 +89,7 @@ function drawData(pen, lane, y, x, width) {
   });
 }
 
-// Marks that would lie on one another are drawn once; `labelled` is where the last one ended.
+// Marks that would overlap are drawn once; `labelled` is where the last one ended.
 function drawObjection(pen, bad, y, x, labelled) {
   if (bad[BAD.to] < view.from || bad[BAD.from] > view.to) return labelled;
   const left = Math.max(x(bad[BAD.from]), -2);
@@ -132,7 +132,7 @@ function drawTwo(pen, bad, y, x, width, labelled) {
   return labelled;
 }
 
-// The instant at which a simulation has stopped: a frame with a bar for each of the two owners.
+// The instant at which a simulation stopped: a frame with a bar for each of the two owners.
 function drawOwners(pen, bad, y, x, width, labelled) {
   const wide = 200, label = 96, left = Math.min(x(bad[BAD.from]), width - wide);
   if (left < labelled) return labelled;

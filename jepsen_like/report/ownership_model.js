@@ -1,11 +1,11 @@
-// The data of the page, and every question about it that needs no screen. Rows are arrays; the names of their places:
+// The data of the page, and every query on it that needs no DOM. Rows are arrays with these column indices:
 const OP = { at: 0, lasted: 1, f: 2, outcome: 3, node: 4, reason: 5, version: 6, owner: 7, epoch: 8, event: 9 };
 const BAR = { from: 0, to: 1, node: 2, epoch: 3, count: 4, exact: 5 };
 const BAD = { from: 0, to: 1, checker: 2, text: 3, two: 4, owners: 5 };
 const LEADER = { from: 0, to: 1, node: 2, term: 3 };
 const OUTCOMES = ["ok", "refused", "unknown"];
-const ROOM_AT_THE_END = 0.2; // the share of the axis behind the end of a simulation that has found something
-const SPAN_MIN = 200; // microseconds on the whole width, at most zoom
+const ROOM_AT_THE_END = 0.2; // the share of the axis after the end of a simulation that found a violation
+const SPAN_MIN = 200; // microseconds across the full width at maximum zoom
 const READS = ["get", "get-local"];
 
 const data = JSON.parse(document.getElementById("data").textContent);
@@ -29,11 +29,11 @@ data.problems = data.lanes
   .flatMap((lane) => lane.bad.map((row) => ({ lane, row })))
   .sort((one, other) => other.row[BAD.two] - one.row[BAD.two] || one.row[0] - other.row[0]);
 
-// A simulation stops at the instant of its finding. The axis goes on, so that there is room to draw that.
+// A simulation stops at the instant of its finding. The axis extends past it, to leave room for the marker.
 const lasts = data.end;
 if (data.problems.some(({ row }) => row[BAD.owners].length || row[BAD.from] >= lasts)) data.end = Math.ceil(lasts / (1 - ROOM_AT_THE_END));
 
-// A bar that overlaps one of another node lies in a second row, so that neither hides the other.
+// A bar that overlaps one of another node goes in a second row, so that neither hides the other.
 function stacked(bars) {
   const ends = new Map(); // of the first row, by node
   return bars.map((bar) => {
@@ -70,14 +70,14 @@ function sayBar(bar) {
     `${seconds(bar[BAR.from], 3)} to ${seconds(bar[BAR.to], 3)}`;
 }
 
-const sayBad = (bad) => (bad[BAD.two] ? "TWO OWNERS: " : "objection, ") + `${data.checkers[bad[BAD.checker]]}: ${bad[BAD.text]}`;
+const sayBad = (bad) => (bad[BAD.two] ? "TWO OWNERS: " : "anomaly, ") + `${data.checkers[bad[BAD.checker]]}: ${bad[BAD.text]}`;
 
 function sayFault(fault) {
   const until = fault[FAULT.open] ? "never healed" : "to " + seconds(fault[FAULT.to], 3);
   return `fault ${data.kinds[fault[FAULT.kind]]} ${fault[FAULT.nodes]} from ${seconds(fault[FAULT.from], 3)} ${until} ${fault[FAULT.detail]}`;
 }
 
-const sayLeader = (row) => `${text(data.nodes, row[LEADER.node])} says that it leads term ${row[LEADER.term]}, ` +
+const sayLeader = (row) => `${text(data.nodes, row[LEADER.node])} reports being leader of term ${row[LEADER.term]}, ` +
   `${seconds(row[LEADER.from], 3)} to ${seconds(row[LEADER.to], 3)}`;
 const sayStep = (step) => ({ own: sayOwn, op: sayOp, bad: sayBad })[step.kind](step.row);
 
@@ -117,7 +117,7 @@ function zoom(factor, at = (view.from + view.to) / 2) {
 }
 const pan = (share) => { const by = (view.to - view.from) * share; look(view.from + by, view.to + by); };
 
-// The first place in rows, ordered by `field`, whose value is not below `value`.
+// The first index in rows, ordered by `field`, whose value is not below `value`.
 function lowest(rows, field, value) {
   let low = 0, high = rows.length;
   while (low < high) {

@@ -1,6 +1,6 @@
-"""Makes the page with the owners of all sessions over time: one file with its style, its scripts and the data.
+"""Builds the ownership timeline page: a single file with its styles, scripts and data.
 
-The page loads nothing else, so it also works after it was copied or sent to somebody.
+The page loads nothing else, so it still works when copied or shared.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from typing import Any
 
 from raftstore.page import lanes_script
 
-SCRIPTS = ("ownership_model.js", "ownership_draw.js", "ownership_app.js")  # They come behind the product's lanes.js.
+SCRIPTS = ("ownership_model.js", "ownership_draw.js", "ownership_app.js")  # They follow the product's lanes.js.
 
 _HOLE = re.compile(r"@([A-Z]+)@")
 
 
 def part(name: str) -> str:
-    """Return a file that lies beside this one."""
+    """Return the contents of a file in this package."""
     return (resources.files(__package__) / name).read_text(encoding="utf-8")
 
 
 def embedded(value: Any) -> str:
-    """Return JSON that no HTML parser takes for markup, in ASCII."""
+    """Return JSON that no HTML parser can mistake for markup, in ASCII."""
     text = json.dumps(value, separators=(",", ":"), ensure_ascii=True, default=str)
     return text.replace("<", "\\u003c").replace(">", "\\u003e").replace("&", "\\u0026")
 

@@ -14,7 +14,7 @@ INDEX_PAGE = "index.html"
 
 
 def write_report(directory: Path, *, with_plots: bool = True) -> None:
-    """Write the pages of a run into its directory, in place of older ones.
+    """Write the pages of a run into its directory, replacing older ones.
 
     The pages name what is missing or damaged. Raises OSError if the directory cannot be written.
     """
@@ -25,15 +25,15 @@ def write_report(directory: Path, *, with_plots: bool = True) -> None:
 
 
 def _wrote_lanes(material: Material) -> bool:
-    """Write the page of lanes, and return whether that was possible.
+    """Write the timeline page, and return whether that succeeded.
 
-    A history can be too odd to draw. The page with its verdict must be written all the same.
+    A history can be too malformed to draw. The verdict page must still be written.
     """
     path = material.directory / LANES_PAGE
     try:
         text = ownership_page.render(timeline.build(material))
     except Exception as problem:
-        material.missing.append(f"{LANES_PAGE} could not be made: {type(problem).__name__}: {problem}")
+        material.missing.append(f"{LANES_PAGE} could not be generated: {type(problem).__name__}: {problem}")
         path.unlink(missing_ok=True)
         return False
     _put(path, lambda: text)
@@ -41,7 +41,7 @@ def _wrote_lanes(material: Material) -> bool:
 
 
 def _put(path: Path, text: Callable[[], str]) -> None:
-    """Write a page as a whole or not at all, because somebody may be looking at the older one."""
+    """Write a page atomically, because someone may be viewing the old one."""
     fresh = path.with_name(f".{path.name}.{os.getpid()}")
     fresh.write_text(text(), encoding="utf-8")
     fresh.replace(path)

@@ -1,6 +1,6 @@
 """Finds the moment and the session that an error is about, so that a page can link to them.
 
-Checkers write sentences for people. Each sentence names the events that it rests on, such as "events 12 to 15".
+Checkers write readable sentences. Each one names the events it is based on, such as "events 12 to 15".
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Places:
         self._by_index: dict[int, Event] = {}
         self._keys: set[str] = set()
         self._seen_at: dict[str, int] = {}  # when a simulation found an error while it ran, by the sentence about it
-        self._of_two: set[str] = set()  # those of these sentences that tell of two owners
+        self._of_two: set[str] = set()  # those of these sentences that report two owners
         for event in events:
             self._by_index[int(event["index"])] = event
             if event.get("key") is not None:
@@ -45,7 +45,7 @@ class Places:
 
     @property
     def ends_with_two_owners(self) -> bool:
-        """Whether this is a simulation that has stopped because it had two owners."""
+        """Whether this is a simulation that stopped because it had two owners."""
         return bool(self._of_two)
 
     def worded(self, error: str) -> str:
@@ -53,12 +53,12 @@ class Places:
         return with_seconds(error) if error in self._seen_at else error
 
     def owners_in(self, error: str, nodes: Collection[str]) -> list[str]:
-        """Return the nodes that a simulation has found to act at once, or none for any other error."""
+        """Return the nodes that a simulation found acting at the same time, or none for any other error."""
         names = (word.partition("/")[0] for word in _WORD.findall(error)) if error in self._of_two else ()
         return [name for name in names if name in nodes][:2]
 
     def find(self, error: str) -> Place | None:
-        """Return the place of an error, from the events that it names, or None if these are of no session."""
+        """Return the place of an error, from the events that it names, or None if they belong to no session."""
         named = [int(number) for pair in _RESTS_ON.findall(error) for number in pair if number]
         events = [self._by_index[number] for number in named if number in self._by_index]
         events = [event for event in events if event.get("key") is not None]
@@ -72,7 +72,7 @@ class Places:
         """Return the place of an error that a simulation found while it ran.
 
         That is the moment at which it was found, and the first session that the sentence names. If two gateways serve
-        one address, that takes the place of the session.
+        one address, the address replaces the session.
         """
         if error not in self._seen_at:
             return None

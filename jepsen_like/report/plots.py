@@ -1,7 +1,7 @@
-"""Draws three pictures of a run: the latency of every op, its quantiles, and the number of answers per second.
+"""Draws three plots of a run: the latency of every op, its quantiles, and the number of answers per second.
 
 The faults are shaded bands behind the curves. This needs matplotlib, which is not installed by default. Without it
-there are no pictures, and the report says how to install it. The figures do not use matplotlib's global state, and need
+there are no plots, and the report says how to install it. The figures do not use matplotlib's global state, and need
 no display.
 """
 
@@ -21,9 +21,10 @@ if TYPE_CHECKING:
 
 OUTCOMES = ("ok", "fail", "info")
 QUANTILES = (0.5, 0.95, 0.99, 1.0)
-# Shorter latencies are drawn as this one. In a simulation many ops take no time, and a logarithmic axis has no zero.
+# Shorter latencies are clamped to this value. In a simulation many ops take no time, and a logarithmic axis has no
+# zero.
 LATENCY_MIN_NS = 10_000
-WINDOWS = 60  # A run is divided into so many windows, but none is shorter than WINDOW_MIN_S.
+WINDOWS = 60  # A run is divided into this many windows, but none is shorter than WINDOW_MIN_S.
 WINDOW_MIN_S = 0.5
 HOW_TO_GET = "pip install matplotlib"
 NS = 1_000_000_000
@@ -38,7 +39,7 @@ LINES = {0.5: ("p50", "-"), 0.95: ("p95", "--"), 0.99: ("p99", "-."), 1.0: ("max
 
 
 class Point(NamedTuple):
-    """An op that ended: when it was asked for, and how long its answer took."""
+    """An op that ended: when it was invoked, and its latency."""
 
     time_s: float
     latency_ms: float
@@ -88,7 +89,7 @@ def quantiles(found: Iterable[Point], end_s: float) -> dict[float, list[tuple[fl
 
 
 def rates(ops: Iterable[Op], end_s: float) -> dict[str, list[tuple[float, float]]]:
-    """Return a curve for each outcome, as (begin of the window in s, ops per second that ended in it)."""
+    """Return a curve for each outcome, as (start of the window in s, ops per second that ended in it)."""
     width = window_s(end_s)
     count = int(end_s // width) + 1
     counts = {outcome: [0] * count for outcome in OUTCOMES}
@@ -101,11 +102,11 @@ def rates(ops: Iterable[Op], end_s: float) -> dict[str, list[tuple[float, float]
 
 
 def write(material: Material, directory: Path) -> dict[str, str]:
-    """Draw the pictures. Returns an empty text for each file, or the reason why it was not drawn."""
+    """Draw the plots. Returns an empty string for each file, or the reason why it was not drawn."""
     if importlib.util.find_spec("matplotlib") is None:
-        return dict.fromkeys(PLOTS, f"matplotlib is not installed; to get it: {HOW_TO_GET}")
+        return dict.fromkeys(PLOTS, f"matplotlib is not installed; install it with: {HOW_TO_GET}")
     if not any(op.completion is not None for op in material.ops):
-        return dict.fromkeys(PLOTS, "no op of this run was ever answered")
+        return dict.fromkeys(PLOTS, "no op in this run completed")
     errors = {}
     for name, draw in PLOTS.items():
         try:
@@ -132,12 +133,12 @@ def _figure(material: Material, draw: Callable[[Axes, Material], None], path: Pa
     figure.legend(handles=axes.get_legend_handles_labels()[0], loc="outside right upper", fontsize=8, frameon=False)
     if bands:
         figure.legend(handles=bands, loc="outside right lower", fontsize=8, frameon=False, title="faults")
-    # `savefig` gives the same picture, but goes through all its parts twice.
+    # `savefig` gives the same picture, but renders everything twice.
     FigureCanvasAgg(figure).print_png(path)  # type: ignore[no-untyped-call]
 
 
 def shade(axes: Axes, faults: Sequence[Fault], end_ns: int) -> list[Any]:
-    """Draw a band for each fault, and return one legend entry for each kind. Kinds differ in colour and in hatching."""
+    """Draw a band for each fault, and return one legend entry for each kind. Kinds differ in color and in hatching."""
     from matplotlib.patches import Patch
 
     kinds = sorted({fault.kind for fault in faults})
@@ -156,7 +157,7 @@ def shade(axes: Axes, faults: Sequence[Fault], end_ns: int) -> list[Any]:
 
 
 def latency_raw(axes: Axes, material: Material) -> None:
-    """Draw a point for each op. The colour shows the outcome, and the shape shows what was asked for."""
+    """Draw a point for each op. The color shows the outcome, and the shape shows the operation."""
     found = points(material.ops)
     shapes = {f: SHAPES[i % len(SHAPES)] for i, f in enumerate(sorted({point.f for point in found}))}
     groups: dict[tuple[str, str], list[Point]] = {}

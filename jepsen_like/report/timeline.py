@@ -1,14 +1,14 @@
-"""Who owned a session when, as far as a history tells: plain data for the page that draws it.
+"""Who owned a session when, according to a history: plain data for the page that draws it.
 
 The page has a lane for each session, with four kinds of things in it:
 
-    own   What the register said. A segment begins with the first answer that showed an owner, epoch and state. It is
-          certain until the last question that got the same answer. After that it is uncertain, until the first answer
-          that showed something else.
-    ops   Every op: when it was asked, what it was, how it ended, and what it showed.
+    own   What the register returned. A segment starts at the first response with an owner, epoch and state. It is
+          confirmed until the last request with the same response. After that it is unconfirmed, until the first
+          response that showed something else.
+    ops   Every op: when it was invoked, what it was, how it ended, and what it showed.
     data  The data path: which node acted for the session. A simulation knows exact intervals. Elsewhere a node was seen
           at single moments, which are joined while no more than SIGHT_GAP_NS lies between them.
-    bad   What a checker objects to, at the time of the events that it names. Two owners stand out.
+    bad   Anomalies that a checker found, at the time of the events that it names. Two owners stand out.
 
 Times are microseconds since the run began. The constants below bound all sizes, and `notes` says what was left out.
 """
@@ -29,9 +29,9 @@ OPS_MAX = 60_000
 BARS_MAX = 15_000
 FAULTS_MAX = 2_000
 BAD_MAX = 1_000
-TEXT_MAX = 300  # So many characters of an error or a detail are shown.
+TEXT_MAX = 300  # This many characters of an error or a detail are shown.
 SIGHT_GAP_NS = 1_000_000_000
-OPEN = -1  # stands for the duration of an op that nobody answered
+OPEN = -1  # the duration of an op that never completed
 
 
 class Names:
@@ -112,7 +112,7 @@ class Timeline:
     def _kept_ops(self, bad: Mapping[str, Any]) -> list[Op]:
         """The ops that are drawn: all of them, or OPS_MAX if there are more.
 
-        First come the ops of sessions that a checker objects to, then changes and failures, then successful reads and
+        Ops of sessions with anomalies come first, then changes and failures, then successful reads and
         renewals. If a group does not fit as a whole, its ops are picked evenly from the whole run.
         """
         ops = [op for op in self.material.ops if op.key is not None]
@@ -217,7 +217,7 @@ class Timeline:
         ]
 
     def _leaders(self) -> list[list[int]]:
-        """[begin, end, node, term]: while a node said that it leads."""
+        """[begin, end, node, term]: while a node reported being leader."""
         found: list[list[int]] = []
         open_terms: dict[str, list[int]] = {}
         for event in self.material.events:
@@ -269,14 +269,14 @@ def _objections(material: Material) -> Iterable[tuple[str, str]]:
     if all(check.checker != dual_owner.NAME for check in material.checks):
         try:
             verdict = dual_owner.check(material.events, material.test)
-        except Exception:  # a history that is none: the checkers' verdict says so
+        except Exception:  # a malformed history, which the checkers' verdict reports
             return
         for error in verdict.errors if verdict.valid is False else ():
             yield dual_owner.NAME, error
 
 
 def _sights(material: Material) -> dict[str, list[dual_owner.Sighting]]:
-    """Return who acted for each session, in the order of time. Empty if the history is too odd to say."""
+    """Return who acted for each session, in time order. Empty if the history is malformed."""
     usable = [event for event in material.events if event.get("key") is not None and event.get("node") is not None]
     try:
         sights = dual_owner.gather(usable, 0)
@@ -288,8 +288,8 @@ def _sights(material: Material) -> dict[str, list[dual_owner.Sighting]]:
 def joined(sights: Iterable[dual_owner.Sighting]) -> list[tuple[int, int, str, int | None, int, bool]]:
     """Return bars as (begin, end, node, epoch, count, is exact). Each joins what was seen of one node under one epoch.
 
-    A node that was seen once acted at some moment between the question and the answer. So a bar of several such moments
-    reaches only from the end of the first to the begin of the last, where the node certainly acted.
+    A node that was seen once acted at some moment between the request and the response. A bar of several such moments
+    therefore runs only from the end of the first to the start of the last, when the node definitely acted.
     """
     bars: list[tuple[int, int, str, int | None, int, bool]] = []
     running: dict[tuple[str, int | None], list[dual_owner.Sighting]] = {}

@@ -1,7 +1,7 @@
-"""Thousands of clients that really shake hands with gateways. They all live in one process, `crowd_process.py`.
+"""Thousands of clients that complete real handshakes with gateways. They all run in one process, `crowd_process.py`.
 
 Each has a number, from which its key, its endpoint and its address in the tunnel follow. All answer handshake
-initiations. The *active* ones also connect by themselves, and ping the inside host five times a second until it
+initiations. The *active* ones also connect on their own, and ping the inside host five times a second until it
 answers.
 """
 
@@ -27,18 +27,18 @@ from raftstore.wireguard.clients.keys import public_key
 
 HOST = f"{SIDES['outer'][0]}.201"  # the address of `GatewayNetwork.near`
 FIRST_PORT = 1_024
-ANSWER_S = 120.0  # how long the process may take to answer an order
+ANSWER_S = 120.0  # how long the process may take to answer a command
 
 _ADDRESSES = ip_network(CLIENTS[0])
 
 
 def client_address(number: int) -> str:
-    """Return the address of a client in the tunnel. The numbers begin with 0."""
+    """Return the address of a client in the tunnel. Numbers start at 0."""
     return str(_ADDRESSES[number + 1])
 
 
 def client_endpoint(number: int) -> str:
-    """Return from where a client sends."""
+    """Return the endpoint that a client sends from."""
     return f"{HOST}:{FIRST_PORT + number}"
 
 
@@ -49,23 +49,23 @@ def private_key(seed: str, number: int) -> bytes:
 
 @dataclass(slots=True)
 class Tally:
-    """What the clients have met since `begin`. Times are those of `time.monotonic`."""
+    """What the clients have observed since `begin`. Times come from `time.monotonic`."""
 
     initiations: int = 0
     cookie_replies: int = 0
-    shaken: int = 0  # clients that have an authentic packet in a session that a gateway has begun
-    shaken_s: float = 0.0  # when the last of them has got it
+    shaken: int = 0  # clients that received an authenticated packet in a gateway-initiated session
+    shaken_s: float = 0.0  # when the last of them received it
     shaken_at_last_active: int = 0  # how many had one when the last active client got its own
     served: int = 0  # active clients whose ping was answered
     served_s: float = 0.0
 
 
 class CrowdError(Exception):
-    """The process of the clients has ended."""
+    """The client process has exited."""
 
 
 class AnsweringCrowd:
-    """So many clients on the host `near`. All methods block. Make it in the main thread, as each `ChildProcess`."""
+    """`count` clients on the host `near`. All methods block. Create it in the main thread, like any `ChildProcess`."""
 
     def __init__(self, near: Namespace, count: int) -> None:
         seed = os.urandom(8).hex()
@@ -84,15 +84,15 @@ class AnsweringCrowd:
         self._order("connect", list(numbers))
 
     def begin(self) -> None:
-        """Count anew. The active clients ping in their former sessions, but only one that a gateway begins counts."""
+        """Reset the tally. Active clients ping in their old sessions, but only gateway-initiated sessions count."""
         self._order("begin")
 
     def delay(self, delay_s: float = 0.0, *, quiet_s: float = 0.0) -> None:
-        """Hold each response back for `delay_s`, and all until no initiation has come for `quiet_s`."""
+        """Delay each response by `delay_s`, and hold them all until no initiation has arrived for `quiet_s`."""
         self._order("delay", delay_s, quiet_s)
 
     def tally(self) -> Tally:
-        """Return what the clients have met."""
+        """Return what the clients have observed."""
         return self._order("tell")
 
     def _order(self, *words: object) -> Tally:
@@ -101,10 +101,10 @@ class AnsweringCrowd:
             return Tally(**orjson.loads(self._answers.readline()))
         except (OSError, orjson.JSONDecodeError):
             said = self._log.read().decode(errors="replace")[-1_000:]
-            raise CrowdError(f"the process of the clients does not answer: {said}") from None
+            raise CrowdError(f"the client process is not responding: {said}") from None
 
     def close(self) -> None:
-        """End the process."""
+        """Stop the process."""
         self.process.kill()
         self._answers.close()
         self._line.close()

@@ -21,11 +21,11 @@ FLOW_TIMEOUT_S = 120  # When a translating balancer forgets a flow.
 
 
 class Balancer:
-    """Asks each gateway for `/readyz`, and believes two equal answers in a row. The caller must close it.
+    """Polls `/readyz` on each gateway, and acts on two equal results in a row. The caller must close it.
 
-    A check fails if its answer has not come when the next one is due. The router sends to the chosen gateways what
-    is for the virtual IP, and what is for the clients' ranges. If it may choose none, its routes stay as they are.
-    Gateways are known by their numbers. Each change is written to the file `log`.
+    A check fails if its response has not arrived when the next one is due. The router sends traffic for the virtual IP
+    and for the client ranges to the chosen gateways. If none is eligible, its routes stay unchanged. Gateways are
+    identified by number. Each change is written to the file `log`.
     """
 
     def __init__(self, net: RoutedNetwork, setup: Setup, log: Path) -> None:
@@ -94,10 +94,10 @@ class Balancer:
 
 
 def translate(net: RoutedNetwork, address: str) -> None:
-    """Let the router replace this address by that of the gateway to which it sends a packet.
+    """Make the router translate this address to that of the gateway it forwards each packet to.
 
-    The way back is translated only for flows that a client has begun with this gateway. What a gateway sends first
-    keeps its own address, and is lost at the client's NAT.
+    The return path is translated only for flows that a client opened with this gateway. A packet that a gateway sends
+    first keeps its own source address, and is dropped at the client's NAT.
     """
     is_ipv6 = ":" in address
     ip = "ip6" if is_ipv6 else "ip"

@@ -1,4 +1,4 @@
-"""The command `tunnel`."""
+"""The `tunnel` command."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Competitor(click.Choice):  # type: ignore[type-arg]  # Older releases of c
         try:
             return value if value in self.choices else Installation.at(str(value))
         except ValueError as problem:
-            self.fail(f"{problem}; name such an environment, or {' or '.join(self.choices)}", param, ctx)
+            self.fail(f"{problem}; specify a virtual environment or {' or '.join(self.choices)}", param, ctx)
 
 
 @click.group(
@@ -62,9 +62,7 @@ class Competitor(click.Choice):  # type: ignore[type-arg]  # Older releases of c
     subcommand_metavar="[losses ...]",
     epilog="\b\nFaults:\n" + "\n".join(f"  {name:8} {what}" for name, what in FAULTS.items()),
 )
-@click.option(
-    "--mode", type=click.Choice(list(SITES)), default=SHARED, show_default=True, help="The mode of the gateways."
-)
+@click.option("--mode", type=click.Choice(list(SITES)), default=SHARED, show_default=True, help="Gateway mode.")
 @click.option(
     "--network",
     type=click.Choice(sorted({network for site in SITES.values() for network in site.networks})),
@@ -72,13 +70,13 @@ class Competitor(click.Choice):  # type: ignore[type-arg]  # Older releases of c
     + " ".join(f"{mode}: {' or '.join(site.networks)}." for mode, site in SITES.items())
     + " [default: the first]",
 )
-@click.option("--ipv6", is_flag=True, help="Let clients reach the gateways by IPv6.")
+@click.option("--ipv6", is_flag=True, help="Connect clients to the gateways over IPv6.")
 @click.option(
     "--announce-delay",
     "announce_delay_ms",
     type=Duration("ms", 0, 20_000, whole=True),
     metavar="MS",
-    help="With floating in a routed network: how long the router takes to move the address, as a cloud does.",
+    help="With floating in a routed network: how long the router takes to move the virtual IP, as in a cloud.",
 )
 @click.option(
     "--check-every",
@@ -88,26 +86,24 @@ class Competitor(click.Choice):  # type: ignore[type-arg]  # Older releases of c
     help=f"With balanced: how often the balancer checks each gateway. [default: {CHECK_EVERY_MS}]",
 )
 @click.option(
-    "--tries", type=click.IntRange(1, 1_000), default=5, show_default=True, help="How often to try each fault."
+    "--tries", type=click.IntRange(1, 1_000), default=5, show_default=True, help="Number of trials per fault."
 )
 @click.option(
     "--fault",
     "faults",
     multiple=True,
     type=click.Choice(list(FAULTS)),
-    help="What to try. [default: all that the mode has]",
+    help="Fault to inject. [default: all that the mode supports]",
 )
-@click.option(
-    "--minutes", type=Duration("min", 1, 10_000), help="Try the faults in a random order for so long instead."
-)
-@click.option("--seed", type=int, default=1, show_default=True, help="Decides the random order.")
+@click.option("--minutes", type=Duration("min", 1, 10_000), help="Inject faults in random order for this long instead.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed for the random order.")
 @click.option(
     "--clients",
     "size",
     type=click.IntRange(1, CLIENTS_MAX),
     default=1,
     show_default=True,
-    help="How many clients use the gateways. All but the first one send once a second.",
+    help="Number of clients. All but the first send once a second.",
 )
 @click.option(
     "--rtt",
@@ -116,14 +112,14 @@ class Competitor(click.Choice):  # type: ignore[type-arg]  # Older releases of c
     default=0,
     show_default=True,
     metavar="MS",
-    help="How many milliseconds the packets of the first client take to the gateways and back.",
+    help="Round-trip time between the first client and the gateways, in milliseconds.",
 )
 @timing_option
 @click.option(
     "--beside",
     metavar="OTHERS",
     type=Competitor([KEEPALIVED]),
-    help="Break other gateways as well, as often as --tries says: keepalived, or the directory of a virtual "
+    help="Also run --tries trials against other gateways for comparison: keepalived, or the directory of a virtual "
     "environment with another release.",
 )
 @click.option(
@@ -131,9 +127,9 @@ class Competitor(click.Choice):  # type: ignore[type-arg]  # Older releases of c
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("store"),
     show_default=True,
-    help="Keep the figures, their picture and the logs of the gateways in STORE/tunnel/TIME.",
+    help="Save the results, the plot and the gateway logs in STORE/tunnel/TIME.",
 )
-@click.option("--no-picture", is_flag=True, help="Draw nothing. matplotlib cannot run on the CPU that QEMU emulates.")
+@click.option("--no-picture", is_flag=True, help="Skip the plot. matplotlib cannot run on the CPU that QEMU emulates.")
 def tunnel_command(
     mode: str,
     network: str | None,
@@ -151,28 +147,30 @@ def tunnel_command(
     store: Path,
     no_picture: bool,
 ) -> None:
-    """Break WireGuard gateways, and measure for how long a client's tunnel is silent.
+    """Inject faults into WireGuard gateways, and measure a client's downtime.
 
     Three gateways run in network namespaces on this machine, and stock clients talk to an inside host. Each fault hits
-    the gateway that serves the first client, and in every other try that gateway also leads the cluster. Meanwhile the
-    command watches all gateways. They use the kernel's WireGuard if there is one, unless RAFTSTORE_WIREGUARD_GO is 1.
+    the gateway that serves the first client, and in every other trial that gateway is also the leader. The command
+    monitors all gateways throughout. They use kernel WireGuard if available, unless RAFTSTORE_WIREGUARD_GO is 1.
 
-    In the modes floating and balanced each gateway has one network card, and the clients are behind a NAT.
+    In floating and balanced mode each gateway has one network interface, and the clients are behind a NAT.
 
-    The exit status is 1 if two gateways ever carried a client at the same time, or if one was not served again. It is 2
-    if this machine cannot run gateways, or a fault that was named.
+    The exit status is 1 if two gateways ever carried a client at the same time, or if a client did not recover. It is 2
+    if this machine cannot run the gateways or a requested fault.
     """
     context = click.get_current_context()
     if context.invoked_subcommand is not None:
         if any(context.get_parameter_source(name) is ParameterSource.COMMANDLINE for name in context.params):
-            raise click.UsageError(f"{context.invoked_subcommand} has its own options. Write them after its name.")
+            raise click.UsageError(f"{context.invoked_subcommand} has its own options. Put them after its name.")
         return
     setup = _setup(mode, network, ipv6, announce_delay_ms, check_every_ms)
     possible = tuple(fault for fault in FAULTS if fault not in SITES[mode].lacks)
     if lacking := [fault for fault in faults if fault not in possible]:
-        raise click.UsageError(f"The mode {mode} has no fault {lacking[0]}. It has {', '.join(possible)}.")
+        raise click.UsageError(
+            f"Mode {mode} does not support the fault {lacking[0]}. It supports {', '.join(possible)}."
+        )
     if why := why_no_laboratory():
-        click.echo(f"No tunnel is possible here: {why}", err=True)
+        click.echo(f"Cannot run a tunnel on this machine: {why}", err=True)
         sys.exit(UNKNOWN)
     if beside == KEEPALIVED and which(KEEPALIVED) is None:
         click.echo(f"{KEEPALIVED} is not installed; run `apt install {KEEPALIVED}`", err=True)
@@ -205,7 +203,7 @@ def tunnel_command(
     except ConfigError as problem:
         raise click.UsageError(str(problem)) from None
     except ShimError as problem:
-        click.echo(f"No disk can stall here: {problem}", err=True)
+        click.echo(f"Cannot stall disks on this machine: {problem}", err=True)
         sys.exit(UNKNOWN)
     except (TrialError, WaitFailed, TimeoutError, NodeFailed) as problem:
         problems.append(str(problem))
@@ -224,8 +222,8 @@ def tunnel_command(
     )
     Console().print(table_of(trials))
     if not no_picture and (why := plot.write(trials, directory / "tunnel.png")):
-        click.echo(f"There is no picture, because {why}.")
-    click.echo(f"The results and the logs of the gateways are in {directory}.")
+        click.echo(f"No plot was drawn: {why}.")
+    click.echo(f"The results and the gateway logs are in {directory}.")
     for line in problems:
         click.echo(f"FAILED: {line}")
     if problems:
@@ -237,11 +235,11 @@ tunnel_command.add_command(losses_command)
 
 
 def _setup(mode: str, network: str | None, ipv6: bool, delay_ms: int | None, check_ms: int | None) -> Setup:
-    """Return what the options describe. If they do not fit together, say what is wrong."""
+    """Return what the options describe. Raises a usage error if they conflict."""
     networks = SITES[mode].networks
     network = network or networks[0]
     if network not in networks:
-        raise click.UsageError(f"The mode {mode} has no network {network}. Use {' or '.join(networks)}.")
+        raise click.UsageError(f"Mode {mode} does not support the network {network}. Use {' or '.join(networks)}.")
     if delay_ms is not None and (mode, network) != (FLOATING, ROUTED):
         raise click.UsageError(f"--announce-delay needs --mode {FLOATING} and --network {ROUTED}.")
     if check_ms is not None and mode != BALANCED:
@@ -253,7 +251,7 @@ async def _run(
     opening: AbstractAsyncContextManager[Laboratory], plan: Iterable[str], trials: list[FaultTrial], suffix: str = ""
 ) -> None:
     """Add a trial for each fault of the plan. Its name ends with `suffix`."""
-    click.echo(f"The gateways start, with {implementation()}.", err=True)
+    click.echo(f"Starting the gateways with {implementation()}.", err=True)
     async with opening as laboratory:
         for number, fault in enumerate(plan, 1):
             name = fault + suffix
@@ -261,11 +259,11 @@ async def _run(
             trials.append(replace(trial, fault=name))
             moved = f"{trial.gateway}{' (leader)' * trial.was_leader} -> {trial.successor}"
             click.echo(f"{number}: {name}, {moved}, silent for {trial.silent_ms:.0f} ms", err=True)
-        click.echo(f"Each gateway was looked at {laboratory.watch.looks_per_s:.0f} times per second.", err=True)
+        click.echo(f"Each gateway was polled {laboratory.watch.looks_per_s:.0f} times per second.", err=True)
 
 
 def at_random(faults: Sequence[str], seed: int) -> Iterator[str]:
-    """Return faults without end. Each round has all of them, in an order of its own."""
+    """Yield faults endlessly. Each round contains all of them, in a new random order."""
     chance = random.Random(seed)
     while True:
         yield from chance.sample(faults, len(faults))

@@ -1,10 +1,10 @@
 """Thousands of WireGuard clients in one process, which answer handshake initiations. `answering.py` starts it.
 
 Each line of its input is a JSON list, with the name of a method of `CrowdClients` and its arguments. It answers each
-with a `Tally`. One raw socket serves all clients, so nothing listens at their ports.
+with a `Tally`. One raw socket serves all clients, so nothing listens on their ports.
 
-The clients share the CPUs with the gateways. So each takes its static key for its ephemeral key too, which saves two of
-the three X25519 operations of a response. A gateway cannot tell, and does all of its work.
+The clients share CPUs with the gateways, so each reuses its static key as its ephemeral key. That saves two of the
+three X25519 operations per response. A gateway cannot detect this, and still does all of its work.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from raftstore.wireguard.probe.primitives import KEY_BYTES, MAC_BYTES, aead_open
 from raftstore.wireguard.probe.protocol import Established, Initiator, PacketReceived
 
 PING_EVERY_S = 0.2  # of each active client, until it has an answer
-TURNS = 10  # The active clients ping in so many groups.
+TURNS = 10  # The active clients ping in this many groups.
 CONNECT_EVERY_S = 1.0
-CONNECTS_AT_ONCE = 16  # in one turn, so that their own initiations set off no cookies
-READS_MAX = 64  # Then the clocks and the orders get a turn.
+CONNECTS_AT_ONCE = 16  # in one turn, so that their own initiations do not trigger cookies
+READS_MAX = 64  # Then timers and commands get a turn.
 
 _INITIATION, _RESPONSE, _COOKIE_REPLY, _DATA = (bytes([kind, 0, 0, 0]) for kind in range(1, 5))
 _CHAIN = blake2s(b"Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s").digest()
@@ -47,7 +47,7 @@ _BUFFER_BYTES = 64 << 20
 
 @dataclass(slots=True)
 class _Session:
-    """One that a gateway has begun."""
+    """A session that a gateway initiated."""
 
     index: bytes
     gateway_index: bytes
@@ -62,7 +62,7 @@ class _Session:
         return _DATA + self.gateway_index + counter.to_bytes(8, "little") + sealed
 
     def open(self, message: bytes) -> bytes | None:
-        """Return what an authentic message of this session carries."""
+        """Return the payload of an authenticated message in this session."""
         with contextlib.suppress(InvalidTag):
             if message[4:8] == self.index:
                 return aead_open(self.receiving_key, int.from_bytes(message[8:16], "little"), message[16:], b"")
@@ -128,11 +128,11 @@ class CrowdClients:
         self._delay_s, self._quiet_s = delay_s, quiet_s
 
     def tell(self) -> None:
-        """Do nothing, because each order is answered with the tally."""
+        """Do nothing, because every command is answered with the tally."""
 
     # --- sending ------------------------------------------------------------------------------------------------------
     def send_due(self) -> float:
-        """Send what is due, and return how long nothing else is."""
+        """Send what is due, and return the time until more is due."""
         now_s = time.monotonic()
         responses = self._responses
         if responses and now_s >= responses[-1][0] + self._quiet_s:
@@ -183,7 +183,7 @@ class CrowdClients:
                 self._send(client, response)
         elif kind == _COOKIE_REPLY:
             self.tally.cookie_replies += 1
-            with contextlib.suppress(InvalidTag):  # As a stock client, it uses the cookie in its next response.
+            with contextlib.suppress(InvalidTag):  # Like a stock client, it uses the cookie in its next response.
                 client.cookie = xaead_open(self._cookie_key, message[8:32], message[32:], client.mac1)
         elif kind == _DATA:
             self._receive_data(client, message)
@@ -232,7 +232,7 @@ class CrowdClients:
 
 
 def main(seed: str, count: str, gateway_key: str) -> None:
-    """Serve the clients until the input ends."""
+    """Serve the clients until end of input."""
     clients = CrowdClients(seed, int(count), bytes.fromhex(gateway_key))
     while True:
         ready, _, _ = select.select([clients.socket, sys.stdin], [], [], clients.send_due())

@@ -1,4 +1,4 @@
-"""Lets the disks of all gateways stall, through the shim that the tests with real nodes use too."""
+"""Stalls the disks of all gateways, using the same shim as the tests with real nodes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from jepsen_like.cluster.shim import Shim, compile_shim
 
 STALL_MS = 3_000
-# Each sync that begins in this time stalls. A round of renewals falls into it, and it ends before the first stall does.
+# Every sync that starts in this window stalls. It covers a round of renewals, and ends before the first stall does.
 TRAP_MS = 2_000
 
 
@@ -21,11 +21,11 @@ class StallingDisks:
         self._shims = {node_id: Shim(library, directory / f"{node_id}.shim", directory) for node_id in node_ids}
 
     def enter(self, node_id: str) -> list[str]:
-        """Return what to put before the command of a node."""
+        """Return the prefix for a node's command line."""
         return ["env", *(f"{name}={value}" for name, value in self._shims[node_id].environment().items())]
 
     async def stall(self) -> None:
-        """Let the next sync of each node take STALL_MS, and return when all have ended."""
+        """Make each node's next sync take STALL_MS, and wait until all have finished."""
         for shim in self._shims.values():
             shim.slow_syncs(STALL_MS)
         await asyncio.sleep(TRAP_MS / 1_000)

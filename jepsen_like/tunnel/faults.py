@@ -1,4 +1,4 @@
-"""What can happen to a gateway, and how it is healed."""
+"""The faults that can hit a gateway, and how to heal them."""
 
 from __future__ import annotations
 
@@ -21,28 +21,28 @@ CLIENT = "alice"
 ROAMED_BEFORE_MS = 300
 STALL = "stall"
 FAULTS = {
-    "kill": "the process is killed (kill -9), and the kernel goes on",
+    "kill": "the process is killed (kill -9), and the kernel keeps running",
     "crash": "the process is killed (kill -9), and the WireGuard device vanishes",
-    "off": "all cables are pulled, which looks like a power failure to all others",
-    "roam": f"the client changes her port, and {ROAMED_BEFORE_MS} ms later all cables are pulled (shared, floating)",
-    "pause": "the process is stopped (SIGSTOP), and goes on when another gateway serves the client",
+    "off": "all cables are pulled, which looks like a power failure to the other nodes",
+    "roam": f"the client changes its port, and {ROAMED_BEFORE_MS} ms later all cables are pulled (shared, floating)",
+    "pause": "the process is stopped (SIGSTOP), and resumed when another gateway serves the client",
     "move": "an operator moves the client (shared) or the address (floating)",
     "rehash": "the router sends the client's packets to another gateway (balanced)",
     "drain": "an operator drains the gateway, and then stops it",
-    "stop": "the process is told to end (SIGTERM)",
-    "control": "the other nodes cannot be reached, and all else works",
+    "stop": "the process is shut down gracefully (SIGTERM)",
+    "control": "the other nodes are unreachable, but everything else works",
     "outer": "the outer cable is pulled (shared)",
-    "rolling": "an update restarts the other gateways, and then this one as soon as they are well (SIGTERM)",
-    "hang": "wireguard-go is stopped (SIGSTOP), and then comes a move or a rehash",
-    "end": "an operator ends the client's session, which begins anew",
-    "remove": "an operator removes the client, and adds her again",
-    STALL: f"the disks of all gateways stall for {STALL_MS // 1_000} s (only if it is named; needs a C compiler)",
+    "rolling": "an upgrade restarts the other gateways, then this one once they are healthy (SIGTERM)",
+    "hang": "wireguard-go is stopped (SIGSTOP), followed by a move or a rehash",
+    "end": "an operator terminates the client's session, which then restarts",
+    "remove": "an operator removes the client, and adds it again",
+    STALL: f"the disks of all gateways stall for {STALL_MS // 1_000} s (only on request; needs a C compiler)",
 }
 NOTHING_HANGS = (
-    "The fault hang stops a process, and the kernel's WireGuard has none. "
+    "The hang fault pauses a process, but kernel WireGuard has none. "
     f"Set {FORCE_WIREGUARD_GO}=1 to try it with wireguard-go."
 )
-# Loses all packets between one node and the others. Clients' packets still pass.
+# Drops all packets between one node and the others. Clients' packets still pass.
 _CUT_OFF = f"""
 table inet cut_off {{
   chain in {{ type filter hook input priority 0; tcp sport {PEER_PORT} drop; tcp dport {PEER_PORT} drop; }}
@@ -61,7 +61,7 @@ class TunnelFaults:
         self._switched_off: set[str] = set()
 
     async def inject(self, fault: str, owner: str) -> None:
-        """Let one of `FAULTS` hit the gateway that serves the client."""
+        """Inject one of `FAULTS` into the gateway that serves the client."""
         site = self._site
         process = site.processes[owner]
         host = site.hosts[owner]
@@ -95,7 +95,7 @@ class TunnelFaults:
                 await until(order, "the session can be ended")
             case "remove":
                 await until(partial(site.change_clients, {CLIENT: None}), "the client can be removed")
-                await until(self._has_ended, "her session ends")
+                await until(self._has_ended, "the client's session ends")
                 await until(partial(site.change_clients, {CLIENT: self._user.entry}), "the client can be added")
             case "drain":
                 await until(partial(self._drain, owner), "the gateway can be drained")
@@ -103,7 +103,7 @@ class TunnelFaults:
             case "stop" | "rolling":
                 process.terminate()
             case _:
-                raise ValueError(f"there is no fault {fault}")
+                raise ValueError(f"unknown fault {fault}")
 
     async def _hang(self, owner: str) -> None:
         tunnel = self._site.tunnels[owner]
@@ -111,7 +111,7 @@ class TunnelFaults:
             raise TrialError(NOTHING_HANGS)
         move = await self._site.order_to_move(CLIENT, owner)
         tunnel.process.pause()
-        with contextlib.suppress(RaftstoreError):  # The gateway cannot let the client go.
+        with contextlib.suppress(RaftstoreError):  # The gateway cannot release the client.
             await move()
 
     async def _has_ended(self) -> bool:
@@ -128,7 +128,7 @@ class TunnelFaults:
     def _lose_waiting_packets(self, node_id: str) -> None:
         """Drop the packets that wait for ARP or NDP at a gateway that is off, as a real power failure does.
 
-        They have passed the gate while the lease lasted. Delivered now, they would look like a second owner's.
+        They have passed the gate while the lease was valid. Delivered now, they would look like a second owner's.
         """
         if node_id in self._switched_off:
             self._switched_off.remove(node_id)
@@ -139,13 +139,13 @@ class TunnelFaults:
             plug(self._site.net, self._site.hosts[node_id], interface, state)
 
     async def restart_others(self, owner: str) -> None:
-        """Restart all gateways but this one, the usual successors of the user last. So they have the least time."""
+        """Restart all gateways but this one, the user's usual successors last, so that they have the least time."""
         for other in sorted(self._site.hosts.keys() - {owner}, reverse=True):
             self._site.processes[other].terminate()
             await self.heal(other)
 
     async def heal(self, node_id: str) -> None:
-        """Undo whichever fault has hit this gateway, and wait until all are well."""
+        """Undo whichever fault has hit this gateway, and wait until all are healthy."""
         site = self._site
         process = site.processes[node_id]
         site.hosts[node_id].run("nft", _CONNECT_AGAIN)
@@ -162,4 +162,4 @@ class TunnelFaults:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 await asyncio.to_thread(process.wait, EXIT_WAIT_S)
         site.heal_network()
-        await until(site.are_well, "all gateways are well")
+        await until(site.are_well, "all gateways are healthy")

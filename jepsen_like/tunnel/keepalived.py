@@ -1,8 +1,8 @@
-"""Does to gateways with keepalived what `trials.py` does to gateways with raftstore.
+"""Runs the trials of `trials.py` against gateways that use keepalived instead of raftstore.
 
-All gateways have the key of the server and know the client. One of them has the address that the client calls, and the
-address to which the inside host sends what is for clients. When that gateway dies, keepalived gives both addresses to
-another one. Nobody calls the client, so it must notice by itself.
+All gateways have the server's key and know the client. One of them holds the address that the client connects to, and
+the next hop for traffic from the inside host to clients. When that gateway dies, keepalived moves both addresses to
+another one. No gateway initiates a handshake, so the client must notice on its own.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SHARED, SIDES, 
 from raftstore.testing.waiting import wait_until
 
 FAULTS = ("crash", "off")
-INNER = ("10.20.0.99", "fd02::99")  # where the inside host sends what is for clients
+INNER = ("10.20.0.99", "fd02::99")  # the inside host's next hop for client traffic
 
 _CONFIGURATION = f"""
 vrrp_instance gateways {{
@@ -64,14 +64,14 @@ class KeepalivedHost:
         self._host.run("sh", "-c", forward)
         path = directory / f"{self.name}.conf"
         path.write_text(_CONFIGURATION % (100 + number))
-        self._speaker = directory / f"{self.name}.pid"  # has the id of the process that talks to the others
+        self._speaker = directory / f"{self.name}.pid"  # the pid file of the VRRP process
         pids = ("--pid", f"{path}.pid", "--vrrp_pid", str(self._speaker))
         command = (str(which("keepalived")), "--dont-fork", "--log-console", "--vrrp", "--use-file", str(path), *pids)
         self._keepalived = ChildProcess([*self._host.enter, *command], log=directory / f"{self.name}.log")
         stack.callback(self._kill_keepalived)
 
     def _kill_keepalived(self) -> None:
-        """Kill it and the process that it has started, which gets no time to say goodbye to the others."""
+        """Kill keepalived and its VRRP child, which gets no chance to notify its peers."""
         if self._keepalived.is_running and self._speaker.exists():
             self._keepalived.pause()
             os.kill(int(self._speaker.read_text()), signal.SIGKILL)

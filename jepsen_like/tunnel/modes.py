@@ -19,7 +19,7 @@ ANNOUNCE_ROUTE = deploy.path("announce-route")
 
 
 class SharedSite(ModeSite):
-    """Gateways with two network cards. All of them hear all clients."""
+    """Gateways with two network interfaces. All of them receive every client's packets."""
 
     networks = (LAN,)
     lacks = ("rehash",)
@@ -36,8 +36,8 @@ class SharedSite(ModeSite):
 class FloatingSite(ModeSite):
     """One gateway holds the virtual IP.
 
-    On a LAN it says so by gratuitous ARP or NDP. In a routed network it runs the example `announce-route`, which also
-    moves the clients' ranges, so that the inside host's answers come to the same gateway.
+    On a LAN it announces that by gratuitous ARP or NDP. In a routed network it runs the example `announce-route`, which
+    also moves the clients' ranges, so that the inside host's answers come to the same gateway.
     """
 
     networks = (ROUTED, LAN)
@@ -52,7 +52,7 @@ class FloatingSite(ModeSite):
             self._programs = {node_id: self._write_program(node_id, net) for node_id in self.node_ids}
 
     def _write_program(self, node_id: str, net: RoutedNetwork) -> Path:
-        """Write what gives `announce-route` its settings. A gateway whose cable is pulled cannot reach the router."""
+        """Write a wrapper that configures `announce-route`. A gateway whose cable is pulled cannot reach the router."""
         settings = {
             "ON_ROUTER": f"nsenter --target {net.router.pid} --net",
             "VIA": " ".join(addresses(self.number_of(node_id))),
@@ -84,7 +84,7 @@ class FloatingSite(ModeSite):
 class BalancedSite(ModeSite):
     """A balancer chooses a gateway for each flow.
 
-    That also holds for the inside host's answers. So the gateways are joined by a VXLAN, which is their inner network.
+    The same applies to the inside host's answers, so the gateways are joined by a VXLAN, which is their inner network.
     """
 
     networks = (ROUTED, TRANSLATING)
@@ -103,7 +103,7 @@ class BalancedSite(ModeSite):
         self._cleanup.callback(self._balancer.close)
 
     async def order_to_move(self, client: str, owner: str) -> Order:
-        """Let the balancer choose among the other gateways, although this one stays healthy."""
+        """Make the balancer choose among the other gateways, although this one stays healthy."""
 
         async def order() -> bool:
             self._balancer.avoid([self.number_of(owner)])
@@ -120,7 +120,7 @@ class BalancedSite(ModeSite):
         return self._balancer.uses_all
 
     def close(self) -> None:
-        """Stop the balancer before its router goes."""
+        """Stop the balancer before its router is removed."""
         try:
             self._cleanup.close()
         finally:

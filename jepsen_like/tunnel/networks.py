@@ -1,4 +1,4 @@
-"""Networks in which each gateway has one network card, and the clients are behind a NAT.
+"""Networks in which each gateway has one network interface, and the clients are behind a NAT.
 
     clients ---- NAT ---- router ---- gateways and inside host
 
@@ -19,19 +19,19 @@ VXLAN = "vxlan0"
 INSIDE_NUMBER = 100
 ROUTER_NUMBER = 254
 
-Prefixes = tuple[str, str]  # an IPv4 and an IPv6 network, without the numbers of hosts
+Prefixes = tuple[str, str]  # an IPv4 and an IPv6 network, without the host part
 _INNER = SIDES["inner"]
 _PUBLIC = ("198.51.100", "fd03")  # between the NAT and the router
 _HOME = ("192.168.1", "fd04")  # between the clients and the NAT
 _OVERLAY = ("10.21.0", "fd05")  # in the VXLAN
 
 _FORWARD = {"ipv4/ip_forward": 1, "ipv6/conf/all/forwarding": 1}
-_NO_DAD = {"ipv6/conf/default/accept_dad": 0}  # Otherwise a router cannot look for neighbours in its first seconds.
+_NO_DAD = {"ipv6/conf/default/accept_dad": 0}  # Otherwise a router cannot discover neighbors in its first seconds.
 _ANY_SOURCE = {
     f"ipv4/conf/{which}/rp_filter": 0 for which in ("all", "default")
-}  # A new host has those of this machine.
-# ECMP hashes addresses, protocol and ports. The policy 1 would take a hash that the sender has left in the packet, and
-# the kernel's WireGuard leaves that of the flow inside the tunnel.
+}  # A new namespace inherits this machine's settings.
+# ECMP hashes addresses, protocol and ports. Policy 1 would reuse a hash that the sender left on the packet, and kernel
+# WireGuard leaves the hash of the inner flow.
 _HASH = {f"ipv{v}/fib_multipath_hash_{key}": value for v in (4, 6) for key, value in (("fields", 0x37), ("policy", 3))}
 
 
@@ -66,7 +66,7 @@ class OneInterfaceNetwork(GatewayNetwork, ABC):
         self.inside = self._add_server(INSIDE_NUMBER, "inner")
 
     def _add_clients(self) -> None:
-        """The NAT translates IPv6 too, and lets nobody in who was not called first."""
+        """The NAT translates IPv6 too, and drops unsolicited inbound packets."""
         nat = self.add_host()
         _set(nat, _FORWARD | _NO_DAD)
         nat.run("nft", "-f", "-", text=NAT)
@@ -85,7 +85,7 @@ class OneInterfaceNetwork(GatewayNetwork, ABC):
 
     @abstractmethod
     def _connect(self, host: Namespace, number: int, device: str) -> None:
-        """Give the host this device, with the addresses of its number and a way to the router."""
+        """Give the host this device, with the addresses of its number and a route to the router."""
 
 
 class Lan(OneInterfaceNetwork):
@@ -105,15 +105,15 @@ class Lan(OneInterfaceNetwork):
 
 
 class RoutedNetwork(OneInterfaceNetwork):
-    """Each host is alone with the router, as in a cloud. So ARP, NDP and multicast reach nobody else.
+    """Each host has its own link to the router, as in a cloud, so ARP, NDP and multicast reach no other host.
 
-    A switch lies in each link, so the router does not see when a host loses its power. The router has no route to the
-    virtual IP or to the clients' ranges, until somebody gives it one.
+    Each link has a switch, so the router does not notice when a host loses power. The router has no route to the
+    virtual IP or to the clients' ranges until one is added.
     """
 
     def _build(self, gateways: int) -> None:
         super()._build(gateways)
-        # The inside host cannot see which gateway has brought a packet. So the router tells it.
+        # The inside host cannot see which gateway forwarded a packet, so the router marks it.
         for number in range(1, gateways + 1):
             self.add_rule("forward", f"iifname {self.link_to(number)} ip daddr {INSIDE[0]} ip dscp set {number}")
 
@@ -137,12 +137,12 @@ class RoutedNetwork(OneInterfaceNetwork):
         self.router.run("nft", "-f", "-", text=f"table inet router {{\n{chain}\n}}")
 
     def check_sources(self) -> None:
-        """Let only that gateway send from the virtual IP to which it is routed, as clouds do."""
+        """Allow only the gateway that the virtual IP is routed to to send from it, as clouds do."""
         for family, address in zip(("ip", "ip6"), SHARED, strict=True):
             self.add_rule("prerouting", f"{family} saddr {address} fib saddr . iif oif missing drop")
 
     def add_vxlan(self) -> None:
-        """Join the gateways by a VXLAN. Whichever of them gets a packet for a client asks there for her gateway."""
+        """Join the gateways by a VXLAN. One that receives a packet for a client resolves its gateway there."""
         numbers = range(1, len(self.gateways) + 1)
         for number, host in zip(numbers, self.gateways, strict=True):
             host.ip(f"link add {VXLAN} type vxlan id 82 dstport 4789 dev {INTERFACE}")

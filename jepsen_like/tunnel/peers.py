@@ -1,6 +1,6 @@
-"""Asks a WireGuard device for its peers as the command `wg` does, but without starting a process.
+"""Reads a WireGuard device's peers as `wg` does, but without starting a process.
 
-A process for each look would take milliseconds, in which two gateways could carry a client unseen.
+A process per poll would take milliseconds, in which two gateways could carry a client unseen.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ class DeviceError(Exception):
 
 
 class BusyError(Exception):
-    """The device has no whole answer just now, so ask it again."""
+    """The device cannot give a complete answer right now, so retry."""
 
 
 def userspace_peers(device: UserspaceDevice) -> Peers:
-    """Return the peers of a `wireguard-go`. Raises BusyError if it does not answer at once."""
+    """Return the peers of a `wireguard-go`. Raises BusyError if it does not answer promptly."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(ANSWER_S)
         try:
@@ -60,7 +60,7 @@ def userspace_peers(device: UserspaceDevice) -> Peers:
             said = b""
             while not said.endswith(b"\n\n"):
                 if not (part := connection.recv(RECEIVE_BYTES)):
-                    raise DeviceError("wireguard-go has ended")
+                    raise DeviceError("wireguard-go has exited")
                 said += part
         except (TimeoutError, BlockingIOError):  # The second means that too many connections wait for it.
             raise BusyError from None
@@ -103,7 +103,7 @@ class Netlink:
         self._socket.send(_NLMSGHDR.pack(_NLMSGHDR.size + len(body), family, NLM_F_REQUEST | flags) + body)
 
     def _answers(self) -> Iterator[tuple[int, dict[int, bytes]]]:
-        """Yield the flags and the attributes of each message, until the kernel says that there are no more."""
+        """Yield the flags and the attributes of each message, until the kernel signals the end."""
         while True:
             said = self._socket.recv(RECEIVE_BYTES)
             while said:

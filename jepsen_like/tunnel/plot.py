@@ -1,4 +1,4 @@
-"""Draws for how long the tunnel was silent, with one row for each fault and one dot for each try."""
+"""Plots the tunnel's downtime, with one row per fault and one dot per trial."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ APART = 0.15  # how far the dots of datagrams lie above the middle of their row,
 
 
 def write(trials: Sequence[FaultTrial], path: Path) -> str:
-    """Write the picture to a file. Returns an empty text, or why there is no picture."""
+    """Write the plot to a file. Returns an empty string, or the reason why there is no plot."""
     if importlib.util.find_spec("matplotlib") is None:
-        return f"matplotlib is not installed; type `{HOW_TO_GET}`"
+        return f"matplotlib is not installed; run `{HOW_TO_GET}`"
     if not trials:
-        return "no try has ended"
+        return "no trial finished"
     figure_of(trials).savefig(path)
     return ""
 
 
 def figure_of(trials: Sequence[FaultTrial]) -> Figure:
-    """Return the picture. Its axis is logarithmic, because silences last from milliseconds to half a minute."""
+    """Return the plot. Its axis is logarithmic, because outages last from milliseconds to half a minute."""
     from matplotlib.figure import Figure
 
     faults = list(dict.fromkeys(trial.fault for trial in trials))
@@ -36,7 +36,7 @@ def figure_of(trials: Sequence[FaultTrial]) -> Figure:
     axes = figure.subplots()
     axes.plot([t.silent_ms for t in trials], [row - APART for row in rows], "o", alpha=0.5, label="datagrams")
     axes.plot([t.tcp_silent_ms for t in trials], [row + APART for row in rows], "x", alpha=0.5, label="TCP")
-    axes.set(xscale="log", xlabel="longest time without an answer in each try", ylim=(len(faults) - 0.5, -0.5))
+    axes.set(xscale="log", xlabel="longest time without an answer in each trial", ylim=(len(faults) - 0.5, -0.5))
     axes.set_xticks([10, 100, 1_000, 10_000], ["10 ms", "100 ms", "1 s", "10 s"])
     axes.set_yticks(range(len(faults)), faults)
     axes.grid(axis="x", alpha=0.3)

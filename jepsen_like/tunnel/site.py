@@ -24,7 +24,7 @@ ROUTED = "routed"
 TRANSLATING = "translating"
 CHECK_EVERY_MS = 500
 
-Order = Callable[[], Awaitable[bool]]  # It may be given again if it has failed, and has its effect only once.
+Order = Callable[[], Awaitable[bool]]  # Idempotent, so it can be retried after a failure.
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class Setup:
     announce_delay_ms: int = 0  # how long a router takes to move the virtual IP
     check_every_ms: int = CHECK_EVERY_MS  # how often a balancer checks each gateway
     disks_can_stall: bool = False  # This needs a C compiler.
-    installation: Installation | None = None  # that the gateways run in the place of this one
+    installation: Installation | None = None  # run by the gateways instead of this one
 
     @property
     def address(self) -> str:
@@ -51,10 +51,10 @@ class Setup:
 
 
 class LabSite(Site):
-    """What is the same in all modes. The benchmark uses it too.
+    """The parts common to all modes. The benchmark uses it too.
 
     The timing is what `init` writes, with the changes in `timing`. There is no short lease if that names only a logged
-    one, or if another installation runs, which may know none.
+    one, or if another installation runs, which may not support one.
     """
 
     disks: StallingDisks | None = None
@@ -73,7 +73,7 @@ class LabSite(Site):
         return super().program() if self.setup.installation is None else self.setup.installation.program
 
     def enter(self, node_id: str) -> list[str]:
-        """Let each node run on its own host, and with a disk that can stall if the setup says so."""
+        """Run each node on its own host, with a disk that can stall if the setup asks for one."""
         return [*super().enter(node_id), *(self.disks.enter(node_id) if self.disks else ())]
 
     def close(self) -> None:
@@ -90,16 +90,16 @@ class LabSite(Site):
         """Undo what such an order has done to the network."""
 
     def is_network_whole(self) -> bool:
-        """Return whether the network knows that all gateways are well."""
+        """Return whether the network knows that all gateways are healthy."""
         return True
 
     async def order_to_migrate(self, session_id: str, owner: str) -> Order:
-        """Return what gives this session to another gateway."""
+        """Return an order that moves this session to another gateway."""
         other = min(self.hosts.keys() - {owner})
         return await self.order_for(session_id, owner, partial(self.clients[owner].migrate, to=other))
 
     async def order_for(self, session_id: str, owner: str, operation: Callable[..., Awaitable[Session]]) -> Order:
-        """Return what asks for an operation on the session, unless an earlier call has had its effect."""
+        """Return an order that runs an operation on the session, unless an earlier attempt took effect."""
         api = self.clients[owner]
         before = await until(partial(api.get, session_id), f"{session_id} can be read")
 
@@ -126,7 +126,7 @@ class LabSite(Site):
         return leader in wanted
 
     async def are_well(self, for_ms: int = 0) -> bool:
-        """Return whether all gateways have been healthy for so long. Start those that do not run."""
+        """Return whether all gateways have been healthy for this long. Restart those that are down."""
         for node_id, process in self.processes.items():
             if not process.is_running:  # A service manager would do the same.
                 self.start(node_id)
@@ -145,9 +145,9 @@ class ModeSite(LabSite, ABC):
     """A site whose gateways the laboratory breaks. `modes.py` has a subclass for each mode."""
 
     networks: tuple[str, ...]  # in which the mode can be tried; the first one is the default
-    lacks: tuple[str, ...]  # the faults that the mode does not have
+    lacks: tuple[str, ...]  # the faults that the mode does not support
     concern_one: tuple[str, ...] = ("end", "remove")  # All other faults concern all clients of the gateway.
 
     @abstractmethod
     async def order_to_move(self, client: str, owner: str) -> Order:
-        """Return what sends the client from her gateway to another one, in the way of this mode."""
+        """Return an order that moves the client to another gateway, using this mode's mechanism."""

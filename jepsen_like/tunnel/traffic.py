@@ -20,27 +20,27 @@ from raftstore.testing.network import INSIDE, GatewayNetwork
 
 ECHO_PORT = 7
 SEND_EVERY_S = 0.005
-TURNS = 200  # The inside host forgets each client once in so many turns, and the crowd sends as often.
+TURNS = 200  # The inside host forgets each client once in this many turns, and the crowd sends as often.
 MESSAGE = b"8 bytes."
 _IPV4 = socket.htons(0x0800)
 _SIOCDARP = 0x8953
 
 
 class Served(NamedTuple):
-    """The last answer that a client got. Times are those of `time.monotonic`."""
+    """The last answer that a client got. Times come from `time.monotonic`."""
 
     at_s: float
-    gateway: bytes  # what tells the gateway that had brought the question from the others
+    gateway: bytes  # identifies the gateway that forwarded the request
     since_s: float  # when the first of the answers by this gateway came
 
 
 class Traffic:
-    """Lets the user send a datagram and a TCP message every 5 ms, and each client of the crowd a datagram every second.
+    """Sends a datagram and a TCP message from the user every 5 ms, and a datagram from each other client every second.
 
-    The inside host answers all of them. Its answer to a datagram names the gateway that has brought it. Once a second
-    it forgets the hardware address of each client, so the gateways must be able to tell it at any time.
+    The inside host answers all of them. Its answer to a datagram names the gateway that forwarded it. Once a second it
+    flushes each client's ARP entry, so the gateways must be able to answer ARP at any time.
 
-    One thread does everything, because threads that wait for each other would look like silences.
+    One thread does everything, because threads that wait for each other would look like outages.
     """
 
     def __init__(self, net: GatewayNetwork, user: User, crowd: Crowd | None = None) -> None:
@@ -53,7 +53,7 @@ class Traffic:
         self._near = net.near
         self._selector = selectors.DefaultSelector()
         self._open: set[socket.socket] = set()
-        self._inside = udp(net.inside, INSIDE[0], ECHO_PORT)  # Nobody reads from it, because `_question` sees all.
+        self._inside = udp(net.inside, INSIDE[0], ECHO_PORT)  # Never read, because `_question` sees every packet.
         packets = net.inside.inside(lambda: socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, _IPV4))
         self._listen(packets, self._question)
         self._listen(net.inside.inside(lambda: socket.create_server((INSIDE[0], ECHO_PORT))), self._accept)
@@ -118,7 +118,7 @@ class Traffic:
         stream.bind((self._user.addresses[0], 0))
         self._listen(stream, self._hear)
         if (problem := stream.connect_ex((INSIDE[0], ECHO_PORT))) not in (0, errno.EINPROGRESS):
-            raise OSError(problem, "no TCP connection can begin")
+            raise OSError(problem, "cannot open a TCP connection")
         return stream
 
     def _hear(self, stream: socket.socket) -> None:
@@ -132,9 +132,10 @@ class Traffic:
 
     # --- the inside host ----------------------------------------------------------------------------------------------
     def _question(self, listener: socket.socket) -> None:
-        """Look at a packet from a gateway. If it is a datagram for us, answer it.
+        """Inspect a packet from a gateway. If it is a datagram for us, answer it.
 
-        On a LAN, the MAC address tells the gateway. A router puts its own there, and tells by the DSCP field instead.
+        On a LAN, the MAC address identifies the gateway. A router replaces it with its own, so it sets the DSCP field
+        instead.
         """
         packet, (_, _, _, _, mac) = listener.recvfrom(2000)
         gateway = mac + packet[1:2]

@@ -1,4 +1,4 @@
-"""Breaks the gateway that serves a client, again and again, and measures for how long the client's tunnel is silent."""
+"""Repeatedly injects faults into the gateway that serves a client, and measures the client's downtime."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from raftstore.store.gateway_api import HEALTHY_FOR_MS
 from raftstore.store.node.outages import WAIT_MAX_MS
 from raftstore.types import Session, SessionState
 
-FLOWING = 100  # So many answers mean that packets pass.
+FLOWING = 100  # This many answers show that traffic is flowing.
 
 
 @dataclass(frozen=True)
@@ -37,17 +37,17 @@ class FaultTrial:
     successor: str
     silent_ms: float  # the user's longest time without an answer, until packets passed through another gateway
     tcp_silent_ms: float  # the same for the user's TCP connection
-    later_ms: float | None  # the longest time without an answer after that, until all gateways were well again
+    later_ms: float | None  # the longest time without an answer after that, until all gateways were healthy again
     broken: int  # how many TCP connections of the user have ended
     # how long after the fault all clients of the broken gateway had an answer through another one; None if only the
     # user had to leave it
     last_ms: float | None
-    problems: tuple[str, ...]  # what shows that two gateways carried a client at the same time
+    problems: tuple[str, ...]  # evidence that two gateways carried a client at the same time
     was_leader: bool = False  # whether the broken gateway also led the cluster
 
 
 class Laboratory:
-    """A cluster of gateways, with a user who never stops talking, and other clients. Make it with `Laboratory.open`."""
+    """Gateways with one user that sends continuously, and other clients. Create it with `Laboratory.open`."""
 
     def __init__(self, site: ModeSite, user: User, crowd: Crowd) -> None:
         self.site = site
@@ -74,7 +74,7 @@ class Laboratory:
         """Start everything, and connect the user and `others` more clients.
 
         At the end, the logs of the gateways are copied into `directory`. `timing` has keys of the table [timing] in
-        cluster.conf. The packets of the user take `rtt_ms` longer to go to the gateways and back.
+        cluster.conf. `rtt_ms` is added to the user's round-trip time.
         """
         setup = setup or Setup()
         async with SITES[setup.mode](setup, timing) as site:
@@ -94,14 +94,14 @@ class Laboratory:
                 yield made
 
     async def _begin(self, endpoint: str) -> None:
-        await until(self.site.are_well, "all gateways are well")
+        await until(self.site.are_well, "all gateways are healthy")
         for name, entry in self._entries.items():
             await until(partial(self.site.change_clients, {name: entry}), f"{name} can be added")
         self._crowd.connect(self.site.setup.endpoint)
         await asyncio.to_thread(self.user.connect, endpoint)
 
     async def run(self, fault: str, *, as_leader: bool = False) -> FaultTrial:
-        """Break the gateway that serves the user, wait until she is served anew, and heal.
+        """Break the gateway that serves the user, wait until the user is served again, and heal.
 
         With `as_leader` that gateway also leads the cluster, so that the others have an election on top of the fault.
         Otherwise another one leads.
@@ -121,19 +121,20 @@ class Laboratory:
 
         if fault == "rolling":
             await self._faults.restart_others(before.owner)
-            await until(is_back, f"{before.owner} serves the user")  # A balancer moves her whenever a gateway goes.
+            # A balancer moves the user whenever a gateway stops.
+            await until(is_back, f"{before.owner} serves the user")
         concerned = [address for address, last in traffic.served.items() if last.gateway == previous]
         last_ms = None
         start_s = time.monotonic()
         await self._faults.inject(fault, before.owner)
         if fault in self.site.concern_one:
             await until(partial(self._served, than=before.epoch), "the user's session has another epoch")
-        elif fault != STALL:  # which nobody should notice
+        elif fault != STALL:  # which clients should not notice
 
             async def have_left() -> bool:
                 return all(traffic.served[address].gateway != previous for address in concerned)
 
-            await until(have_left, f"other gateways than {before.owner} serve its clients")
+            await until(have_left, f"gateways other than {before.owner} serve its clients")
             last_s = max(traffic.served[address].since_s for address in concerned)
             last_ms = round(1000 * (last_s - start_s), 1)
         await self._flows()
@@ -166,11 +167,11 @@ class Laboratory:
     async def _settled(self) -> Session:
         """Wait until the cluster has forgotten the last fault. Return the client's session.
 
-        A gateway that has just started is a worse successor than others. It serves nobody before a lease has passed.
-        One that was cut off takes that for an outage of the cluster, and waits before it takes over from another one.
+        A gateway that has just started is a worse successor than others. It serves no clients until a lease has passed.
+        One that was cut off treats that as a cluster outage, and waits before it takes over from another one.
         """
         await asyncio.sleep(self._healed_s + WAIT_MAX_MS / 1_000 - time.monotonic())
-        await until(partial(self.site.are_well, HEALTHY_FOR_MS), "all gateways stay well")
+        await until(partial(self.site.are_well, HEALTHY_FOR_MS), "all gateways stay healthy")
         await self._flows()
         return await until(self._served, "the user has one gateway")
 
@@ -178,20 +179,20 @@ class Laboratory:
         return " and ".join(sorted(self.watch.carriers.of(CLIENT)))
 
     async def _served(self, than: int | None = None) -> Session | None:
-        """Return the user's session if its owner alone serves her, and if its epoch is another one `than` this."""
+        """Return the user's session if its owner alone serves it, and its epoch differs from `than`."""
         session = await self.site.clients["vpn-1"].get(CLIENT)
         is_known = session.state is SessionState.ATTACHED and session.binding not in (None, NOWHERE)
         is_alone = self.watch.carriers.of(CLIENT) == {session.owner}
         return session if is_known and is_alone and session.epoch != than else None
 
     async def _flows(self) -> None:
-        """Wait until every client has got an answer from now on, the user many, and one through her TCP connection."""
+        """Wait until every client gets a new answer, and the user gets many, including one over TCP."""
         traffic = self.traffic
         now_s = time.monotonic()
         enough = len(traffic.answers) + FLOWING
 
         async def have_come() -> bool:
-            # If she is far away, her first answers may have left the gateway before the fault.
+            # If the user is far away, the first answers may have left the gateway before the fault.
             is_heard = len(traffic.answers) >= enough and traffic.tcp_answers[-1:] > [traffic.answers[enough - 1]]
             return is_heard and all(traffic.served[a].at_s > now_s for a in traffic.addresses)
 
@@ -199,6 +200,6 @@ class Laboratory:
 
 
 def overlaps_in_words(overlaps: Iterable[tuple[str, str, str]]) -> list[str]:
-    """Return one sentence for each two gateways that carried clients together."""
+    """Return one sentence for each pair of gateways that carried clients together."""
     polls = Counter((client, " and ".join(sorted(both))) for client, *both in overlaps)
-    return [f"{both} had {client} at the same time, as {n} looks have found" for (client, both), n in polls.items()]
+    return [f"{both} had {client} at the same time, seen in {n} polls" for (client, both), n in polls.items()]

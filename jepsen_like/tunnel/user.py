@@ -1,4 +1,4 @@
-"""The clients of gateways: one that is watched, a crowd of small ones, and a long way between a client and gateways."""
+"""The clients of gateways: one that is watched, a crowd of small ones, and a high-latency path to the gateways."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ table inet mute {{
 
 
 def why_no_laboratory() -> str:
-    """Return why this process cannot run gateways and faults, which need packet filters. An empty text if it can."""
-    return why_no_tunnel() or why_no_namespaces() or ("" if which("nft") else "type `apt install nftables` first")
+    """Return why this process cannot run gateways and faults, which need packet filters. Empty if it can."""
+    return why_no_tunnel() or why_no_namespaces() or ("" if which("nft") else "run `apt install nftables` first")
 
 
 class User:
@@ -72,7 +72,7 @@ class User:
 
     def talk(self) -> None:
         """Send until the inside host has answered, by IPv4 and by IPv6."""
-        question = os.urandom(8)  # Answers to earlier ones may still be on a slow way.
+        question = os.urandom(8)  # Answers to earlier ones may still be in flight on a slow path.
         for near, far in self._pairs:
 
             def is_answered(near: socket.socket = near, far: socket.socket = far) -> bool:
@@ -84,11 +84,11 @@ class User:
             wait_until(is_answered, "the inside host answers", within_s=ARRIVES_S)
 
     def roam(self) -> None:
-        """Send from another port, as after a change of the network. Nothing answers at the former one any more."""
+        """Send from another port, as after a change of the network. The old port no longer responds."""
         self._host.run("wg", "set", self.client.name, "listen-port", str(next(self._ports)))
 
     def mute(self) -> None:
-        """Begin no handshake any more. Then a gateway must call this client to get its packets."""
+        """Stop initiating handshakes. A gateway must then initiate one to receive this client's packets."""
         self._host.run("nft", "-f", "-", text=_MUTE)
 
     def close(self) -> None:
@@ -143,7 +143,7 @@ class SlowPath:
     The kernel could do this (`tc netem`), but many kernels are built without it.
     """
 
-    endpoint = f"127.0.0.1:{PORT}"  # where the client has to call
+    endpoint = f"127.0.0.1:{PORT}"  # the endpoint that the client must use
 
     def __init__(self, host: Namespace, rtt_ms: int, address: str = SHARED[0]) -> None:
         """`address` is where the gateways are reached."""
@@ -151,7 +151,7 @@ class SlowPath:
         self._delay_s = rtt_ms / 2_000
         self._client_side = udp(host, "127.0.0.1", PORT)
         self._far_side = udp(host, "::" if ":" in address else "0.0.0.0")
-        # when each packet goes on, and whether it comes from the client
+        # when each packet is forwarded, and whether it comes from the client
         self._waiting: deque[tuple[float, bytes, bool]] = deque()
         self._has_ended = threading.Event()
         self._thread = threading.Thread(target=self._run)
@@ -188,7 +188,7 @@ def plug(net: GatewayNetwork, host: Namespace, side: str, state: str) -> None:
 def behind_nat(net: GatewayNetwork) -> Namespace:
     """Add a router with NAT to the outer network, and return a new host behind it.
 
-    The router lets nobody in who was not called first. It has only IPv4, because IPv6 needs no NAT.
+    The router drops unsolicited inbound packets. It has only IPv4, because IPv6 needs no NAT.
     """
     router = net.add_host(outer=202)
     home = net.add_host()
@@ -215,7 +215,7 @@ def udp(host: Namespace, address: str, port: int = 0) -> socket.socket:
 
 
 def received(receiver: socket.socket) -> list[tuple[bytes, Any]]:
-    """Return what has arrived, after waiting for it a little."""
+    """Return what has arrived, after a short wait."""
     found: list[tuple[bytes, Any]] = []
     while select.select([receiver], [], [], 0 if found else 0.01)[0]:
         found.append(receiver.recvfrom(2000))

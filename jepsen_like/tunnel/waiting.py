@@ -1,4 +1,4 @@
-"""Waits for what a cluster of gateways must do sooner or later."""
+"""Waits for conditions that a cluster of gateways must eventually reach."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ class TrialError(Exception):
 
 
 async def until(ask: Callable[[], Awaitable[T | None]], what: str, error: Callable[[str], Exception] = TrialError) -> T:
-    """Ask until the answer is not false, and return it. A refusal or an error of the cluster is no answer."""
+    """Poll until the result is truthy, and return it. Refusals and cluster errors count as no result."""
     try:
         return await waiting.until(ask, within_s=TIMEOUT_S, poll_s=POLL_S, forgiven=(RaftstoreError,))
     except (waiting.WaitFailed, TimeoutError):
-        raise error(f"this did not happen within {TIMEOUT_S:g} seconds: {what}") from None
+        raise error(f"timed out after {TIMEOUT_S:g} seconds waiting until {what}") from None

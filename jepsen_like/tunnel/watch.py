@@ -1,4 +1,4 @@
-"""Sees which gateways carry which clients, and judges whether two ever carried one client at the same time."""
+"""Monitors which gateways carry which clients, and checks whether two ever carried one client at the same time."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ from raftstore.testing.devices import UserspaceDevice, uses_kernel
 from raftstore.testing.network import Site
 
 POLL_S = 0.001
-POLL_PER_CLIENT_S = 0.0002  # in addition for each client, because a device tells everything about all of them
+POLL_PER_CLIENT_S = 0.0002  # added per client, because a device dumps all of its peers
 
 
 class Carriers:
-    """Gets which clients each look at a gateway has found there, in the order of the looks.
+    """Receives the clients found by each poll of a gateway, in poll order.
 
-    Nobody can look at two gateways at the same instant. So this needs three looks: two at one gateway that both find
-    the client there, and one at another gateway between them, which finds it too. Then both carried it at the time of
-    the middle look. That would be wrong only if the client had moved away and back again between the outer two, which
+    Two gateways cannot be polled at the same instant, so detecting an overlap takes three polls: two of one gateway
+    that both find the client, and between them one of another gateway that finds it too. Both then carried it at the
+    time of the middle poll. This would be wrong only if the client moved away and back between the outer polls, which
     are a few milliseconds apart.
     """
 
     def __init__(self) -> None:
         self.overlaps: list[tuple[str, str, str]] = []  # a client, and two gateways that carried it together
-        self._current: dict[str, Set[str]] = {}  # the clients that the last look at each gateway has found
-        # for two gateways: the clients that the second one had since the last look at the first one
+        self._current: dict[str, Set[str]] = {}  # the clients that the last poll of each gateway found
+        # for two gateways: the clients that the second one had since the last poll of the first one
         self._meanwhile: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
 
     def add(self, gateway: str, clients: Set[str]) -> None:
-        """Add the next look."""
+        """Add the next poll."""
         stayed = self._current.get(gateway, frozenset()) & clients
         for other in [node for node in self._current if node != gateway]:
             both = stayed & self._meanwhile.pop((gateway, other), set())
@@ -45,23 +45,23 @@ class Carriers:
         self._current[gateway] = clients
 
     def of(self, client: str) -> set[str]:
-        """Return the gateways that had this client at the last look."""
+        """Return the gateways that had this client at the last poll."""
         return {gateway for gateway, clients in self._current.items() if client in clients}
 
 
 def moves(gateways: Sequence[object]) -> int:
-    """Return how often the client's packets came from another gateway than the packet before.
+    """Return how often the client's packets came from a different gateway than the previous packet.
 
-    Each new owner has a new epoch. So if there are more moves than new epochs, a gateway went on after it had lost the
-    client.
+    Each new owner has a new epoch, so if there are more moves than new epochs, a gateway kept forwarding after it lost
+    the client.
     """
     return sum(before != after for before, after in itertools.pairwise(gateways))
 
 
 class Watch:
-    """Looks at one gateway after the other: which clients are its peers, behind an open gate?
+    """Polls each gateway in turn for the clients that are its peers behind an open gate.
 
-    In the mode `balanced` each gateway has all clients as peers, and carries only those that have addresses. In the
+    In `balanced` mode each gateway has all clients as peers, and carries only those that have addresses. In the
     other modes a peer without addresses counts too, because it would answer the client's handshake.
     """
 
@@ -90,7 +90,7 @@ class Watch:
 
     @property
     def looks_per_s(self) -> float:
-        """How often each gateway was looked at. What lasts much shorter can escape."""
+        """How often each gateway was polled per second. Much shorter overlaps can be missed."""
         return self._polls / (time.monotonic() - self._start_s)
 
     def _carried(self, node_id: str) -> set[str]:
@@ -115,11 +115,11 @@ class Watch:
                 continue
             except DeviceError as problem:
                 if not device.is_removed:
-                    raise DeviceError(f"the device of {node_id} has failed by itself: {problem}") from None
+                    raise DeviceError(f"the device of {node_id} failed unexpectedly: {problem}") from None
         return {}
 
     def close(self) -> None:
-        """Stop looking. If a look has failed, raise its error, because nobody knows who had the clients since then."""
+        """Stop polling. If a poll failed, raise its error, because the carriers are unknown from then on."""
         self._has_ended.set()
         self._thread.shutdown()
         for netlink in self._netlinks.values():

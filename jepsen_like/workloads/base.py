@@ -1,7 +1,7 @@
 """What a workload is made of: sessions, what the workers know of them, and the choice of the next operation.
 
-Workers share what they know of the sessions, as clients of one application would through its database. So most
-operations name a version that is right or nearly right, and races are real ones.
+Workers share what they know of the sessions, as clients of one application would through its database, so most
+operations name a version that is right or nearly right, and the races are real.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ STALE_SHARE = 0.12  # the share of operations that name a wrong version on purpo
 
 
 class Invocation(NamedTuple):
-    """What a worker asks for. `args` are the arguments as the history shows them."""
+    """An operation that a worker invokes. `args` are the arguments as the history shows them."""
 
     f: str
     key: str
@@ -75,7 +75,7 @@ class Book:
             self.seen[key] = dict(session)
 
     def count(self, key: str) -> None:
-        """Count an operation on the session. Replace a session that has ended, or that has had many."""
+        """Count an operation on the session. Replace a session that has ended, or that has reached its limit."""
         self._asked[key] = self._asked.get(key, 0) + 1
         known = self.seen.get(key)
         is_over = known is not None and known["state"] == "TERMINATED" and self._asked[key] > OPS_AFTER_END
@@ -98,7 +98,7 @@ class Workload:
     here: Mapping[str, float]  # on a session that the worker's node owns
     elsewhere: Mapping[str, float]  # on a session of another node
     frozen_here: Mapping[str, float] | None = None  # like `here`, on a session that is frozen or has ended
-    unknown: Mapping[str, float] = field(default_factory=lambda: {"create": 1})  # on one that nobody has seen yet
+    unknown: Mapping[str, float] = field(default_factory=lambda: {"create": 1})  # on one that no worker has seen yet
     at_home_share: float = 0.0  # the share of operations that must be on a session of the worker's own node
     sessions: int = 8  # at any one time
     ops_per_session: int = OPS_PER_SESSION  # then a new session replaces it
@@ -126,7 +126,7 @@ def fresh_binding(rng: random.Random, node: str) -> str:
 
 
 def version_of(known: Mapping[str, Any], rng: random.Random) -> int:
-    """Choose the version that an operation names. Mostly it is the one last seen."""
+    """Choose the version that an operation names. Usually it is the last one seen."""
     version = int(known["state_version"])
     if rng.random() < STALE_SHARE:
         version += rng.choice((-1, -1, 1))

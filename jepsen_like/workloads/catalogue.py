@@ -34,8 +34,8 @@ TRANSFER = Workload(
 )
 
 # A session serves as a versioned register. Reattaching is its compare-and-set, and every node reads it linearizably.
-# There are only two sessions at a time, so that many operations meet on each. At the usual rate a session lives for
-# 20 seconds, ten times as long as a lease. So faults outlast the lease of its owner, and other nodes take it over.
+# There are only two sessions at a time, so that many operations contend on each. At the usual rate a session lives for
+# 20 seconds, ten times as long as a lease, so faults outlast the lease of its owner, and other nodes take it over.
 REGISTER = Workload(
     "register",
     here={"reattach": 5, "get": 3},

@@ -1,6 +1,6 @@
-"""Sends operations to a node's HTTP API, and tells from the answer whether they happened.
+"""Sends operations to a node's HTTP API, and determines from the response whether they happened.
 
-The outcome is "ok" if the operation happened, "fail" if it certainly did not, and "info" if nobody knows.
+The outcome is "ok" if the operation happened, "fail" if it definitely did not, and "info" if that is unknown.
 """
 
 from __future__ import annotations

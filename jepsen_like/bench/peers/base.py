@@ -1,6 +1,6 @@
-"""What a system needs to take part in the benchmark: three nodes in a directory, and a process of callers for each.
+"""What a system needs to take part in the benchmark: three nodes in a directory, and a caller process for each.
 
-The callers' process is beside the node, or the node runs inside it.
+The node runs either next to its caller process or inside it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftstore.testing.processes import ProcessCluster
 from raftstore.testing.waiting import until
 
 NODES = ("n1", "n2", "n3")
-CALLERS = " callers"  # ends the name of a process that holds no node
+CALLERS = " callers"  # name suffix of a process without a node
 POLL_S = 0.05
 LEADER_WAIT_S = 20.0
 
@@ -37,11 +37,11 @@ class Peer(Protocol):
 
     @property
     def name(self) -> str:
-        """What the tables call it."""
+        """Its name in result tables."""
 
     @property
     def about(self) -> str:
-        """What a reader must know to judge its figures, in one sentence."""
+        """What a reader must know to interpret its results, in one sentence."""
 
     def presence(self) -> Presence:
         """Find out whether the system is installed."""
@@ -69,20 +69,20 @@ class BenchCluster:
         self.ports = ports
 
     async def start_callers(self) -> None:
-        """Start the processes of callers, and wait until they are ready."""
+        """Start the caller processes, and wait until they are ready."""
         for node in self.callers.node_ids:
             await self.callers.start(node)
         await asyncio.gather(*(self.callers.answer(node) for node in self.callers.node_ids))
 
     def close(self) -> None:
-        """End all processes, and return when they are gone."""
+        """Kill all processes, and wait until they have exited."""
         self.callers.close()
         self.servers.kill(*self.servers.processes)
 
     async def ask(self, node: str, do: str, *, takes_s: float = 0.0, **arguments: Any) -> dict[str, Any]:
-        """Ask the process of callers of a node. Raises BenchFailed if it cannot do that.
+        """Send a request to a node's caller process. Raises BenchFailed if it fails.
 
-        `takes_s` says how long the request takes by itself. The usual time for an answer is added to it.
+        `takes_s` is the expected duration of the request. The usual response timeout is added to it.
         """
         answer = await self.callers.ask(node, do, within_s=ANSWER_TIMEOUT_S + takes_s, **arguments)
         if "error" in answer:
@@ -104,7 +104,7 @@ class BenchCluster:
         )
 
     async def syncs(self) -> int | None:
-        """Return how often all nodes have synced a file since their start, or None if nobody can know that."""
+        """Return how often all nodes have synced a file since their start, or None if that cannot be measured."""
         if self.servers.processes:
             return None
         counted = await asyncio.gather(*(self.ask(node, "counters") for node in self.callers.node_ids))
@@ -113,7 +113,7 @@ class BenchCluster:
     def pids(self) -> dict[str, int]:
         """Return the processes by name: "n1" is a node, and "n1 callers" is a process that holds only callers.
 
-        Those that have ended are among them, so that no figure silently lacks their share.
+        Exited processes are included, so that no figure silently lacks their share.
         """
         servers = {node: process.pid for node, process in self.servers.processes.items()}
         suffix = CALLERS if servers else ""
@@ -123,9 +123,9 @@ class BenchCluster:
 
 @contextlib.asynccontextmanager
 async def starting(cluster: BenchCluster) -> AsyncIterator[BenchCluster]:
-    """Start the nodes inside this context. At its end it starts their callers.
+    """Start the nodes inside this context. Their callers are started on exit.
 
-    If anything fails, it ends all processes.
+    If anything fails, it kills all processes.
     """
     try:
         yield cluster
@@ -136,5 +136,5 @@ async def starting(cluster: BenchCluster) -> AsyncIterator[BenchCluster]:
 
 
 def cores() -> int:
-    """Return how many processors this process may use."""
+    """Return how many CPUs this process may use."""
     return len(os.sched_getaffinity(0))

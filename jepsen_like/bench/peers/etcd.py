@@ -1,7 +1,7 @@
 """etcd with three nodes. It syncs every write, as it does by default, and uses no TLS, which spares it work.
 
-There are two clients. aetcd is what a Python user would take. The other one speaks to etcd with hardly any code of its
-own, so that the server is measured and not the client.
+There are two clients. aetcd is what a Python user would choose. The other is a minimal client, so that the server is
+measured rather than the client.
 """
 
 from __future__ import annotations

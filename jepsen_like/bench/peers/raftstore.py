@@ -1,6 +1,6 @@
 """raftstore itself, inside the callers' processes, or behind its socket: with workers, or with the HTTP API.
 
-It uses mutual TLS, syncs every write and keeps its audit trail, as in service.
+It uses mutual TLS, syncs every write and keeps its audit trail, as in production.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ MASTER = NODES[0]
 class RedisPeer:
     """The callers of all nodes speak to the master.
 
-    So the bytes on the wire hold their requests as well as the replication.
+    The bytes on the wire therefore include their requests as well as the replication.
     """
 
     name: str = "redis"

@@ -16,7 +16,7 @@ class Refused(Exception):  # noqa: N818 - an outcome of a race, not a defect
 
 
 class Target(Protocol):
-    """One system, as seen from the callers beside one of its nodes. A version can be whatever that system uses."""
+    """One system, as seen from the callers at one of its nodes. A version can be whatever that system uses."""
 
     async def open(self) -> None:
         """Connect, or start the node that runs in this process. Returns when operations can succeed."""
@@ -34,10 +34,10 @@ class Target(Protocol):
         """Return the session's version. It is never older than the call."""
 
     async def read_local(self, session_id: str) -> Any:
-        """Return the version that this node has, which may be old."""
+        """Return the version that this node has, which may be stale."""
 
     async def leader(self) -> str | None:
-        """Return the name of the node that leads, or None if the callers cannot know it."""
+        """Return the name of the leader, or None if the callers cannot know it."""
 
     def counters(self) -> Mapping[str, int]:
         """Return what the node in this process has counted since its start. Empty if it runs elsewhere."""

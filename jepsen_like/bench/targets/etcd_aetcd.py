@@ -1,4 +1,4 @@
-"""etcd through aetcd, the asyncio client that a Python user would take."""
+"""etcd through aetcd, the asyncio client that a Python user would choose."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """As much of gRPC as the benchmark needs: many simple calls at once over one HTTP/2 connection without TLS.
 
-A call costs a small part of the processor time that a general client needs, so that the server is measured. Requests
-are frames with headers that were prepared before. All frames of one turn of the event loop are written together. The
+A call costs a fraction of the CPU time that a general-purpose client needs, so that the server is measured. Requests
+are frames with precomputed headers. All frames of one turn of the event loop are written together. The
 headers of answers are not decoded, so this needs no state for their compression. It tells the server to use none.
 
 The formats are in RFC 9113 (frames and flow control), in RFC 7541 (headers), and in the description of gRPC over
@@ -28,7 +28,7 @@ END_HEADERS = 4
 PADDED = 8
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 WINDOW_BYTES = 1 << 30
-FIRST_WINDOW_BYTES = 65_535  # A server takes so many bytes before it allows more.
+FIRST_WINDOW_BYTES = 65_535  # the initial flow control window
 FRAME_BYTES_MAX = 16_384
 _PREFIX = struct.Struct(">BI")  # of a gRPC message: not compressed, length
 
@@ -86,7 +86,7 @@ class GrpcConnection(asyncio.Protocol):
         return future
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         if self._transport is not None:
             self._transport.close()
 
@@ -168,7 +168,7 @@ class GrpcConnection(asyncio.Protocol):
             self._received = 0
 
     def _finish(self, stream: int) -> None:
-        """Settle a call. It has failed if the answer holds no whole message. Only the headers would say why."""
+        """Settle a call. It has failed if the answer holds no complete message. Only the headers would say why."""
         future = self._calls.pop(stream, None)
         body = self._bodies.pop(stream, b"")
         if future is None or future.done():

@@ -1,6 +1,6 @@
-"""An event loop that has nothing to do, in a process of its own. It is no system to compare.
+"""An event loop that has nothing to do, in a process of its own. It is a baseline, not a system under test.
 
-How late its timer fires shows what the machine alone does to a loop while other processes want its processors.
+How late its timer fires shows what the machine alone does to a loop while other processes compete for its CPUs.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class IdleLoop:
         pass
 
     async def watch(self) -> dict[str, Any]:
-        """Begin to watch how late the loop turns."""
+        """Start measuring event loop lag."""
         self._monitor.begin()
         return {}
 

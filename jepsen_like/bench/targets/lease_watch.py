@@ -1,7 +1,7 @@
-"""Watches the lease of a node under load, and notes what held the node up when a renewal came late.
+"""Watches the lease of a node under load, and records what delayed the node when a renewal came late.
 
 A *close call* is a renewal that found little of the lease left. A *hold-up* is a time in which one part of the node
-stood still. A renewal needs a majority, so the cause of a close call may lie in another process: the trial compares
+stalled. A renewal needs a majority, so the cause of a close call may lie in another process: the trial compares
 the notes of all nodes. Times are nanoseconds of CLOCK_BOOTTIME, which all processes of a machine share.
 """
 
@@ -27,11 +27,11 @@ COLLECTOR = "Python's garbage collector"
 PROCESS = "no CPU for the process"  # or for its watching thread, because another one keeps the interpreter's lock
 LOOP = "a busy event loop"
 DISK = "a slow write of the log"
-CAUSES = (COLLECTOR, PROCESS, LOOP, DISK)  # Each can show as those behind it too.
+CAUSES = (COLLECTOR, PROCESS, LOOP, DISK)  # Each can also appear as the later ones.
 
 
 class LeaseWatch:
-    """Looks at the lease of a node all the time, from a thread, to see how close it comes to its end."""
+    """Polls a node's lease from a thread, to see how close it comes to expiring."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -47,7 +47,7 @@ class LeaseWatch:
         threading.Thread(target=self._watch, daemon=True).start()
 
     def summary(self) -> dict[str, Any]:
-        """Return how many milliseconds of the lease were left at worst, and how many sessions were lost by its end.
+        """Return how many milliseconds of the lease were left at worst, and how many sessions were lost to its expiry.
 
         The first number is negative if a new lease came too late.
         """

@@ -1,6 +1,6 @@
 """raftstore as a gateway embeds it: the node runs in the callers' process.
 
-Earlier releases run this too (`--beside`). So it uses only names that they all have.
+Earlier releases run this too (`--beside`), so it uses only names that they all have.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """raftstore embedded, for the trial `scale`: it creates and uses very many sessions, and watches its own event loop.
 
-The callers keep only the version of each session, in four bytes. That memory is taken before the first measurement, so
-whatever the process grows by belongs to the node. The garbage collector is set as in `raftstore run`.
+The callers keep only the version of each session, in four bytes. That memory is allocated before the first measurement,
+so whatever the process grows by belongs to the node. The garbage collector is set as in `raftstore run`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftstore.store.storage.worker import StorageWorker
 from raftstore.system.gc_tuning import calm_collector
 from raftstore.types import Binding
 
-PROBE_S = 0.002  # how long each timer runs that measures the node's loop
+PROBE_S = 0.002  # the interval of the timer that measures loop lag
 RETRY_S = 0.005
 ID_LENGTH = 32
 BINDING = Binding("t" + "0" * (ID_LENGTH - 1), "udp", "198.51.100.7:51820")
@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 
 class LoopMonitor:
-    """Measures how late the node's event loop turns, with and without a snapshot being written.
+    """Measures the lag of the node's event loop, with and without a snapshot being written.
 
     Only that loop may use it, but other threads may read its fields.
     """
@@ -53,14 +53,14 @@ class LoopMonitor:
         self._begun_before = 0  # how many snapshots had begun when this began to watch
 
     def begin(self) -> None:
-        """Begin to watch, until `take` is called. At other times this costs nothing."""
+        """Start measuring, until `take` is called. At other times this costs nothing."""
         self._loop = asyncio.get_running_loop()
         self._begun_before = self.begun
         self.snapshot_ns = []
         self._again()
 
     def snapshot_begins(self) -> Callable[[bool], None]:
-        """Note that a snapshot begins. Call the result when it has ended, with whether it was written."""
+        """Record the start of a snapshot. Call the result when it has ended, with whether it was written."""
         begun_ns = time.perf_counter_ns()
         self.is_writing = True
         self.begun += 1
@@ -99,7 +99,7 @@ class LoopMonitor:
 
 
 class WatchedWorker(StorageWorker):
-    """The storage worker of the product, which also tells a `LoopMonitor` when snapshots begin and end."""
+    """The storage worker of the product, which also notifies a `LoopMonitor` when snapshots begin and end."""
 
     monitor: LoopMonitor
 
@@ -148,7 +148,7 @@ class ScaleTarget(Embedded):
 
     # ---- what the trial asks
     async def view(self) -> dict[str, Any]:
-        """Return what the node says of itself."""
+        """Return the node's own status."""
         status = self._node.status()
         found = {name: status[name] for name in ("ready", "leader", "role", "sessions_total")}
         found["connected"] = sum(row["connected"] for row in status["peers"])
@@ -157,12 +157,12 @@ class ScaleTarget(Embedded):
         return {**found, "owned": {row["node"]: row["sessions"] for row in status["nodes"]}}
 
     async def room(self, sessions: int) -> dict[str, Any]:
-        """Take the memory for the versions of so many sessions."""
+        """Allocate memory for the versions of this many sessions."""
         self._versions = array("I", [1]) * sessions
         return {}
 
     async def watch(self) -> dict[str, Any]:
-        """Begin to watch how late the node's loop turns."""
+        """Start measuring the node's event loop lag."""
         assert self._worker is not None
         await self._worker.on_its_loop(self._monitor.begin)
         return {}
@@ -181,7 +181,7 @@ class ScaleTarget(Embedded):
     async def fill(self, first: int, last: int, callers: int, due_after_ms: int | None = None) -> dict[str, Any]:
         """Create the sessions from `first` to before `last`.
 
-        With `due_after_ms` the TTLs of all of them end at the same time, so long after now.
+        With `due_after_ms` the TTLs of all of them expire together, that long from now.
         """
         begun_ns = time.perf_counter_ns()
         numbers = iter(range(first, last))
@@ -204,7 +204,7 @@ class ScaleTarget(Embedded):
             self._refusals[str(problem.reason)] += 1
             await asyncio.sleep(RETRY_S)
             return False
-        except Rejected as refusal:  # An earlier try, whose outcome was unknown, has created the session.
+        except Rejected as refusal:  # An earlier attempt, whose outcome was unknown, has created the session.
             self._refusals[str(refusal.reason)] += 1
             return refusal.session is not None
         return True
@@ -212,8 +212,8 @@ class ScaleTarget(Embedded):
     async def walk(self, first: int, last: int, callers: int, seconds: float, one_each: bool = False) -> dict[str, Any]:
         """Let callers reattach the sessions from `first` to before `last`, over and over.
 
-        Each caller has its own part of them. With `one_each` it has only one session, and these lie evenly among the
-        others.
+        Each caller has its own part of them. With `one_each` it has only one session, and these are spread evenly among
+        the others.
         """
         self._refusals = Counter()
         latencies: dict[str, list[int]] = {"quiet": [], "snapshot": []}

@@ -1,6 +1,6 @@
 """raftstore embedded, with what the trials ask of it: callers that never give up, takeovers, and the state of the node.
 
-Every caller reattaches a session of its own again and again, whatever it is told. The memory that it needs for counting
+Every caller reattaches a session of its own in a loop, whatever the result. The memory that it needs for counting
 does not grow. Times are nanoseconds of CLOCK_BOOTTIME, which all processes of a machine share.
 """
 
@@ -21,14 +21,14 @@ from raftstore.store.node.node import Node
 from raftstore.system.clock import SystemClock
 from raftstore.types import Session
 
-COMMITS_KEPT = 8_192  # For so many of the newest commits it is known when each began and ended.
+COMMITS_KEPT = 8_192  # how many recent commits keep their start and end times
 CREATE_RETRY_S = 0.002  # the pause after a session could not be created
 AGAIN_S = 0.002  # the pause after a failover was refused
 QUEUES = ("pending_ops", "audit_backlog", "storage_backlog_bytes")
 
 
 class TirelessCallers:
-    """Callers that go on whatever happens. Each waits `pace_s` between an answer and its next try."""
+    """Callers that never stop. Each waits `pace_s` between a response and its next attempt."""
 
     def __init__(self, node: Node, pace_s: float) -> None:
         self._node = node
@@ -51,10 +51,10 @@ class TirelessCallers:
         self._sessions = await asyncio.gather(*(self._make() for _ in range(count)))
 
     def begin(self) -> None:
-        """Let the callers begin."""
+        """Start the callers."""
         sessions = self._sessions
         count = len(self._sessions)
-        # The callers begin one after the other. Otherwise all of them would call at the same moments.
+        # Stagger the callers. Otherwise all of them would call at the same moments.
         delays_s = (self._pace_s * number / count for number in range(count))
         self._tasks = [
             asyncio.create_task(self._caller(session, delay_s))
@@ -62,7 +62,7 @@ class TirelessCallers:
         ]
 
     async def end(self) -> None:
-        """Stop the callers. Raises what one of them failed with, if that was no answer of the node."""
+        """Stop the callers. Re-raises any caller's error that was not a response from the node."""
         for task in self._tasks:
             task.cancel()
         found = await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -111,7 +111,7 @@ class TirelessCallers:
                 self._refused.record((clock() - begun,))
                 self._outcomes[str(refusal.reason)] += 1
             except OutcomeUnknown as problem:
-                self._outcomes[str(problem.reason)] += 1  # The answer to the next try shows the version.
+                self._outcomes[str(problem.reason)] += 1  # The response to the next attempt shows the version.
             except Rejected as problem:
                 self._outcomes[str(problem.reason)] += 1
                 session = await self._as_it_stands(problem.session)
@@ -147,7 +147,7 @@ class Trials(Embedded):
         self._now_ns = SystemClock().now_ns
 
     async def view(self) -> dict[str, Any]:
-        """Return what the node says of itself."""
+        """Return the node's own status."""
         status = self._node.status()
         found = {name: status[name] for name in ("ready", "quorum", "leader", "role", "term")}
         return {**found, "connected": sum(row["connected"] for row in status["peers"])}
@@ -161,24 +161,24 @@ class Trials(Embedded):
         return found
 
     async def leases(self) -> dict[str, Any]:
-        """Return how many milliseconds of the lease were left at worst, and how many sessions were lost by its end."""
+        """Return the least remaining lease time in milliseconds, and how many sessions were lost to lease expiry."""
         assert self._watch is not None
         return self._watch.summary()
 
     async def delays(self) -> dict[str, Any]:
-        """Return the latest renewals of this node's lease, and the times in which a part of the node stood still."""
+        """Return the latest renewals of this node's lease, and the times in which a part of the node stalled."""
         assert self._watch is not None
         return self._watch.notes()
 
     # ---- callers
     async def gather(self, callers: int, pace_s: float) -> dict[str, Any]:
-        """Create a session for each of so many callers, which then wait for `begin`."""
+        """Create a session for each of this many callers, which then wait for `begin`."""
         self._callers = TirelessCallers(self._node, pace_s)
         await self._callers.prepare(callers)
         return {}
 
     async def begin(self) -> dict[str, Any]:
-        """Let the callers begin."""
+        """Start the callers."""
         self._trying().begin()
         self._watch = LeaseWatch(self._node)
         return {}
@@ -208,7 +208,7 @@ class Trials(Embedded):
         return {"sessions": [(session.session_id, session.state_version) for session in made]}
 
     async def take_over(self, session_id: str, version: int, owner: str) -> dict[str, Any]:
-        """Try until the failover is accepted. Returns when that was, and from when on the rules allowed it."""
+        """Retry until the failover is accepted. Returns that time, and the earliest time that the rules allowed."""
         refusals: Counter[str] = Counter()
         while True:
             try:

@@ -1,7 +1,7 @@
 """Redis over its own protocol on one connection per process: ops of one turn of the event loop go out together.
 
 A transition is a script that compares and sets; one WAIT after all of a turn's transitions covers them, and none is
-answered before it. WAIT says that a replica has taken them in, not that it has synced them.
+answered before it. WAIT says that a replica has received them, not that it has synced them.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def command(*parts: bytes) -> bytes:
 
 
 def take_reply(data: bytes | bytearray, at: int) -> tuple[Reply | RedisFailed, int] | None:
-    """One simple reply and where it ends; None when it is not all there."""
+    """One simple reply and where it ends; None if it is incomplete."""
     end = data.find(b"\r\n", at)
     if end < 0:
         return None
@@ -131,7 +131,7 @@ def _answer(future: asyncio.Future[Reply], reply: Reply | RedisFailed) -> None:
 
 
 class Redis:
-    """Changes and reads at the master; local reads at the server beside these callers."""
+    """Changes and reads at the master; local reads at the callers' local server."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         self._master_port = given["master_port"]

@@ -36,7 +36,7 @@ class ReplicatedSessions(SyncObj):  # type: ignore[misc]  # the library ships no
             sendBufferSize=BATCH_BYTES,
             recvBufferSize=BATCH_BYTES,
             connectionRetryTime=0.1,
-            logCompactionMinEntries=1_000_000,  # its compaction forks; a measurement should not meet one by chance
+            logCompactionMinEntries=1_000_000,  # its compaction forks; a measurement should not hit one by chance
             logCompactionMinTime=3_600,
         )
         super().__init__(given["address"], given["others"], conf)

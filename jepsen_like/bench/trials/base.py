@@ -1,6 +1,6 @@
-"""What a trial is: it tries one promise about speed on real nodes that a comparison of rates does not show.
+"""A trial measures one aspect of performance on real nodes that a throughput comparison does not show.
 
-A trial returns figures, for whoever wants to look closer, and findings. A finding is one measured value, which the
+A trial returns detailed figures and findings. A finding is one measured value, which the
 output shows. Its bound only goes into the key `targets` of bench.json (see findings.py).
 """
 
@@ -22,7 +22,7 @@ class Figure:
     measured: float | None
     unit: str
     bound: float | None = None
-    at_least: bool = False  # whether `bound` is the least allowed value, and not the greatest
+    at_least: bool = False  # whether `bound` is a minimum rather than a maximum
     note: str = ""
 
     @property
@@ -46,7 +46,7 @@ class Trial(Protocol):
 
     @property
     def name(self) -> str:
-        """What the command line calls it."""
+        """Its name on the command line."""
 
     @property
     def about(self) -> str:
@@ -58,7 +58,7 @@ class Trial(Protocol):
 
     @property
     def estimate_seconds(self) -> float:
-        """About how long the trial takes."""
+        """Roughly how long the trial takes."""
 
     async def run(self, directory: Path, say: Say) -> TrialResult:
         """Run the trial in an empty directory, which is removed afterwards.

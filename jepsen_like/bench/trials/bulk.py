@@ -1,6 +1,7 @@
 """Measures a drain and a restart with very many sessions, on three embedded nodes that do nothing else.
 
-The trial `scale` has both under full load. These two show their own cost, and can take turns with another release.
+The trial `scale` measures both under full load. These two measure them in isolation, and can alternate with another
+release.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ CALLERS = 256  # per node, while the sessions are created
 
 @dataclass(frozen=True)
 class Drain:
-    """One node owns all `sessions`, and gives them to the other two."""
+    """One node owns all `sessions`, and hands them to the other two."""
 
     sessions: int = 100_000
     beside: Sequence[Installation] = ()
@@ -62,7 +63,7 @@ class Drain:
 
 @dataclass(frozen=True)
 class Restart:
-    """The nodes create `sessions` together. Then a follower is killed, and started again."""
+    """The nodes create `sessions` together. Then a follower is killed, and restarted."""
 
     sessions: int = 1_000_000
     beside: Sequence[Installation] = ()

@@ -1,4 +1,4 @@
-"""Says what delayed the latest renewals of a run, from what each node has noted (`targets/lease_watch.py`)."""
+"""Explains what delayed the slowest renewals of a run, from each node's records (`targets/lease_watch.py`)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from jepsen_like.bench.targets.lease_watch import CAUSES
 class CloseCall:
     """A renewal at `node` that found `left_ms` of the lease.
 
-    `hold_ups_ms` tells for each cause how long it held up each node since the renewal before.
+    `hold_ups_ms` gives, for each cause, how long it delayed each node since the previous renewal.
     """
 
     node: str

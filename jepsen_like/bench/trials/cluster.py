@@ -1,6 +1,6 @@
-"""Three embedded nodes for a trial, which can be killed, frozen and started again.
+"""Three embedded nodes for a trial, which can be killed, frozen and restarted.
 
-Every wait has a bound. If something does not happen in time, the trial ends with a sentence that says what it waited
+Every wait has a bound. If something does not happen in time, the trial fails with a message that says what it waited
 for.
 """
 
@@ -36,7 +36,7 @@ class TrialCluster:
 
     @property
     def present(self) -> list[str]:
-        """The nodes that run now."""
+        """The nodes that are currently running."""
         return [node for node in NODES if node not in self._away]
 
     def pid(self, node: str) -> int:
@@ -53,13 +53,13 @@ class TrialCluster:
         return list(await asyncio.gather(*(self.ask(node, do, **arguments) for node in chosen)))
 
     async def callers(self, count: int, pace_s: float) -> None:
-        """Let so many callers begin to work at each node that runs."""
+        """Start `count` callers at each running node."""
         await self.ask_all("gather", callers=count, pace_s=pace_s)
         await self.ask_all("begin")
 
     # ---- what happens to nodes
     def kill(self, node: str) -> int:
-        """Kill a node, and return the time of that in nanoseconds. The trial goes on before the process is gone."""
+        """Kill a node, and return the time of that in nanoseconds. Does not wait for the process to exit."""
         moment_ns = self.now_ns()
         self._nodes.processes[node].begin_kill()
         self._away.add(node)
@@ -73,7 +73,7 @@ class TrialCluster:
         return moment_ns
 
     def thaw(self, node: str) -> None:
-        """Let a frozen node go on."""
+        """Resume a frozen node."""
         self._nodes.thaw(node)
         self._away.discard(node)
 
@@ -86,7 +86,7 @@ class TrialCluster:
 
     # ---- waiting
     async def leader(self) -> str:
-        """Wait until all nodes that run are ready, are connected to each other and name the same leader. Return it.
+        """Wait until all running nodes are ready, are connected to each other and name the same leader. Return it.
 
         A node that comes back is ready as soon as its leader reaches it. If a trial killed that leader before the
         others have reached the node, there would be two faults at once.
@@ -101,12 +101,12 @@ class TrialCluster:
         return await self.until(agreed_leader, "all nodes are ready, linked, and agree on a leader")
 
     async def until(self, ask: Callable[[], Awaitable[T | None]], what: str) -> T:
-        """Return the first true answer. Raises BenchFailed, which names `what`, if that takes too long."""
+        """Return the first truthy result. Raises BenchFailed, which names `what`, if that takes too long."""
         return await until(ask, what, within_s=AGREE_WAIT_S, poll_s=POLL_S, error=BenchFailed)
 
 
 async def nap(seconds: float) -> None:
-    """Wait while what is measured goes on. Returns at once if the time is negative."""
+    """Sleep while the measurement runs. Returns immediately if the time is negative."""
     await asyncio.sleep(max(0.0, seconds))
 
 

@@ -58,7 +58,7 @@ class Fleet:
             leader = await fleet.leader()
             percent = await processes.core_percent(fleet.pids(), self.seconds)
             if await fleet.leader() != leader or len(percent) < self.nodes:
-                raise BenchFailed("the fleet was not idle, because a node ended or the leader changed")
+                raise BenchFailed("the fleet was not idle, because a node exited or the leader changed")
         learners = [percent[node] for node, role in roles.items() if role == LEARNER]
         return {"leader_percent": percent[leader], "learner_percent": statistics.median(learners), "percent": percent}
 

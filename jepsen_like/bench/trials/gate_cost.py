@@ -1,7 +1,8 @@
 """Measures what the gate costs one packet, in CPU time of the thread that sends it.
 
-Datagrams leave through cables that differ only in their filter. A rate through a whole tunnel would not do, because it
-varies by far more than the gate costs. The cables take many short turns, so that a slow moment meets all of them.
+Datagrams are sent through veth links that differ only in their filter. Throughput through a whole tunnel would not
+work, because it varies by far more than the gate costs. The links alternate in many short turns, so that a slow period
+affects all of them.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def gate_cost(turns: int) -> dict[str, float]:
 
 
 def _sender(host: Namespace, number: int, cable: str) -> socket.socket:
-    """Return a socket that sends into a new cable. Its far end drops the datagrams, because they are for nobody."""
+    """Return a socket that sends into a new link. The far end drops the datagrams, which match no address."""
     own, far = f"10.0.{number}.1", f"10.0.{number}.2"
     host.ip(
         f"link add {cable} up type veth peer name {cable}-far",
@@ -68,7 +69,7 @@ def _take_turns(senders: Mapping[str, socket.socket], first: int) -> dict[str, f
 
 
 def _check_all_have_passed(host: Namespace, sent: int) -> None:
-    """A packet that is dropped costs less, and its sender hears nothing of that."""
+    """A dropped packet costs less, and its sender is not notified."""
     lines = Path(f"/proc/{host.pid}/net/dev").read_text().splitlines()
     counters = {name.strip(): numbers.split() for name, _, numbers in (line.partition(":") for line in lines)}
     for cable in CABLES:

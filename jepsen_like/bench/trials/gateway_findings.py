@@ -1,6 +1,6 @@
-"""Turns the figures of the trial `gateways` into a table for people, and into findings.
+"""Turns the figures of the trial `gateways` into a human-readable table, and into findings.
 
-The targets hold for certain numbers of clients. Other numbers have figures, but no findings.
+The targets apply to specific client counts. Other numbers have figures, but no findings.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ MIB = 1 << 20
 
 Row = Mapping[str, Any]  # the figures of one mode with one number of clients
 
-# For each figure: what it is, by what it is divided, and its format.
+# For each figure: its label, divisor and format.
 _LINES = {
-    "import_s": ("from typing `wireguard import` until all are in devices, s", 1, ".2f"),
-    "import_command_s": ("  until the command has ended, s", 1, ".2f"),
+    "import_s": ("from `wireguard import` until all peers are installed, s", 1, ".2f"),
+    "import_command_s": ("  until the command exits, s", 1, ".2f"),
     "list_s": ("`wireguard list`, s", 1, ".2f"),
     "list_json_s": ("`wireguard list -o json`, s", 1, ".2f"),
     "add_s": ("`wireguard add`, s", 1, ".2f"),
@@ -102,7 +102,7 @@ def _of_mode(mode: str, rows: Mapping[int, Row]) -> Iterator[Figure]:
 
 
 def tables(figures: Mapping[str, Any]) -> list[Table]:
-    """Return the tables for people. There are none if the trial has not run."""
+    """Return the human-readable tables. There are none if the trial has not run."""
     found = [_clients(figures["rows"], figures["wireguard"])] if figures.get("rows") else []
     return [*found, _gate(figures["gate"])] if "gate" in figures else found
 

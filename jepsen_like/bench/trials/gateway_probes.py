@@ -1,7 +1,7 @@
 """Measures the CPU time that probes cost a gateway, which probes two others and is probed by them.
 
-A site with probes and one without run at the same time. So both meet the same load of the machine, and the difference
-between them is the cost. Both are watched equally long, and have no clients.
+A site with probes and one without run at the same time, so both see the same machine load, and the difference between
+them is the cost. Both are measured for the same duration, and have no clients.
 """
 
 from __future__ import annotations

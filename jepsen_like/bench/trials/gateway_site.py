@@ -1,10 +1,10 @@
 """Three gateways in network namespaces, with many clients.
 
 The clients come from the file of a WireGuard server, with one IPv4 address each. Their sessions then get endpoints, as
-if each client had once been connected and had fallen silent. So a gateway that takes a client over sends it a handshake
+if each client had once been connected and had fallen silent, so a gateway that takes a client over sends it a handshake
 initiation, which an `AnsweringCrowd` answers. No namespace has a route that leads out of the site.
 
-The file names no `Endpoint`, because gateways would dial those for ever, and never rest.
+The file names no `Endpoint`, because gateways would dial those forever, and never be idle.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ async def until(ask: Callable[[], Awaitable[T | None]], what: str) -> T:
 
 
 class GatewaySite(LabSite):
-    """The gateways, the commands that an operator types on one of them, and a look into their devices."""
+    """The gateways, the commands that an operator runs on one of them, and access to their devices."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class GatewaySite(LabSite):
         await until(self.are_well, "all gateways are healthy")
 
     async def command(self, *words: str) -> float:
-        """Type `raftstore wireguard` with these words on the first gateway, and return how many seconds it took."""
+        """Run `raftstore wireguard` with these arguments on the first gateway, and return how many seconds it took."""
         typed = [*self.program(), "wireguard", *words, "--config", str(self.directory / CONFIG_NAME)]
         begun_s = time.monotonic()
         await _output_of([*self.enter(self.node_ids[0]), *typed], f"raftstore wireguard {words[0]}")
@@ -101,7 +101,7 @@ class GatewaySite(LabSite):
         return session.owner
 
     async def give_endpoints(self) -> None:
-        """Write an endpoint into each client's session, as its gateway does for a client that it has heard."""
+        """Write an endpoint into each client's session, as its gateway does for a client that it has heard from."""
         numbers = iter(range(len(self._keys)))
 
         async def give(number: int) -> bool:
@@ -121,9 +121,9 @@ class GatewaySite(LabSite):
     async def all_served_at(self, node_ids: Collection[str]) -> float:
         """Wait until the devices of these gateways have all clients, and return when that was, by `time.monotonic`.
 
-        A dump of many peers costs much, and holds up the device. But a gateway adds a route for each peer that it has
-        set, and the kernel counts routes cheaply. So the last route tells the time, and dumps only confirm it. One dump
-        may miss peers, because a gateway sets a peer anew to repeat its handshake initiation.
+        Dumping many peers is expensive and blocks the device. But a gateway adds a route for each peer that it sets,
+        and the kernel counts routes cheaply, so the last route gives the time and dumps only confirm it. A single dump
+        may miss peers, because a gateway re-adds a peer to repeat its handshake initiation.
         """
         unseen = set(self._keys)
         most_routes = 0
@@ -174,11 +174,11 @@ async def _output_of(command: list[str], name: str) -> bytes:
     try:
         output, errors = await asyncio.wait_for(process.communicate(), TIMEOUT_S)
     except TimeoutError:
-        raise BenchFailed(f"`{name}` did not end within {TIMEOUT_S:g} s") from None
+        raise BenchFailed(f"`{name}` did not finish within {TIMEOUT_S:g} s") from None
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
     if process.returncode != os.EX_OK:
-        raise BenchFailed(f"`{name}` has failed: {(errors or output).decode(errors='replace').strip()[-1_000:]}")
+        raise BenchFailed(f"`{name}` failed: {(errors or output).decode(errors='replace').strip()[-1_000:]}")
     return output

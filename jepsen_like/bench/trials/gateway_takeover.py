@@ -1,8 +1,8 @@
-"""Measures how long clients wait when their gateway loses its power.
+"""Measures how long clients wait when their gateway loses power.
 
 All times count from the fault, so they include the lease. One client in `ACTIVE_EVERY` is active. It has a session with
 the lost gateway and keeps sending in it, and is *served* when the inside host answers it through the next gateway. The
-others are idle, and are done when they have an authentic packet from there.
+others are idle, and are done when they receive an authenticated packet from it.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from jepsen_like.tunnel.answering import AnsweringCrowd, Tally
 from jepsen_like.tunnel.user import plug
 
 ACTIVE_EVERY = 20
-ACTIVE_MAX = 500  # Each is a neighbour of the inside host, and all namespaces share one table of 1,024.
+ACTIVE_MAX = 500  # Each is a neighbor of the inside host, and all namespaces share one table of 1,024.
 TIMEOUT_S = 180.0
 ASK_EVERY_S = 0.1
 
 
 async def takeover(site: GatewaySite, crowd: AnsweringCrowd, settle_seconds: float) -> dict[str, Any]:
-    """Switch the gateway of the first client off. It does not lead, so that no election is in the figures."""
+    """Switch the gateway of the first client off. It is not the leader, so the results include no election."""
     await site.wait_healthy()
     victim = await site.owner(client_name(0))
     survivors = set(site.node_ids) - {victim}
@@ -38,7 +38,7 @@ async def takeover(site: GatewaySite, crowd: AnsweringCrowd, settle_seconds: flo
     await _tally_when(crowd, lambda tally: tally.served == len(active), "the active clients are connected")
     await asyncio.sleep(settle_seconds)
     if await site.owner(client_name(0)) != victim:
-        raise BenchFailed(f"{victim} has lost its clients before the fault; use a quieter machine or a longer lease")
+        raise BenchFailed(f"{victim} lost its clients before the fault; use a quieter machine or a longer lease")
 
     before = _cpu_seconds(site, crowd, survivors)
     await asyncio.to_thread(crowd.begin)
@@ -64,7 +64,7 @@ async def takeover(site: GatewaySite, crowd: AnsweringCrowd, settle_seconds: flo
 
 
 async def _are_warm(site: GatewaySite, node_ids: Collection[str], count: int) -> bool:
-    """Only a warm standby tells this number."""
+    """Only a warm standby reports this number."""
     return all([(await site.clients[node_id].status()).get("warm_clients", count) == count for node_id in node_ids])
 
 
@@ -79,7 +79,7 @@ async def _tally_when(crowd: AnsweringCrowd, holds: Callable[[Tally], bool], wha
     end_s = time.monotonic() + TIMEOUT_S
     while not holds(tally := await asyncio.to_thread(crowd.tally)):
         if time.monotonic() > end_s:
-            raise BenchFailed(f"this did not happen within {TIMEOUT_S:g} seconds: {what}; the clients have {tally}")
+            raise BenchFailed(f"timed out after {TIMEOUT_S:g} seconds waiting until {what}; tally: {tally}")
         await asyncio.sleep(ASK_EVERY_S)
     return tally
 

@@ -38,7 +38,7 @@ from raftstore.wireguard.clients.keys import new_key, public_key
 MODES = (SHARED, FLOATING)
 WITH_OWN_SITES = ("gate", "probes")  # These measurements need none of the many clients.
 MEASUREMENTS = ("import", "rest", "list", "add", "change", "takeover", *WITH_OWN_SITES)  # in the order of a run
-CHANGE_PAIRS = 10  # So many times a client is put into the table and taken out again.
+CHANGE_PAIRS = 10  # how often a client is added to the table and removed again
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class GatewaysTrial:
     """The sizes of the trial.
 
     After the import the gateways get `settle_seconds` to become quiet, and are then watched for `seconds`. The
-    installations in `beside` take turns with this one in all that needs the many clients.
+    installations in `beside` alternate with this one in every measurement that needs the clients.
     """
 
     client_counts: tuple[int, ...] = (250, 1_000, 10_000)
@@ -90,12 +90,12 @@ class GatewaysTrial:
         return TrialResult(figures, gateway_findings.findings(rows, figures.get("probes")))
 
     async def _measure(self, mode: str, count: int, installation: Installation | None, say: Say) -> dict[str, Any]:
-        """Return the figures of one mode with so many clients."""
+        """Return the figures of one mode with this many clients."""
         title = f"gateways: {mode}, {count:,} clients" + (f", {installation.name}" if installation else "")
         site = GatewaySite(mode, self.timing, installation=installation)
         async with site, contextlib.AsyncExitStack() as stack:
             crowd = stack.enter_context(contextlib.closing(AnsweringCrowd(site.net.near, count)))
-            await asyncio.to_thread(crowd.tally)  # It has made its keys by then.
+            await asyncio.to_thread(crowd.tally)  # It has generated its keys by then.
             steps = {"rest": self._rest, "list": self._list, "add": self._add, "change": _change}
             steps["takeover"] = partial(takeover, crowd=crowd, settle_seconds=self.settle_seconds)
             chosen = {name: step for name, step in steps.items() if name in self.measurements}
@@ -115,7 +115,7 @@ class GatewaysTrial:
             return row
 
     async def _rest(self, site: GatewaySite) -> dict[str, Any]:
-        """Watch the gateways while nobody asks them anything. Each figure is that of the gateway with the most."""
+        """Watch the gateways while they are idle. Each figure is the maximum over all gateways."""
         begun_s = time.monotonic()
         before = _used(site)
         await asyncio.sleep(self.seconds)
@@ -157,7 +157,7 @@ async def _import(site: GatewaySite, keys: Sequence[str]) -> dict[str, Any]:
 
 
 async def _change(site: GatewaySite) -> dict[str, Any]:
-    """Change the table many times in a row, so that each change waits for what the one before has cost the gateways."""
+    """Change the table many times in a row, so that each change waits for the gateways to process the previous one."""
     api = site.clients[site.node_ids[0]]
     entry = ClientEntry(public_key(new_key()), (client_address(CLIENTS_MAX),), public_key(SERVER_KEY))
 

@@ -1,8 +1,8 @@
 """Measures what three idle nodes cost: their CPU time and what they write, while they only have sessions to keep.
 
 The kernel counts the time of the whole process: the node's event loop, its threads, and the reader of the trial's
-requests. The trial also tells how often the threads wake up. On a virtual machine waking up costs far more than the few
-instructions that follow, so this number is what can be improved.
+requests. The trial also reports how often the threads wake up. On a virtual machine waking up costs far more than the
+few instructions that follow, so this number is what can be improved.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Measures how fast a node without a majority refuses, because its callers must go to another node without waiting.
 
-The two other nodes are stopped with SIGSTOP. The connections stay open and nobody answers, which is the hardest kind of
-loss to notice. Once the remaining node says that it has no majority, its callers reattach sessions. Only refusals may
-follow. A single commit or an unknown outcome ends the trial with an error.
+The two other nodes are stopped with SIGSTOP. The connections stay open but nothing responds, which is the hardest kind
+of loss to notice. Once the remaining node reports that it has no majority, its callers reattach sessions. Only refusals
+may follow. A single commit or an unknown outcome ends the trial with an error.
 
 There are two loads: a steady stream of callers that come to an idle node, and callers that put the cluster under full
-load before the loss and go on afterwards. Each is tried with a node that led and with one that followed.
+load before the loss and continue afterwards. Each is tried with a node that led and with one that followed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from jepsen_like.bench.trials.base import Figure, TrialResult
 from jepsen_like.bench.trials.cluster import TrialCluster, nap, three_nodes
 
 REFUSED_MS_MAX = 5.0
-LATE_S = 2.5  # After this time all operations that were proposed before the loss have been given up.
+LATE_S = 2.5  # After this time all operations that were proposed before the loss have timed out.
 ROLES = ("leader", "follower")
 REFUSALS = ("NO_QUORUM", "LEASE_LOST")
 WHAT = {"idle": "callers in a steady stream", "load": "callers at full load before and during the cut"}
@@ -32,7 +32,7 @@ WHAT = {"idle": "callers in a steady stream", "load": "callers at full load befo
 class Minority:
     """`callers` is for each node, and `seconds` for each measurement.
 
-    `idle_pace_s` is the pause between two tries of a caller at an idle node.
+    `idle_pace_s` is the pause between two attempts of a caller at an idle node.
     """
 
     callers: int = 256
@@ -98,13 +98,13 @@ async def _knows(cluster: TrialCluster, node: str) -> bool:
 
 
 def refusals(taken: Mapping[str, Any]) -> dict[str, Any]:
-    """Return figures about what callers were told. Raises BenchFailed if that was anything but a refusal."""
+    """Return figures about the callers' results. Raises BenchFailed if any result was not a refusal."""
     others = {outcome: count for outcome, count in taken["outcomes"].items() if outcome not in REFUSALS}
     latency = HdrHistogram.from_json(taken["refused"])
     p50 = latency.quantile_ns(0.5)
     p99 = latency.quantile_ns(0.99)
     if others or p50 is None or p99 is None:
-        raise BenchFailed(f"a node in the minority told its callers: {dict(taken['outcomes'])}")
+        raise BenchFailed(f"unexpected results from a node in the minority: {dict(taken['outcomes'])}")
     return {
         "p50_ms": p50 / 1e6,
         "p99_ms": p99 / 1e6,

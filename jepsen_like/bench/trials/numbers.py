@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 
 def quantile(values: Sequence[float], share: float) -> float:
-    """Return the least value that at least this share of all does not exceed."""
+    """Return the value at this quantile."""
     return sorted(values)[max(0, math.ceil(share * len(values)) - 1)]
 
 
@@ -18,7 +18,7 @@ def spread(values: Sequence[float]) -> dict[str, float]:
 
 
 def thirds(samples: Sequence[float]) -> tuple[Sequence[float], Sequence[float]]:
-    """Return the first and the last third of the second half. The first half is only warming up."""
+    """Return the first and the last third of the second half. The first half is warm-up."""
     half = samples[len(samples) // 2 :]
     third = max(1, len(half) // 3)
     return half[:third], half[-third:]
@@ -31,7 +31,7 @@ def growth(samples: Sequence[float]) -> float:
 
 
 def outgrows(samples: Sequence[float]) -> bool:
-    """Return whether something grew that goes up and down, as queues do.
+    """Return whether a fluctuating value, such as a queue length, grew.
 
     It did if the median of the last third is greater than every value in the first one.
     """

@@ -1,14 +1,14 @@
 """Measures what an outage costs, in three kinds: the leader is killed, the leader is paused, and an owner is killed.
 
-**Leader killed or paused.** Some callers try all the time on every node. The trial measures the time from the signal to
-the first commit of an operation that began after it, on another node. "Everywhere" is when both other nodes had such a
-commit. Then the node is started again, or goes on, and the trial waits for it.
+**Leader killed or paused.** A few callers run continuously on every node. The trial measures the time from the signal
+to the first commit of an operation that began after it, on another node. "Everywhere" is when both other nodes had such
+a commit. Then the node is restarted or resumed, and the trial waits for it.
 
 **Owner killed.** The node that dies owns two sessions. From its death on, each of the other nodes tries every 2 ms to
 take one of them over. The trial measures how much later than the rules allow the failover was accepted.
 
-The rules allow it when the owner's lease has ended in cluster time. The node that took the session over tells that time
-afterwards, so no renewal is missed. It converts cluster time into CLOCK_BOOTTIME, which all processes of a machine
+The rules allow it when the owner's lease has ended in cluster time. The node that took the session over reports that
+time afterwards, so no renewal is missed. It converts cluster time into CLOCK_BOOTTIME, which all processes of a machine
 share. Its estimate of cluster time is never ahead of the truth, so the earlier one of the two nodes' results counts.
 Two small errors remain: a millisecond of rounding, and the time of about one commit that a follower lags behind if the
 dead node led.
@@ -76,7 +76,7 @@ async def _repeat(
 
 
 async def _without_leader(cluster: TrialCluster, lose: Callable[[str], int]) -> tuple[str, dict[str, Any]]:
-    """Lose the leader while callers work. Returns who led, and how long everybody else had to wait."""
+    """Lose the leader while callers work. Returns the old leader, and how long the other nodes had to wait."""
     leader = await cluster.leader()
     await cluster.callers(CALLERS, PACE_S)
     term = await _term(cluster)

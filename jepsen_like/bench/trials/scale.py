@@ -1,4 +1,4 @@
-"""Measures what very many sessions cost, and whether work that goes through all of them can be felt.
+"""Measures what very many sessions cost, and whether work that scans all of them causes noticeable stalls.
 
 Three nodes hold `sessions` sessions. One run measures in this order:
 
@@ -6,13 +6,13 @@ Three nodes hold `sessions` sessions. One run measures in this order:
 2. the throughput, in turn with three nodes that hold a thousand sessions
 3. snapshots under full load, and under a light one
 4. many sessions that are due at once
-5. a drain of one node while callers go on at the others
+5. a drain of one node while callers continue at the others
 6. a restart of that node, and another one after its disk was lost, both under load
 7. a restart of all three nodes
 
-An event loop stalls when a timer on it fires late. On a machine with few processors full load alone makes loops late.
-So each stall is shown beside that of the same load without a snapshot, and beside that of a loop with nothing to do in
-another process. It is also measured under a light load. `scale_findings.py` sums the results up.
+An event loop stalls when a timer on it fires late. On a machine with few CPUs full load alone causes lag, so each
+stall is compared with the same load without a snapshot, and with an idle loop in another process. It is also measured
+under a light load. `scale_findings.py` summarizes the results.
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ from jepsen_like.bench.trials.cluster import TrialCluster, nap, three_nodes
 from jepsen_like.bench.trials.scale_findings import findings
 
 IDLE = "idle"  # the name of the process that only waits
-FEW = 1_000  # how many sessions the cluster has that the big one is compared with
+FEW = 1_000  # the number of sessions in the baseline cluster
 FILL_PART = 20_000  # how many sessions one request creates at a node
 LIGHT_CALLERS = 8  # per node
 AUDIT_BACKLOG_MAX = 10_000  # events
 SNAPSHOT_WAIT_S = 180.0  # until every node has written a snapshot
 EXPIRY_WAIT_S = 120.0
-EXPIRY_WALK_S = 0.5  # how long callers work before the trial looks again at how many sessions are left
+EXPIRY_WALK_S = 0.5  # how long callers work before the trial rechecks how many sessions are left
 PHASE_S = 300.0  # how long a single request may take beyond the usual time
-WALK_S = 2.0  # how long callers work before the trial looks whether the other work is done
+WALK_S = 2.0  # how long callers work before the trial checks whether the other work is done
 NO_SWEEPS = {"freeze_timeout_ms": 3_600_000, "reattach_window_ms": 36_000_000}
 
 T = TypeVar("T")
@@ -99,7 +99,7 @@ async def nodes(directory: Path, snapshot_every_entries: int) -> AsyncIterator[T
 
 @asynccontextmanager
 async def idle_loop(directory: Path) -> AsyncIterator[CallerProcesses]:
-    """Start a process beside the nodes that only waits. If its loop turns late, the machine is the reason."""
+    """Start an idle process next to the nodes. If its loop lags, the machine is the cause."""
     with closing(CallerProcesses(directory, {IDLE: {"target": "idle_loop"}})) as idle:
         await idle.start(IDLE)
         await idle.answer(IDLE)
@@ -107,7 +107,7 @@ async def idle_loop(directory: Path) -> AsyncIterator[CallerProcesses]:
 
 
 class ScaleRun:
-    """The measurements on one cluster. `shares` says how many living sessions each node has created."""
+    """The measurements on one cluster. `shares` says how many live sessions each node has created."""
 
     def __init__(self, scale: Scale, cluster: TrialCluster, directory: Path, idle: CallerProcesses, say: Say) -> None:
         self._scale = scale
@@ -130,7 +130,7 @@ class ScaleRun:
         await self.fill(dict.fromkeys(NODES, few // len(NODES)))
         await self.walk(scale.callers, scale.seconds)
         self._resident_before = await self._resident()
-        self._say(f"scale: {total:,} sessions are made ...")
+        self._say(f"scale: {total:,} sessions are being created ...")
         made, seconds = await self.fill(last)
         return {"fill": {"sessions": made, "seconds": seconds, "per_second": made / seconds}}
 
@@ -157,7 +157,7 @@ class ScaleRun:
         return sum(self.shares.values()) - before, (self._cluster.now_ns() - begun_ns) / 1e9
 
     async def _said(self, work: Awaitable[T], progress: Any) -> T:
-        """Wait for it, with a line now and then."""
+        """Wait for the work, and print progress periodically."""
         task = asyncio.ensure_future(work)
         try:
             while not (await asyncio.wait({task}, timeout=15.0))[0]:
@@ -216,7 +216,7 @@ class ScaleRun:
 
     # ---- what goes through all sessions
     async def _watch(self) -> None:
-        """See from now on how late loops turn: the nodes', and one that has nothing to do."""
+        """Start measuring the lag of the nodes' loops and of the idle loop."""
         await asyncio.gather(self._cluster.ask_all("watch"), self._idle.ask(IDLE, "watch"))
 
     async def _watched(self) -> list[dict[str, Any]]:
@@ -249,7 +249,7 @@ class ScaleRun:
         )  # fmt: skip
         due_ns = begun_ns + scale.due_after_ms * 1_000_000
         if self._cluster.now_ns() > due_ns:
-            raise BenchFailed(f"{scale.moved} sessions were not made within {scale.due_after_ms} ms")
+            raise BenchFailed(f"{scale.moved} sessions were not created within {scale.due_after_ms} ms")
         living = sum(self.shares.values())
         await nap((due_ns - self._cluster.now_ns()) / 1e9 - 1.0)
         await self._watch()
@@ -263,7 +263,7 @@ class ScaleRun:
         return {**joined(parts), **stalls(await self._watched()), "swept_seconds": seconds}
 
     async def drain(self) -> dict[str, Any]:
-        """Let one node give all its sessions to the others, where callers go on."""
+        """Drain one node while callers continue at the others."""
         giver = NODES[-1]
         others = NODES[:-1]
         self._say(f"scale: {giver} gives {self.shares[giver]:,} sessions to the others ...")
@@ -275,7 +275,7 @@ class ScaleRun:
         return {**found, "before": before, "meanwhile": load, **stalls(await self._watched())}
 
     async def _meanwhile(self, work: Awaitable[T], callers: int, of: tuple[str, ...]) -> tuple[T, dict[str, Any]]:
-        """Let callers at these nodes go on until the work is done. Returns the result of the work, and theirs."""
+        """Run callers at these nodes until the work is done. Returns the result of the work, and theirs."""
         task = asyncio.ensure_future(work)
         parts = []
         try:
@@ -287,7 +287,7 @@ class ScaleRun:
 
     # ---- restarts
     async def restart(self, node: str, why: str, *, wiped: bool = False) -> dict[str, Any]:
-        """Kill a node and start it again while callers go on at the others. Returns how long it took to serve again."""
+        """Kill a node and restart it while callers continue at the others. Returns how long it took to serve again."""
         self._say(f"scale: {node} {why} while the others serve ...")
         self._cluster.kill(node)
         if wiped:
@@ -298,7 +298,7 @@ class ScaleRun:
         return {"seconds": seconds, "sessions": view["sessions_total"], "meanwhile": load}
 
     async def restart_all(self) -> dict[str, Any]:
-        """Kill all nodes and start them again. Returns how long it took until all of them served again."""
+        """Kill all nodes and restart them. Returns how long it took until all of them served again."""
         self._say("scale: all nodes restart ...")
         for node in NODES:
             self._cluster.kill(node)
@@ -312,7 +312,7 @@ class ScaleRun:
 
 
 def summed(answers: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return the measurements of several nodes as one."""
+    """Combine the measurements of several nodes."""
     refusals: dict[str, int] = {}
     for answer in answers:
         for name, count in answer["told"].items():
@@ -335,7 +335,7 @@ def share_beside_snapshots(found: dict[str, Any]) -> float:
 
 
 def joined(parts: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return measurements that followed each other as one."""
+    """Combine consecutive measurements."""
     asked = [{**part, "ops": part["per_second"], "seconds": 1.0} for part in parts]
     found = summed(asked)
     return {**found, "per_second": found["per_second"] / max(1, len(parts))}

@@ -20,7 +20,7 @@ Figures = Mapping[str, Any]
 
 
 def findings(figures: Figures) -> list[Figure]:
-    """Return one finding for each bound, with what a reader must know beside it."""
+    """Return one finding for each bound, with the context that a reader needs."""
     return [
         _memory(figures),
         _throughput(figures),

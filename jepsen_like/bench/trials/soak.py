@@ -1,20 +1,20 @@
-"""Runs three nodes under full load for long, and looks for growth: of memory, open descriptors, threads and queues.
+"""Runs three nodes under sustained full load, and looks for growth in memory, open descriptors, threads and queues.
 
-The first half of the run is warming up. Of the second half, the first third is compared with the last one:
+The first half of the run is warm-up. Of the second half, the first third is compared with the last one:
 
 - Memory has grown if its median is more than MEMORY_PERCENT_MAX higher.
 - Descriptors and threads have grown if their median is higher at all.
 - Queues go up and down with the load. A queue has grown if its last median is above everything that the first third
   held.
 
-If the run is shorter than JUDGED_FROM_S, memory and queues are not judged.
+If the run is shorter than JUDGED_FROM_S, memory and queues are not checked.
 
 Nodes must also renew their leases in time. If one does not, others take its sessions over without a fault. `timing`
-shows with which leases that happens. The trial names the renewals that came latest, and what delayed them.
+shows with which leases that happens. The trial names the renewals that were slowest, and what delayed them.
 
 The log since the last snapshot is kept in memory. With the usual settings full load fills 256 MB with it in minutes,
-and then it shrinks again. That is no leak, but it would look like one here. So this trial takes snapshots eight times
-as often.
+and then it shrinks again. That is not a leak, but it would look like one here, so this trial takes snapshots eight
+times as often.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ SAMPLES = 240  # in the whole run
 PROGRESS_EVERY_S = 30.0
 CLOSE_CALLS_SHOWN = 10
 MEMORY_PERCENT_MAX = 2.0
-JUDGED_FROM_S = 120.0  # In a shorter run everything still warms up.
+JUDGED_FROM_S = 120.0  # In a shorter run everything is still warming up.
 COUNTED = {"descriptors": "open descriptors", "threads": "threads"}
 NOT_QUEUES = ("resident_bytes", *COUNTED)
 
@@ -118,7 +118,7 @@ async def _sample(cluster: TrialCluster, node: str) -> dict[str, float]:
     }
     missing = [name for name, value in found.items() if value is None]
     if missing:
-        raise BenchFailed(f"this machine does not tell {', '.join(missing)} of {node}")
+        raise BenchFailed(f"this machine does not report {', '.join(missing)} of {node}")
     return found
 
 

@@ -1,4 +1,4 @@
-"""Lets this installation and those of `--beside` go through a trial, one after the other."""
+"""Runs a trial for this installation and for each `--beside` installation in turn."""
 
 from __future__ import annotations
 
@@ -26,5 +26,5 @@ async def in_turns(measure: Measure, beside: Sequence[Installation], directory: 
 
 
 def labelled(what: str, row: Mapping[str, Any]) -> str:
-    """Add to the name of a figure which installation it is from, unless that is this one."""
+    """Label a figure with its installation, unless it is this one."""
     return f"{what} ({row['installation']})" if "installation" in row else what

@@ -1,4 +1,4 @@
-"""Steers one client through its probe, and asks again and again who owns its session and who serves it."""
+"""Drives one client through its probe, and polls which node owns its session and which one serves it."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from jepsen_like.check.user_code import CouldNotCheck
 from raftstore import InvalidArgument, RaftstoreError
 
 ROUND_PAUSE_S = 0.05
-READ_WAIT_S = 1.0  # A read that takes longer is given up, so that the pings go on.
+READ_WAIT_S = 1.0  # Slower reads are abandoned so that the pings continue.
 SEND_S = 0.03  # how long a probe gets to send its ping to a paused node
 
 
 class ProbedClient:
-    """`awake` returns the nodes that may be asked now."""
+    """`awake` returns the nodes that can be queried now."""
 
     def __init__(
         self, name: str, probe: Probe, nodes: Nodes, awake: Callable[[], Sequence[str]], *, pings_previous: bool
@@ -33,7 +33,7 @@ class ProbedClient:
         self._awake = awake
         self._pings_previous = pings_previous
         self._sessions = HookClients(nodes)
-        self._turn = asyncio.Lock()  # The story needs looks and sights that do not overlap.
+        self._turn = asyncio.Lock()  # The story requires that reads and pings never overlap.
 
     def is_served(self, since_ns: int) -> bool:
         """Return whether its owner has answered a ping that was sent after this time."""
@@ -54,7 +54,7 @@ class ProbedClient:
                 await self._read()
 
     async def ask_while(self, node: str, wake: Callable[[], Awaitable[None]]) -> None:
-        """Let a ping wait at a paused node when `wake` lets it go on."""
+        """Queue a ping at a paused node, then call `wake` to resume the node."""
 
         async def wake_soon() -> None:
             await asyncio.sleep(SEND_S)
@@ -65,7 +65,7 @@ class ProbedClient:
             await asyncio.gather(self._ping(node), wake_soon())
 
     async def attach(self, node: str) -> bool:
-        """Let the client try once to log in or reattach at this node, and return whether that has worked."""
+        """Try once to log in or reattach at this node, and return whether it succeeded."""
         async with self._turn:
             if node not in self._awake():
                 return False
@@ -74,7 +74,7 @@ class ProbedClient:
                 return False
             if self.session_id not in ("", session_id):
                 raise CouldNotCheck(
-                    f"the probe of {self.name} had the session {self.session_id!r}, and now answers {session_id!r}. "
+                    f"the probe of {self.name} had the session {self.session_id!r}, but now answers {session_id!r}. "
                     "It must log in only once, and answer `no` when its session has ended."
                 )
             if self.session_id and self._pings_previous and await self.probe.ping_previous():
@@ -84,12 +84,12 @@ class ProbedClient:
             return True
 
     async def end(self) -> None:
-        """End the session as an operator does, and return when a look has shown that."""
+        """Terminate the session as an operator would, and wait until a read confirms it."""
         while self.story.ended_ns is None:
             async with self._turn:
                 try:
                     await self._sessions.end(self.session_id)
-                except RaftstoreError:  # It has just changed, or there is no majority.
+                except RaftstoreError:  # The session just changed, or there is no majority.
                     await asyncio.sleep(ROUND_PAUSE_S)
                 await self._read()
 
@@ -105,11 +105,11 @@ class ProbedClient:
                 session = await self._sessions.session(self.session_id)
         except InvalidArgument:
             session = None
-        except (RaftstoreError, TimeoutError):  # The next look judges the sights until then.
+        except (RaftstoreError, TimeoutError):  # The next read checks the pending pongs.
             return
         if session is None:
             raise CouldNotCheck(
-                f"the probe of {self.name} has answered `attach` with {self.session_id!r}, but the cluster has no "
+                f"the probe of {self.name} answered `attach` with {self.session_id!r}, but the cluster has no "
                 "such session. It must answer with the session's id or `no`, and print nothing else."
             )
         self.story.add_read(Read(asked_ns, now_ns(), session))

@@ -60,7 +60,7 @@ class NodeFaults(Faults):
     """The faults of a gateway's check, and an outage of the whole cluster."""
 
     def __init__(self, nodes: Nodes) -> None:
-        # Only `play_operator` needs accounts and clients. Here the nodes take over by themselves.
+        # Only `play_operator` needs accounts and clients. Here the nodes take over on their own.
         super().__init__(nodes, {node: Account(node, has_probe=True) for node in nodes.node_ids}, [])
 
     async def outage(self) -> None:

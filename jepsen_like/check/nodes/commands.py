@@ -1,4 +1,4 @@
-"""The user's two command lines: one starts a node, and the other one a client."""
+"""The user's two command lines: one starts a node, the other a client."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ PLACEHOLDER = re.compile(r"(?<!\$)\{(\w+)\}")  # `${NAME}` belongs to a shell.
 
 @dataclass(frozen=True)
 class Command:
-    """A program with its arguments, which may hold placeholders such as {node}. No shell reads it."""
+    """A program with its arguments, which may contain placeholders such as {node}. It runs without a shell."""
 
     words: tuple[str, ...]
 
     @classmethod
     def parse(cls, option: str, line: str, placeholders: tuple[str, ...]) -> Command:
-        """Read what the user has typed behind this option. Raises WrongName."""
+        """Parse the value of this option. Raises WrongName."""
         try:
             words = shlex.split(line)
         except ValueError as problem:
-            raise WrongName(f"{option} is no command line: {problem}") from None
+            raise WrongName(f"{option} is not a valid command line: {problem}") from None
         if not words:
             raise WrongName(f"{option} needs a command")
         for name in PLACEHOLDER.findall(line):
@@ -38,7 +38,7 @@ class Command:
         program = shutil.which(os.path.expanduser(words[0]))
         if program is None:
             advice = "a file needs `chmod +x` and a path, such as ./" if os.path.isfile(words[0]) else "check PATH"
-            raise WrongName(f"{option} begins with {words[0]}, which is no program that can be run; {advice}")
+            raise WrongName(f"{option} starts with {words[0]}, which is not an executable program; {advice}")
         return cls((os.path.abspath(program), *words[1:]))
 
     def filled(self, **values: object) -> list[str]:
@@ -47,7 +47,7 @@ class Command:
 
 @dataclass(frozen=True)
 class NodeSubject:
-    """What is checked."""
+    """The node under test."""
 
     name: str
     node: Command
@@ -62,7 +62,7 @@ def make_node_subject(
 ) -> NodeSubject:
     """Return what the user's arguments describe. Raises WrongName."""
     if probe is None:
-        raise WrongName("--node needs --probe, a command that plays one client and answers `attach` and `ping`")
+        raise WrongName("--node needs --probe, a command that acts as one client and answers `attach` and `ping`")
     node_command = Command.parse("--node", node, NODE_PLACEHOLDERS)
     probe_command = Command.parse("--probe", probe, PROBE_PLACEHOLDERS)
     return NodeSubject(node, node_command, probe_command, reattach, timing, ping_previous)

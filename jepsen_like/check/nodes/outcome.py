@@ -1,4 +1,4 @@
-"""Puts the end of a check of nodes into words, and into the files from which the pages of all runs are made."""
+"""Formats the result of a node check as text, and writes the files from which the report is built."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class NodeOutcome:
         return "unknown" if self.obstacle else True
 
     def text(self) -> str:
-        """Return the verdict, with all that the user needs to act on it."""
+        """Return the verdict, with everything the user needs to act on it."""
         if self.finding is not None:
             verdict = self._conviction(self.finding)
         else:
@@ -69,13 +69,13 @@ class NodeOutcome:
             f"CONVICTED: {finding.kind}.",
             f"  At {seconds(finding.at_ns):.2f} s, {finding.sentence}.",
             textwrap.fill(f"Likely mistake: {finding.hint}", WIDTH, initial_indent="  ", subsequent_indent="    "),
-            "  The last faults before it:" if before else "  No fault came before it.",
+            "  Most recent faults:" if before else "  No faults preceded it.",
             *before,
         ]
 
     # --- files --------------------------------------------------------------------------------------------------------
     def write(self, directory: Path, **parameters: Any) -> Path:
-        """Write the history, the verdict, the logs and the pages. Returns the page with the lanes."""
+        """Write the history, the verdict, the logs and the pages. Returns the timeline page."""
         nodes = self.check.nodes
         events = sorted(self._events(), key=lambda event: event["time"])
         history.write(directory / "history.jsonl", events)
@@ -118,7 +118,7 @@ class NodeOutcome:
     def _events_of(self, story: Story, process: int) -> Iterator[Event]:
         for _, alike in itertools.groupby(story.reads, key=lambda read: read.session.state_version):
             first, *later = alike
-            for read in (first, *later[-1:]):  # The looks between these two would show nothing more.
+            for read in (first, *later[-1:]):  # The reads in between add no information.
                 yield self._event(read.asked_ns, "invoke", process, "get", None, key=story.client)
                 yield self._event(read.answered_ns, "ok", process, "get", read.session.as_dict(), key=story.client)
         for pong in story.pongs:

@@ -1,4 +1,4 @@
-"""The process of the user's probe, which plays one client. It reads a question in one line, and answers in one."""
+"""The process of the user's probe, which acts as one client. Each request and each response is one line."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from raftstore.testing.child import dies_with_parent, python_environment
 from raftstore.testing.processes import LOG_SHOWN_CHARS
 
 PROBE_ANSWER_WAIT_S = 30.0  # If a probe takes longer to answer, there is no verdict.
-ANSWER_BYTES_MAX = 1_024  # Neither is there one after a longer answer.
+ANSWER_BYTES_MAX = 1_024  # A longer answer also means no verdict.
 YES = "yes"
 NO = "no"
 
 
 class Probe:
-    """Ask one question at a time. All methods raise CouldNotCheck if the probe does not keep to its protocol."""
+    """Supports one request at a time. All methods raise CouldNotCheck if the probe violates its protocol."""
 
     def __init__(self, client: str, process: asyncio.subprocess.Process, log: Path) -> None:
         self._client = client
@@ -43,11 +43,11 @@ class Probe:
                     start_new_session=True,
                 )
             except OSError as problem:
-                raise CouldNotCheck(f"the probe does not start: {problem}") from None
+                raise CouldNotCheck(f"could not start the probe: {problem}") from None
         return cls(client, process, log)
 
     async def close(self) -> None:
-        """End the probe and all that it has started."""
+        """Kill the probe and its child processes."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         assert self._process.stdin is not None
@@ -55,7 +55,7 @@ class Probe:
         await self._process.communicate()
 
     async def attach(self, address: str) -> str | None:
-        """Let the client log in or reattach there. Returns the id of its session, or None if that has failed."""
+        """Log in or reattach at this address. Returns the session id, or None on failure."""
         answer = await self._ask(f"attach {address}")
         return None if answer == NO else answer
 
@@ -70,7 +70,7 @@ class Probe:
     async def _ask_yes_or_no(self, verb: str, *arguments: str) -> bool:
         answer = await self._ask(" ".join([verb, *arguments]))
         if answer not in (YES, NO):
-            raise self._failed(f"must answer `{verb}` with {YES} or {NO}, and has answered {answer!r}")
+            raise self._failed(f"must answer `{verb}` with {YES} or {NO}, but answered {answer!r}")
         return answer == YES
 
     async def _ask(self, question: str) -> str:
@@ -81,13 +81,15 @@ class Probe:
                 line = await self._process.stdout.readline()
         except TimeoutError:
             advice = "It needs a timeout of its own, and must flush its output after each line"
-            raise self._failed(f"has not answered `{question}` in {PROBE_ANSWER_WAIT_S:g} s. {advice}") from None
+            raise self._failed(f"did not answer `{question}` within {PROBE_ANSWER_WAIT_S:g} s. {advice}") from None
         except ValueError:
-            raise self._failed(f"has answered `{question}` with more than {ANSWER_BYTES_MAX:,} bytes") from None
+            raise self._failed(f"answered `{question}` with more than {ANSWER_BYTES_MAX:,} bytes") from None
         if not line:
-            raise self._failed(f"has ended, and has not answered `{question}`. It must read until its input ends")
+            raise self._failed(f"exited without answering `{question}`. It must keep reading until end of input")
         return line.decode(errors="replace").strip()
 
     def _failed(self, what: str) -> CouldNotCheck:
         errors = self._log.read_text(errors="replace")[-LOG_SHOWN_CHARS:].strip()
-        return CouldNotCheck(f"the probe of {self._client} {what}." + (f" It has said:\n{errors}" if errors else ""))
+        return CouldNotCheck(
+            f"the probe of {self._client} {what}." + (f" Its error output:\n{errors}" if errors else "")
+        )

@@ -1,4 +1,4 @@
-"""One check of the user's nodes from its start to its verdict: the processes, the clients, and waiting for service."""
+"""One check of the user's nodes from start to verdict: the processes, the clients, and waiting for service."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from raftstore.testing.files import CONFIG_NAME
 POLL_S = 0.1
 WHAT_A_NODE_MUST_DO = (
     "The command must run the node {node} of {config} with `Node(..., api=True)`, and wait for the check's bootstrap. "
-    "A script must start the node with `exec`, because the check knows the links of a node by its process."
+    "A script must start the node with `exec`, because the check identifies a node's links by its process."
 )
 
 
@@ -36,7 +36,7 @@ class NodeCheck:
         self.began_ns = now_ns()
         self.nodes = Nodes(subject, directory)
         self.faults = NodeFaults(self.nodes)
-        self.clients: list[ProbedClient] = []  # all that there ever were
+        self.clients: list[ProbedClient] = []  # including terminated ones
         self.living: list[ProbedClient] = []
         self.asleep: set[str] = set()  # nodes that get no packets, because they are paused or about to be
         self.attaches = 0
@@ -46,7 +46,7 @@ class NodeCheck:
         self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def seconds(self, at_ns: int | None = None) -> float:
-        """Return this time, or the present one, in seconds since the check began."""
+        """Return this time, or the current one, in seconds since the check began."""
         return ((now_ns() if at_ns is None else at_ns) - self.began_ns) / 1e9
 
     @property
@@ -55,7 +55,7 @@ class NodeCheck:
 
     # --- the beginning and the end ------------------------------------------------------------------------------------
     async def run(self, schedule: Coroutine[Any, Any, None]) -> None:
-        """Carry out the schedule. Raises Broken or CouldNotCheck as soon as any task finds a reason."""
+        """Run the schedule. Raises Broken or CouldNotCheck as soon as any task does."""
         await asyncio.wait((self.spawn(schedule), self._failure), return_when=asyncio.FIRST_COMPLETED)
         if self._failure.done():
             self._failure.result()
@@ -73,21 +73,21 @@ class NodeCheck:
         return task
 
     async def start(self) -> None:
-        """Return when three nodes are ready."""
+        """Start three nodes, and wait until they are ready."""
         try:
             await self.nodes.launch()
         except RaftstoreError as problem:
-            raise CouldNotCheck(f"the cluster cannot be set up: {problem}") from None
+            raise CouldNotCheck(f"could not set up the cluster: {problem}") from None
         self.spawn(self._watch_processes())
         try:
             await self.nodes.begin()
             await self.nodes.wait_ready(self.nodes.node_ids)
         except ClusterError as problem:
             self._check_processes()
-            raise CouldNotCheck(f"the nodes do not start. {WHAT_A_NODE_MUST_DO}\n{str(problem).strip()}") from None
+            raise CouldNotCheck(f"the nodes did not start. {WHAT_A_NODE_MUST_DO}\n{str(problem).strip()}") from None
 
     async def close(self) -> None:
-        """End all processes."""
+        """Stop all processes."""
         self._failure.cancel()
         for task in self._tasks:
             task.cancel()
@@ -105,8 +105,8 @@ class NodeCheck:
         for node in self.nodes.node_ids:
             if node not in self.faults.down and not self.nodes.is_running(node):
                 said = self.nodes.log_end(node).strip()
-                last_words = f"Its log ends with:\n{said}" if said else "It has printed nothing."
-                raise CouldNotCheck(f"the process of {node} has ended by itself. {last_words}")
+                last_words = f"Its log ends with:\n{said}" if said else "It printed nothing."
+                raise CouldNotCheck(f"the process of {node} exited unexpectedly. {last_words}")
 
     # --- clients ------------------------------------------------------------------------------------------------------
     def awake(self) -> list[str]:
@@ -126,10 +126,10 @@ class NodeCheck:
         self.roam(client)
 
     def roam(self, client: ProbedClient, to: str | None = None) -> None:
-        """Let a client attach at this node, or at any. As a real one does, it goes on trying until that has worked."""
+        """Attach a client at this node, or at a random one. Like a real client, it retries until it succeeds."""
 
         async def keep_trying() -> None:
-            while not await client.attach(to or self._rng.choice(self.awake())):  # noqa: ASYNC110 - Each turn tries.
+            while not await client.attach(to or self._rng.choice(self.awake())):  # noqa: ASYNC110 - a retry loop
                 await asyncio.sleep(ROUND_PAUSE_S)
             self._check_session_is_unique(client)
             client.is_attaching = False
@@ -140,16 +140,16 @@ class NodeCheck:
             self.spawn(keep_trying())
 
     def _check_session_is_unique(self, client: ProbedClient) -> None:
-        """Clients that share a session would take it from each other, and a correct node would be convicted."""
+        """Clients that share a session would take it from each other, and a correct node would fail the check."""
         for other in self.living:
             if other is not client and other.session_id == client.session_id:
                 raise CouldNotCheck(
                     f"the probes of {other.name} and {client.name} both have the session {client.session_id!r}. "
-                    "Let each log in as another user, with {client} or {number} in the command of --probe."
+                    "Make each one log in as a different user, with {client} or {number} in the --probe command."
                 )
 
     async def see_off(self, client: ProbedClient) -> None:
-        """Let a client whose session has ended try each node, when none may serve it any more. Then end its probe."""
+        """Once no node may serve a terminated session, have its client try each node. Then stop its probe."""
         while not client.story.is_over(now_ns()):  # noqa: ASYNC110 - The clock sends no event.
             await asyncio.sleep(POLL_S)
         for node in self.nodes.node_ids:
@@ -163,9 +163,10 @@ class NodeCheck:
 
     # --- waiting ------------------------------------------------------------------------------------------------------
     async def settle(self) -> None:
-        """Wait until all nodes are ready, and each living client is served.
+        """Wait until all nodes are ready, and each live client is served.
 
-        The patience counts looks and not seconds, and only while all nodes are ready. So a busy machine gets more time.
+        The timeout counts polls rather than seconds, and only while all nodes are ready, so a busy machine gets more
+        time.
         """
         since_ns = now_ns()
         lease_s = self.nodes.lease_ms / 1_000
@@ -180,7 +181,7 @@ class NodeCheck:
             if healthy_polls * POLL_S > GRACE_S + 2 * lease_s:
                 await self._convict_unless_served(waiting[0], since_ns)
         unready = ", ".join(await self._unready()) or "some nodes"
-        raise CouldNotCheck(f"{unready} did not stay ready. Either the machine is too busy, or the logs say why.")
+        raise CouldNotCheck(f"{unready} did not stay ready. The machine may be too busy; otherwise, see the logs.")
 
     async def _unready(self) -> list[str]:
         statuses = {node: await self.nodes.status(node) for node in self.nodes.node_ids}
@@ -194,6 +195,6 @@ class NodeCheck:
             raise Broken(client.story.unserved(now_ns(), is_attaching=client.is_attaching))
         question = "ping" if client.session_id else "attach"
         raise CouldNotCheck(
-            f"no client was ever served. The probe has answered each `{question}` with no, although all nodes are "
-            "ready. Does each node listen at its public_address, which is also the placeholder {address}?"
+            f"no client was ever served. The probe answered every `{question}` with no, although all nodes are "
+            "ready. Does each node listen on its public_address, which is also the placeholder {address}?"
         )

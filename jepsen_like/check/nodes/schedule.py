@@ -1,7 +1,7 @@
-"""What the check does to the user's nodes and their clients. The seed decides it.
+"""The seeded schedule of faults and client actions for the user's nodes.
 
-Each fault strikes the node of one client, which rests: it asks for nothing, and so shows whether the nodes serve it
-again by themselves. Meanwhile the session of another client is ended, and the others roam.
+Each fault hits the node of one client that stays passive. That client sends no requests, which shows whether the nodes
+resume serving it on their own. Meanwhile another client's session is terminated, and the remaining clients roam.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def plan(seed: int, round_number: int) -> list[tuple[str, float]]:
 
 
 async def carry_out(check: NodeCheck, seed: int, time_limit_s: float, say: Callable[[str], None]) -> None:
-    """Inflict each kind of fault once, however long that takes, and then more until the time is up."""
+    """Inject each kind of fault once, however long that takes, and then more until the time is up."""
     await check.start()
     for _ in range(FIRST_CLIENTS):
         await check.add()
@@ -54,7 +54,7 @@ async def carry_out(check: NodeCheck, seed: int, time_limit_s: float, say: Calla
 
 
 async def _reattach_in_place(check: NodeCheck) -> None:
-    """Let each client reattach at the node that serves it. Random roaming might never do that."""
+    """Reattach each client at the node that serves it. Random roaming might never do that."""
     for client in check.living:
         assert client.story.served is not None
         check.roam(client, to=client.story.served.node)
@@ -91,7 +91,7 @@ async def _one_fault(
     await check.add()
     await check.settle()
     if not (await asyncio.wait([end], timeout=CHECK_WAIT_MAX_S))[0]:
-        raise CouldNotCheck(f"it was not possible to end the session of {ending.name}")
+        raise CouldNotCheck(f"could not end the session of {ending.name}")
     await check.see_off(ending)
 
 
@@ -100,7 +100,7 @@ async def _inflict(check: NodeCheck, kind: str, node: str) -> None:
     if kind == OUTAGE:
         await faults.outage()
         return
-    if kind == PAUSE:  # The first packet that the node finds afterwards shall be one that was sent after the takeover.
+    if kind == PAUSE:  # The first packet that the resumed node reads must have been sent after the takeover.
         check.asleep.add(node)
         await asyncio.gather(*(client.ask_all() for client in check.living))
     await {CRASH: faults.crash, PAUSE: faults.pause, CUT_OFF: faults.cut_off, DRAIN: faults.drain}[kind](node)

@@ -1,15 +1,15 @@
-"""What was seen of one client, and whether that breaks a promise.
+"""The observations of one client, and whether they violate a guarantee.
 
-Linearizable reads of the session (looks) and pings that a node has answered (sights) take turns, and never overlap.
+Linearizable reads of the session alternate with answered pings (pongs), and the two never overlap.
 
-- **A stranger.** The epoch grows with each change of owner. So if the looks before and after a sight show the same
+- **A non-owner.** The epoch grows with each change of owner, so if the reads before and after a pong show the same
   epoch, the session had that owner from before the ping was sent until its answer. No other node may have answered.
-- **An ended session.** An owner that is cut off does not hear of the end, but its lease ends. So no node may answer a
-  ping that was sent more than a lease after a look has shown the end.
-- **Two bindings.** A successful `attach` has replaced the session's binding. So a ping that is sent afterwards over the
+- **An ended session.** An owner that is cut off does not learn of the termination, but its lease expires, so no node
+  may answer a ping that was sent more than a lease after a read showed the termination.
+- **Two bindings.** A successful `attach` has replaced the session's binding, so a ping that is sent afterwards over the
   previous connection must get no answer, from any node.
 
-None of these rests on how fast anything runs. A busy machine can hide a mistake, but cannot convict a correct node.
+None of these depends on timing. A busy machine can hide a bug, but cannot fail a correct node.
 """
 
 from __future__ import annotations
@@ -27,25 +27,26 @@ UNSERVED = "a client was not served in the end"
 
 ASK_OWNS = (
     "Check the session's handle, or `owns()`, for each packet. Callbacks are not enough, because after a pause "
-    "packets come before them. Or does the probe say yes without an answer from that very node?"
+    "packets arrive before the callbacks run. Also make sure that the probe says yes only when that specific node "
+    "answers."
 )
 ASK_THE_HANDLE = (
     "Give each connection the handle that `login` or `reconnect` returned for it, and check that handle for each "
     "packet. `owns()` cannot tell two connections on one node apart, because a reattach there keeps the epoch. "
-    "Or does the probe send `ping-previous` over its current connection?"
+    "Also make sure that the probe does not send `ping-previous` over its current connection."
 )
 DO_NOT_REVIVE = (
-    "The session has begun again. Call `login` only for a fresh login, and `reconnect` for a client that comes back. "
+    "The session was revived. Call `login` only for a fresh login, and `reconnect` for a client that comes back. "
     "`Node.attach` needs `create=False` for that."
 )
 TAKE_UP = (
-    "Serve each handle that `on_arrival` gets, or each session that `on_assigned` names, also after a lease gap. "
-    "If your clients have to come back by themselves, say so with --reattach."
+    "Serve every handle passed to `on_arrival`, or every session passed to `on_assigned`, even after a lease gap. If "
+    "your clients must reconnect on their own, pass --reattach."
 )
 
 
 class Broken(Exception):  # noqa: N818 - an outcome
-    """A promise was broken, so there is no need to go on."""
+    """A guarantee was violated, so the check can stop."""
 
     def __init__(self, finding: Finding) -> None:
         super().__init__(finding.sentence)
@@ -65,24 +66,24 @@ class Pong(NamedTuple):
 
 
 class Story:
-    """Takes looks and sights in the order of time, and raises Broken as soon as they convict."""
+    """Takes reads and pongs in chronological order, and raises Broken as soon as they show a violation."""
 
     def __init__(self, client: str, lease_ms: int) -> None:
         self.client = client
         self.reads: list[Read] = []
         self.pongs: list[Pong] = []
-        self.served: Pong | None = None  # the last sight that is known to be of the owner
+        self.served: Pong | None = None  # the last pong known to come from the owner
         self.ended_ns: int | None = None
         self._grace_ns = REMOVAL_LEASES * lease_ms * 1_000_000
-        self._unjudged: list[Pong] = []  # the sights since the last look
+        self._unjudged: list[Pong] = []  # the pongs since the last read
 
     @property
     def session(self) -> Session | None:
-        """The session as it was seen last."""
+        """The session as last read."""
         return self.reads[-1].session if self.reads else None
 
     def is_over(self, at_ns: int) -> bool:
-        """Return whether the session has ended so long before this time that no node may serve it."""
+        """Return whether the session ended long enough before this time that no node may serve it."""
         return self.ended_ns is not None and at_ns > self.ended_ns + self._grace_ns
 
     def add_pong(self, pong: Pong) -> None:
@@ -114,23 +115,23 @@ class Story:
     def _served_after_end(self, pong: Pong, session: Session) -> Finding:
         assert self.ended_ns is not None
         late_ms = (pong.asked_ns - self.ended_ns) // 1_000_000
-        sentence = f"{self.client} was served by {pong.node} {late_ms:,} ms after its session had ended"
+        sentence = f"{self.client} was served by {pong.node} {late_ms:,} ms after its session ended"
         hint = ASK_OWNS if session.state is SessionState.TERMINATED else DO_NOT_REVIVE
         return Finding(ENDED, self.client, pong.answered_ns, sentence, hint)
 
     def two_bindings(self, at_ns: int, node: str) -> Finding:
         """Return the finding that the previous connection was served after a reattach at this node."""
-        sentence = f"{self.client} was still served over its previous connection after it had reattached at {node}"
+        sentence = f"{self.client} was still served over its previous connection after it reattached at {node}"
         return Finding(TWO_BINDINGS, self.client, at_ns, sentence, ASK_THE_HANDLE)
 
     def unserved(self, at_ns: int, *, is_attaching: bool) -> Finding:
-        """Return the finding that nobody serves this client."""
-        sentence = f"{self.client} is served by no node, although all nodes have long been ready"
+        """Return the finding that no node serves this client."""
+        sentence = f"{self.client} is not served by any node, although all nodes have been ready for a while"
         session = self.session
         if session is None:
-            hint = "It cannot log in. See the logs of the nodes."
+            hint = "It cannot log in. See the node logs."
         elif session.state is SessionState.TERMINATED:
-            hint = f"Its session has ended without the check's order ({session.reason}). Is it renewed?"
+            hint = f"Its session ended unexpectedly ({session.reason}). Is it being renewed?"
         else:
             advice = "No node lets it reattach. See their logs." if is_attaching else TAKE_UP
             hint = f"Its session is {session.state.name} at {session.owner}. {advice}"

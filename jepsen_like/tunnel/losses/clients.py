@@ -1,4 +1,4 @@
-"""Stock WireGuard clients with different habits, and the hosts that answer them."""
+"""Stock WireGuard clients with different traffic patterns, and the hosts that answer them."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from raftstore.wireguard.clients.keys import new_key, public_key
 
 SEND_EVERY_S = 0.2
 TCP_EVERY_TURNS = 5
-TCP_TIMEOUT_MS = 35_000  # A connection whose data is not acknowledged for so long breaks.
+TCP_TIMEOUT_MS = 35_000  # A connection whose data is not acknowledged for this long breaks.
 PAYLOAD_BYTES = 64  # A keepalive has none, so WireGuard's counters can tell the two apart.
 
 Target = tuple[str, int]
@@ -67,7 +67,7 @@ class TunnelClient:
         self.address = str(ip_address(TUNNEL_ADDRESS) + 1 + number)
         self.requests: list[Request] = []
         self.has_tunnel = False  # whether a request has ever been answered
-        self.is_dialing = False  # whether it has begun to open its TCP connection
+        self.is_dialing = False  # whether it has started to open its TCP connection
         self.is_connected = False  # whether that connection has ever carried an answer
         self.is_broken = False
         self._host = host
@@ -93,7 +93,7 @@ class TunnelClient:
 
 
 class Conversations:
-    """Plays the clients, the server and the resolvers of one network, in one thread."""
+    """Simulates the clients, the server and the resolvers of one network, in one thread."""
 
     def __init__(self, net: LossesNetwork, clients: Sequence[TunnelClient]) -> None:
         self.start_s = math.inf  # of the row, by `time.monotonic`. Only the active clients are awake before it.
@@ -117,12 +117,12 @@ class Conversations:
         return all(client.is_connected or client.habit.is_late for client in self._clients)
 
     def loss(self, watch_s: float) -> Loss:
-        """Return what the clients have lost in so many seconds from the start of the row."""
+        """Return what the clients lost in the first `watch_s` seconds of the row."""
         by_client = [outages(client.requests, self.start_s, self.start_s + watch_s) for client in self._clients]
         return Loss.of(by_client, sum(client.is_broken for client in self._clients), watch_s)
 
     def close(self) -> None:
-        """Stop sending. If the thread has failed, raise its error, because the figures are wrong then."""
+        """Stop sending. If the thread has failed, raise its error, because the results would be wrong."""
         self._has_ended.set()
         self._thread.shutdown()
         self._selector.close()
@@ -192,7 +192,7 @@ class Conversations:
             client.is_connected = True
 
     def _use_stream(self, client: TunnelClient, transfer: Callable[[socket.socket], int]) -> bool:
-        """Return whether `transfer` has moved any bytes. If the connection has ended, close it for good."""
+        """Return whether `transfer` has moved any bytes. If the connection has ended, close it permanently."""
         stream = self._streams[client.number]
         if stream.fileno() < 0:
             return False
@@ -210,7 +210,7 @@ class Conversations:
 
     # --- the server and the resolvers ---------------------------------------------------------------------------------
     def _echo_datagram(self, receiver: socket.socket) -> None:
-        with contextlib.suppress(OSError):  # A fault may have taken the route back.
+        with contextlib.suppress(OSError):  # A fault may have removed the return route.
             receiver.sendto(*receiver.recvfrom(PAYLOAD_BYTES))
 
     def _accept(self, listener: socket.socket) -> None:

@@ -1,4 +1,4 @@
-"""The command `tunnel losses`."""
+"""The `tunnel losses` command."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from raftstore.testing.child import EXIT_WAIT_S, ChildProcess, python_environmen
 from raftstore.testing.devices import implementation
 
 POLL_S = 0.2
-START_EVERY_S = 3.0  # Starting nodes takes much CPU time, which the rows that are running would miss.
+START_EVERY_S = 3.0  # Starting nodes is CPU-heavy, and would starve the rows that are running.
 SETUP_MAX_S = 600.0  # how much longer than its `watch_s` a row may take
 LOG_NAME = "trial.log"
 
@@ -46,35 +46,35 @@ def _installation(_context: click.Context, _option: click.Parameter, directory: 
 
 @click.command("losses", epilog="\b\nRows:\n" + "\n".join(f"  {row.name:24} {row.what}" for row in ROWS.values()))
 @click.option(
-    "--row", "names", multiple=True, type=click.Choice(list(ROWS)), metavar="NAME", help="What to run. [default: all]"
+    "--row", "names", multiple=True, type=click.Choice(list(ROWS)), metavar="NAME", help="Row to run. [default: all]"
 )
 @click.option(
-    "--jobs", type=click.IntRange(1, len(ROWS)), default=1, show_default=True, help="How many rows run side by side."
+    "--jobs", type=click.IntRange(1, len(ROWS)), default=1, show_default=True, help="Number of rows to run in parallel."
 )
 @click.option(
     "--timing",
     type=click.Choice(list(TIMINGS)),
-    help=f"The timing of the cluster. [default: {GATEWAY_DEFAULT.name}, as `init --wireguard` writes it]",
+    help=f"The cluster's timing profile. [default: {GATEWAY_DEFAULT.name}, as `init --wireguard` writes it]",
 )
 @click.option(
     "--short-lease",
     "short_lease_ms",
     type=Duration("ms", DEDICATED.keys["short_lease_ms"], 5_000, whole=True),
     metavar="MS",
-    help=f"In place of --timing: stretch the timing {DEDICATED.name} to this short lease.",
+    help=f"Instead of --timing: scale the {DEDICATED.name} profile to this short lease.",
 )
 @click.option(
     "--installation",
     metavar="VENV",
     callback=_installation,
-    help="Run the nodes of this virtual environment, such as an earlier release.",
+    help="Run the nodes from this virtual environment, such as an earlier release.",
 )
 @click.option(
     "--store",
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("store"),
     show_default=True,
-    help="Keep losses.txt, losses.json and the logs of each row in STORE/losses/TIME.",
+    help="Save losses.txt, losses.json and the logs of each row in STORE/losses/TIME.",
 )
 def losses_command(
     names: tuple[str, ...],
@@ -86,16 +86,16 @@ def losses_command(
 ) -> None:
     """Compare a cluster with one plain WireGuard server.
 
-    Both go through the same disturbances. The cluster has two gateways in the mode floating, and a witness. The table
+    Both go through the same disturbances. The cluster has two gateways in floating mode and a witness. The table
     shows the seconds that clients lost, the TCP connections that broke, and the moves of the virtual IP.
 
     The exit status is 2 if this machine cannot run gateways, or if a row could not be measured.
     """
     if timing is not None and short_lease_ms is not None:
-        raise click.UsageError("--timing and --short-lease both choose the timing. Give only one of them.")
+        raise click.UsageError("--timing and --short-lease both choose the timing. Pass only one of them.")
     keys = dict(TIMINGS[timing or GATEWAY_DEFAULT.name].keys) if short_lease_ms is None else timing_for(short_lease_ms)
     if why := why_no_laboratory():
-        click.echo(f"No tunnel is possible here: {why}", err=True)
+        click.echo(f"Cannot run a tunnel on this machine: {why}", err=True)
         sys.exit(UNKNOWN)
     chosen = [name for name in ROWS if name in names or not names]
     directory = make_directory(store, "losses", is_test=False).absolute()
@@ -119,7 +119,7 @@ def losses_command(
     write_json(directory / "losses.json", summary)
     (directory / "losses.txt").write_text(markdown(results))
     click.echo(markdown(results), nl=False)
-    click.echo(f"The results and the logs of the nodes are in {directory}.", err=True)
+    click.echo(f"The results and the node logs are in {directory}.", err=True)
     for name in failed:
         click.echo(f"{name} could not be measured. See {directory / name / LOG_NAME}.", err=True)
     if failed:
@@ -143,7 +143,7 @@ def _run_rows(names: Sequence[str], jobs: int, directory: Path, arguments: Seque
                     del running[name]
                     done = len(names) - len(waiting) - len(running)
                     click.echo(
-                        f"{done} of {len(names)}: {name} has {'failed' if process.returncode else 'ended'}", err=True
+                        f"{done} of {len(names)}: {name} {'failed' if process.returncode else 'finished'}", err=True
                     )
             time.sleep(POLL_S)
     finally:
@@ -158,7 +158,7 @@ def _start(name: str, directory: Path, arguments: Sequence[str]) -> ChildProcess
 
 
 def _interrupt(process: ChildProcess) -> None:
-    """End a row's process if it still runs, and give it the time to remove its files."""
+    """Stop a row's process if it is still running, and give it time to remove its files."""
     process.send_signal(signal.SIGINT)
     with contextlib.suppress(subprocess.TimeoutExpired):
         process.wait(EXIT_WAIT_S)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 ANSWER_WITHIN_S = 1.0  # WireGuard queues packets during a handshake, so an answer can come very late.
-STILL_DOWN_S = 5.0  # A client that has lost so much of the end of a row has not recovered.
+STILL_DOWN_S = 5.0  # A client that is down for this long at the end of a row has not recovered.
 
 
 @dataclass(slots=True)
@@ -23,13 +23,13 @@ class Request:
         return self.answered_s is None or self.answered_s - self.sent_s > ANSWER_WITHIN_S
 
 
-Outage = tuple[float, float]  # from when and until when, in seconds since the start of the row
+Outage = tuple[float, float]  # start and end, in seconds since the start of the row
 
 
 def outages(requests: Sequence[Request], start_s: float, end_s: float) -> list[Outage]:
     """Return when a client was not served between these two times.
 
-    An outage lasts from a lost request until the next request that is answered. So a client loses nothing before its
+    An outage lasts from a lost request until the next request that is answered, so a client loses nothing before its
     first request, and a sender that falls behind its schedule does not shorten an outage.
     """
     found = []
@@ -58,7 +58,7 @@ class Loss:
 
     @classmethod
     def of(cls, by_client: list[list[Outage]], broken: int, watch_s: float) -> Loss:
-        """Sum up the outages of all clients in a row that has lasted for `watch_s`."""
+        """Summarize the outages of all clients in a row that lasted `watch_s`."""
         lost_s = max(sum(last_s - first_s for first_s, last_s in client) for client in by_client)
         every = itertools.chain.from_iterable(by_client)
         is_still_down = any(first_s <= watch_s - STILL_DOWN_S and last_s >= watch_s for first_s, last_s in every)
@@ -66,6 +66,6 @@ class Loss:
 
 
 def moves(holders: Sequence[str | None]) -> int:
-    """Return how often the virtual IP went to another gateway. None stands for a time without a holder."""
+    """Return how often the virtual IP went to another gateway. None marks a period without a holder."""
     known = [holder for holder in holders if holder is not None]
     return sum(before != after for before, after in itertools.pairwise(known))

@@ -1,6 +1,6 @@
 """What can go wrong. Each function is called for the cluster and for the plain server.
 
-The plain server stands in the place of the holder. A fault of the standby or the witness does not touch it.
+The plain server takes the holder's role. Faults of the standby or the witness do not affect it.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def witness(fault: GatewayFault) -> Disturbance:
 
 # --- what happens every week ------------------------------------------------------------------------------------------
 def hiccups(site: Site, number: int) -> None:
-    """Stop the node for the same time under each timing, as a hypervisor does."""
+    """Pause the node as a hypervisor would, for the same duration under every timing profile."""
     site.pause_node(number, HICCUP_S)
 
 
@@ -59,7 +59,7 @@ def nightly_job(site: Site) -> None:
 
 
 def memory_pressure(site: Site) -> None:
-    """Let a program take the memory of all small machines."""
+    """Run a memory hog on all small machines."""
     for machine in site.machines:
         machine.start_memory_hog()
 
@@ -71,13 +71,13 @@ def witness_is_far(site: Site) -> None:
 
 # --- faults of one gateway --------------------------------------------------------------------------------------------
 def loses_power(site: Site, number: int) -> None:
-    """Take both links down, and end the node."""
+    """Take both links down, and kill the node."""
     site.net.switch.ip(*(f"link set {port_of(number, side)} down" for side in (OUTER, INNER)))
     site.kill_node(number, restart=False)
 
 
 def pauses(site: Site, number: int) -> None:
-    """Stop the node for longer than its lease, as a starved machine does."""
+    """Pause the node for longer than its lease, as on a starved machine."""
     site.pause_node(number)
 
 
@@ -92,12 +92,12 @@ def forwards_nothing(site: Site, number: int) -> None:
 
 
 def loses_inner(site: Site, number: int) -> None:
-    """Let the inner link lead nowhere, as a wrong VLAN does. It stays up."""
+    """Blackhole the inner link, as a wrong VLAN would. The link stays up."""
     site.net.switch.ip(f"link set {port_of(number, INNER)} nomaster")
 
 
 def loses_outer(site: Site, number: int) -> None:
-    """Let the outer link lead nowhere. It stays up."""
+    """Blackhole the outer link. The link stays up."""
     site.net.switch.ip(f"link set {port_of(number, OUTER)} nomaster")
 
 
@@ -107,18 +107,18 @@ def gets_no_udp(site: Site, number: int) -> None:
 
 
 def announces_slowly(site: Site, number: int) -> None:
-    """Let the announce program take long whenever it has to move the route."""
+    """Make the announce program slow whenever it has to move the route."""
     site.precede_announcements(number, f'[ -n "$is_here" ] || sleep {SLOW_ANNOUNCEMENT_S}')
 
 
 def cannot_announce(site: Site, number: int) -> None:
-    """Let the announce program fail, as it does when a cloud's API is down. The route stays as it is."""
+    """Make the announce program fail, as it does when a cloud's API is down. The route stays as it is."""
     site.precede_announcements(number, "echo the API is down; exit 1")
 
 
 # --- faults between the gateways, which are aimed at the standby ------------------------------------------------------
 def loses_udp_with_holder(site: Site, number: int) -> None:
-    """Drop UDP between the gateways. Their probes fail, and Raft goes on."""
+    """Drop UDP between the gateways. Their probes fail, but Raft keeps working."""
     matches = [match for side in (OUTER, INNER) for match in _between(number, site.holder, side)]
     site.net.drop_frames(*(f"{match} ip protocol udp" for match in matches))
 

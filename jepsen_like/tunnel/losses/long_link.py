@@ -1,4 +1,4 @@
-"""A long link that loses frames. The kernel could do this (`tc netem`), but many kernels are built without it."""
+"""A lossy high-latency link. The kernel could do this (`tc netem`), but many kernels are built without it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _IDLE_S = 0.1
 
 
 class LongLink:
-    """Stands between a port of the switch and its bridge. `loss` is the share of frames that each direction loses."""
+    """Sits between a switch port and its bridge. `loss` is the share of frames that each direction loses."""
 
     def __init__(self, switch: Namespace, port: str, bridge: str, rtt_ms: int, loss: float) -> None:
         self._delay_s = rtt_ms / 2_000
@@ -52,7 +52,7 @@ class LongLink:
                 os.write(end, frame)
 
     def close(self) -> None:
-        """Cut the link. If the thread has failed, raise its error, because the figures are wrong then."""
+        """Cut the link. If the thread has failed, raise its error, because the results would be wrong."""
         self._has_ended.set()
         self._thread.shutdown()
         for end in self._other_end:

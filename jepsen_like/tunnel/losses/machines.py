@@ -19,7 +19,7 @@ from raftstore.testing.waiting import wait_until
 
 CGROUPS = Path("/sys/fs/cgroup")
 CPU_QUOTA_US = 25_000  # of each 100 ms, so a quarter of a CPU
-MACHINE_WEIGHT = 800  # so that it gets this quarter beside other rows too
+MACHINE_WEIGHT = 800  # so that it gets this quarter even while other rows run
 MEMORY_BYTES = 512 << 20
 MEMORY_LEFT_BYTES = 16 << 20  # what the memory hog leaves for the page cache and for the growth of others
 BACKUP_JOBS = 8
@@ -27,7 +27,7 @@ BACKUP_JOBS = 8
 SERVICE = "service"
 OTHERS = "others"
 
-_BACKUP = "exec gzip -9 > /dev/null < <(exec tar c /usr)"  # `tar` ends by SIGPIPE when `gzip` is killed.
+_BACKUP = "exec gzip -9 > /dev/null < <(exec tar c /usr)"  # `tar` dies of SIGPIPE when `gzip` is killed.
 # Reading the holes of a sparse file fills the page cache without any I/O. /tmp may be a tmpfs, which would not cache.
 _HOG = """
 import sys, tempfile
@@ -62,10 +62,10 @@ class SmallMachine:
             self._cpu, self._memory = self._make_unified() if self._is_unified else self._make_legacy()
         except OSError as problem:
             self.close()
-            raise TrialError(f"this row needs cgroups with the controllers cpu and memory: {problem}") from None
+            raise TrialError(f"this row needs cgroups with the cpu and memory controllers: {problem}") from None
 
     def _make_unified(self) -> tuple[Path, Path]:
-        """Only the root may have both processes and children with controllers, so the machine lies there."""
+        """Only the root may have both processes and children with controllers, so the machine goes there."""
         machine = self._make_groups(CGROUPS)
         (machine / "cgroup.subtree_control").write_text("+cpu +memory")
         (machine / "cpu.weight").write_text(str(MACHINE_WEIGHT))
@@ -92,7 +92,7 @@ class SmallMachine:
 
     # --- what runs here -----------------------------------------------------------------------------------------------
     def enter_service(self) -> list[str]:
-        """Return the words to put before a node's command, so that it runs here as under the unit."""
+        """Return the command prefix that runs a node here as the systemd unit would."""
         return [*self._enter(SERVICE), "nice", "-n", str(int(unit_setting("Nice")) - priority.nice())]
 
     def adopt(self, pid: int, group: str) -> None:
@@ -111,12 +111,12 @@ class SmallMachine:
         self._start(sys.executable, "-c", _HOG, str(max(0, MEMORY_BYTES - used - MEMORY_LEFT_BYTES)))
 
     def check_load(self) -> None:
-        """Raise TrialError if a job has ended, because the row would show a machine at rest."""
+        """Raise TrialError if a job has exited, because the row would measure an idle machine."""
         if statuses := [job.returncode for job in self._jobs if not job.is_running]:
-            raise TrialError(f"a job that loads the machine has ended early, with exit status {statuses[0]}")
+            raise TrialError(f"a load-generating job exited early with status {statuses[0]}")
 
     def _start(self, *command: str) -> None:
-        """Few containers may lower an OOM score. So the job's is raised by as much, which gives the same order."""
+        """Few containers may lower an OOM score, so raise the job's instead, which gives the same order."""
         (self._cpu / ("cpu.max" if self._is_unified else "cpu.cfs_quota_us")).write_text(str(CPU_QUOTA_US))
         score = -int(unit_setting("OOMScoreAdjust"))
         self._jobs.append(ChildProcess([*self._enter(OTHERS), "choom", "-n", str(score), "--", *command]))
@@ -129,13 +129,13 @@ class SmallMachine:
         return {machine / group / "cgroup.procs" for machine in (self._cpu, self._memory)}
 
     def close(self) -> None:
-        """End the jobs and remove the cgroups. All other processes here must have been killed."""
+        """Kill the jobs and remove the cgroups. All other processes here must have been killed."""
         kill_all(self._jobs)
         while self._made:
             wait_until(self._remove_last, f"{self._made[-1]} is empty", within_s=EXIT_WAIT_S)
 
     def _remove_last(self) -> bool:
-        with contextlib.suppress(OSError):  # A process is still ending.
+        with contextlib.suppress(OSError):  # A process is still exiting.
             self._made[-1].rmdir()
             self._made.pop()
             return True
@@ -148,4 +148,4 @@ def _own_group(controller: str) -> Path:
         _, controllers, path = line.split(":", 2)
         if controller in controllers.split(","):
             return CGROUPS / controller / path.lstrip("/")
-    raise FileNotFoundError(f"there is no controller {controller}")
+    raise FileNotFoundError(f"the {controller} cgroup controller is not available")

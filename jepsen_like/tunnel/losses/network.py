@@ -58,7 +58,7 @@ class LossesNetwork(GatewayNetwork):
         set_sysctls(self.near, {"conf/all/rp_filter": 0, "conf/default/rp_filter": 0})
 
     def drop_frames(self, *matches: str) -> None:
-        """Let the switch drop the frames that fit one of these nftables matches. All links stay up."""
+        """Make the switch drop frames that match one of these nftables expressions. All links stay up."""
         rules = "".join(f"{match} drop; " for match in matches)
         chain = f"chain frames {{ type filter hook forward priority 0; {rules}}}"
         self.switch.run("nft", "-f", "-", text=f"table bridge faults {{\n{chain}\n}}")

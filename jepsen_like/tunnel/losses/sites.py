@@ -1,4 +1,4 @@
-"""The two rivals of the benchmark: a cluster, and one plain WireGuard server. Both translate the clients' addresses."""
+"""The two systems under comparison: a cluster, and one plain WireGuard server. Both masquerade their clients."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from raftstore.wireguard.clients.entry import CLIENTS
 
 NUMBERS = {"vpn-1": 1, "vpn-2": 2, "witness": 3}  # of each node's host
 GATEWAY_IDS = ("vpn-1", "vpn-2")
-PAUSE_LEASES = 3  # A pause lasts for so many short leases, which is enough for an election and a takeover.
+PAUSE_LEASES = 3  # A pause lasts for this many short leases, which is enough for an election and a takeover.
 RESTART_AFTER_S = 1.0  # as in the systemd unit
 ANNOUNCE_TIMEOUT_MS = 180_000
 READ_WAIT_S = 1.0
@@ -55,7 +55,7 @@ class Layout:
 
     @property
     def virtual_ip(self) -> str:
-        """The address that the clients dial."""
+        """The address that the clients connect to."""
         return network.ROUTED_VIRTUAL_IP if self.is_routed else network.LAN_VIRTUAL_IP
 
 
@@ -76,14 +76,14 @@ class Site(ABC):
     machines: Sequence[SmallMachine]  # of the gateways in their order, if the layout has any
 
     def _make_tunnel(self, number: int, group: str) -> None:
-        """Make a gateway's device. On a small machine, its `wireguard-go` runs in this cgroup."""
+        """Create a gateway's device. On a small machine, its `wireguard-go` runs in this cgroup."""
         device = make_device(self.net.gateways[number - 1])
         if self.machines and isinstance(device, UserspaceDevice):
             self.machines[number - 1].adopt(device.process.pid, group)
 
     @abstractmethod
     def pause_node(self, number: int, seconds: float | None = None) -> None:
-        """Stop the node's process for so long, or for longer than its lease."""
+        """Pause the node's process for `seconds`, or for longer than its lease."""
 
     @abstractmethod
     def move_witness_away(self, rtt_ms: int, loss: float) -> None:
@@ -95,11 +95,11 @@ class Site(ABC):
 
     @abstractmethod
     def precede_announcements(self, number: int, command: str) -> None:
-        """Let the announce program run this shell command first. If that fails, so does the program."""
+        """Make the announce program run this shell command first. If that fails, so does the program."""
 
 
 class PlainServer(Site):
-    """What `wg-quick` sets up. It has no node and no announce program, so their faults do not touch it."""
+    """What `wg-quick` sets up. It has no node and no announce program, so their faults do not affect it."""
 
     holder = 1
     standby = None
@@ -138,7 +138,7 @@ class PlainServer(Site):
 
 
 class ClusterSite(LocalProcesses, Site):
-    """Two gateways in the mode `floating`, and a witness."""
+    """Two gateways in `floating` mode and a witness."""
 
     witness = NUMBERS["witness"]
 
@@ -155,7 +155,7 @@ class ClusterSite(LocalProcesses, Site):
         self._layout = layout
         self._installation = installation
         self._pause_s = PAUSE_LEASES * timing["short_lease_ms"] / 1_000
-        self._disturbances = contextlib.ExitStack()  # what ends their timers and threads
+        self._disturbances = contextlib.ExitStack()  # cancels their timers and threads
         nodes = {name: {"peer": f"{address_of(n, layout.raft_side)}:{PEER_PORT}"} for name, n in NUMBERS.items()}
         nodes["witness"]["role"] = WITNESS
         wireguard = {
@@ -183,7 +183,7 @@ class ClusterSite(LocalProcesses, Site):
         return super().program() if self._installation is None else self._installation.program
 
     def enter(self, node_id: str) -> list[str]:
-        """Let each node run on its own host, and a gateway on a small machine with the reserve of the unit."""
+        """Run each node on its own host, and each gateway on a small machine with the unit's reservations."""
         place = NUMBERS[node_id] - 1
         reserve = self.machines[place].enter_service() if self.machines and node_id in GATEWAY_IDS else []
         return [*reserve, *self.net.gateways[place].enter]
@@ -195,11 +195,11 @@ class ClusterSite(LocalProcesses, Site):
         return []
 
     async def wait_ready(self, *node_ids: str) -> None:
-        """Leave the witness out. It serves nobody, so its status never says that it is ready."""
+        """Skip the witness. It serves no clients, so it never reports ready."""
         await super().wait_ready(*(node_id for node_id in node_ids if node_id in GATEWAY_IDS))
 
     def close(self) -> None:
-        """Kill all nodes, and let no timer start one again."""
+        """Kill all nodes, and cancel pending restarts."""
         try:
             self._disturbances.close()
         finally:
@@ -219,9 +219,9 @@ class ClusterSite(LocalProcesses, Site):
         return all(orjson.loads(entries.get(GATEWAYS + name, b"{}")).get("well_since_ms") for name in GATEWAY_IDS)
 
     async def owner_of_address(self) -> str | None:
-        """Return the gateway that holds the virtual IP, or None if none does or none can tell.
+        """Return the gateway that holds the virtual IP, or None if none does or none responds.
 
-        Either gateway may be paused or cut off, and the witness answers no reads. So the first answer counts.
+        Either gateway may be paused or cut off, and the witness answers no reads, so the first answer counts.
         """
         reads = [asyncio.create_task(self.clients[node_id].get(ADDRESS)) for node_id in GATEWAY_IDS]
         try:
@@ -235,7 +235,7 @@ class ClusterSite(LocalProcesses, Site):
             await asyncio.gather(*reads, return_exceptions=True)
 
     def assign_roles(self, holder: str) -> str:
-        """Call this gateway the holder and the other one the standby. Return the one that must lead."""
+        """Make this gateway the holder and the other one the standby. Return the one that must lead."""
         [standby] = set(GATEWAY_IDS) - {holder}
         self.holder = NUMBERS[holder]
         self.standby = NUMBERS[standby]
@@ -250,20 +250,20 @@ class ClusterSite(LocalProcesses, Site):
 
     # --- disturbances -------------------------------------------------------------------------------------------------
     def move_witness_away(self, rtt_ms: int, loss: float) -> None:
-        """Lengthen the link by which it talks to the gateways."""
+        """Add latency and loss to its link to the gateways."""
         side = self._layout.raft_side
         link = LongLink(self.net.switch, port_of(NUMBERS["witness"], side), side, rtt_ms, loss)
         self._disturbances.callback(link.close)
 
     def pause_node(self, number: int, seconds: float | None = None) -> None:
-        """Stop the node's process for so long, or for `PAUSE_LEASES` short leases."""
+        """Pause the node's process for `seconds`, or for `PAUSE_LEASES` short leases."""
         node_id = self.node_ids[number - 1]
         self.freeze(node_id)
         timer = asyncio.get_running_loop().call_later(seconds or self._pause_s, self.thaw, node_id)
         self._disturbances.callback(timer.cancel)
 
     def kill_node(self, number: int, *, restart: bool) -> None:
-        """Kill the node's process. With `restart`, start it again as systemd does."""
+        """Kill the node's process. With `restart`, restart it as systemd does."""
         node_id = self.node_ids[number - 1]
         self.kill(node_id)
         if restart:

@@ -31,7 +31,7 @@ from jepsen_like.tunnel.losses.sites import GATEWAY_IDS, NUMBERS, ClusterSite, P
 from jepsen_like.tunnel.waiting import TrialError, until
 
 SETTLE_S = 15.0  # before the row starts, so that each step of the probes has passed
-POLL_S = 0.5  # at the holder of the virtual IP
+POLL_S = 0.5  # between polls of the virtual IP's holder
 STATUS_WAIT_S = 5.0
 
 
@@ -122,7 +122,7 @@ async def _settle(cluster: ClusterSite, settle_s: float) -> str:
 
 
 async def _disturb(row: Row, sites: Sequence[Site], start_s: float) -> None:
-    """Take the row's steps, and return when it is over."""
+    """Run the row's steps, and return when it is over."""
     for at_s, disturbance in row.steps:
         await asyncio.sleep(start_s + at_s - time.monotonic())
         for site in sites:
@@ -140,7 +140,7 @@ async def _follow_address(cluster: ClusterSite, start_s: float, holders: list[tu
 
 
 async def _keep_logs(cluster: ClusterSite, logs: Path) -> None:
-    """Keep each node's log, and its last status if it still gives one."""
+    """Keep each node's log, and its last status if it still responds."""
     for node_id in cluster.node_ids:
         shutil.copy(cluster.log_path(node_id), logs)
         with contextlib.suppress(TimeoutError):
