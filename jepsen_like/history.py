@@ -13,8 +13,8 @@ not and never will, and `info` that its outcome is indeterminate. An op without 
 process runs one op at a time, and ends with its first `info`. An op that is retried under the same id is still one op,
 from its first invoke to its last response.
 
-If the id of an op is known ("node:incarnation:seq"), it is in `op_id`, either in the event or in its value. A migration consists of several operations of the node, so it has a list in
-`op_ids`. `deadline_ms` is there too, in cluster time.
+If the id of an op is known ("node:incarnation:seq"), it is in `op_id`, either in the event or in its value. A migration
+consists of several operations of the node, so it has a list in `op_ids`. `deadline_ms` is there too, in cluster time.
 
 Events of other processes stand alone: `fault` and `heal`, `owns`, `packet`, `role`, `quorum`, `final`. A `final` has
 the final state of a node: {"sessions": [...], "events": [...], "head": hex, "index": n}. It can also be in a file next

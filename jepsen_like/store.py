@@ -1,6 +1,6 @@
 """Stores each run in a directory STORE/NAME/TIME, with everything needed to recheck it.
 
-    test.json        the parameters of the run, for checkers and for people
+    test.json        the parameters of the run, for the checkers and the report
     history.jsonl    what happened
     history.edn      the same in Jepsen's format
     final/NODE.json  the final state of each node: its sessions, its audit trail and the head of the hash chain

@@ -102,7 +102,7 @@ def _most(resident: Mapping[str, int | None]) -> int | None:
     return max(known, default=None)
 
 
-# ---- for people
+# ---- tables
 
 
 def tables(result: Mapping[str, Any]) -> list[Table]:

@@ -8,7 +8,7 @@ of the previous one, but not what happened after they were saved, so a history w
               `sessions`, its `table`, its `floor` and `last_event`, the number of the last audit event before it.
               `saved` has the state that was restored. `saved_from` is when the backup started, or null if the
               data of a survivor was used, which may lack anything. `former` lists the nodes that may still run on their
-              old data. They belong to the former era for now.
+              old data. They belong to the previous era for now.
     emptied   `node` received an empty data directory, and belongs to the newest era from then on.
     returned  `node` runs on an old data directory again. The value is the number of its era, and the first one is 0.
 
@@ -124,7 +124,7 @@ def _numbers(era: Era) -> Iterator[tuple[int, str]]:
 
 
 def _of(seen: Mapping[str, Any], who: str) -> Iterator[tuple[int, str]]:
-    """Yield the numbers in an answer. A table without any change has version 0, which is no token."""
+    """Yield the numbers in an answer. A table without any change has version 0, which is not a token."""
     for name in ("epoch", "state_version", "version"):
         if seen.get(name):
             yield seen[name], who

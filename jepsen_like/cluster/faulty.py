@@ -1,6 +1,6 @@
 """The cluster that nemeses act on. It tracks each node's faults, and checks whether an exit was expected.
 
-Nemeses have no state of their own, because two faults at a time must know about each other, so all state lives here.
+Nemeses have no state of their own, because concurrent faults must know about each other. All state lives here.
 Closing the cluster stops all processes, but does not undo faults.
 """
 
@@ -46,7 +46,7 @@ class Restoration:
     saved_from: int  # when the backup started, in nanoseconds of the run
     lives_on_s: float  # how long `former` keeps running alongside the new cluster
     has_begun: bool = False
-    has_returned: bool = False  # whether `former` has come back with its old disk, and has lost that since
+    has_returned: bool = False  # whether `former` has come back with its old disk, which has since been wiped
 
 
 class FaultyCluster(Cluster):

@@ -41,7 +41,7 @@ def test_a_torn_last_line_is_told_and_left_out(tmp_path: Path) -> None:
         path.write_bytes(data[:end])
         loaded = load(path)
         assert loaded.events == history[:-1]
-        assert loaded.torn == f"{path}:{len(history)}: torn line of {end - start} bytes left out"
+        assert loaded.torn == f"{path}:{len(history)}: torn line of {end - start} bytes skipped"
 
 
 @pytest.mark.parametrize("damage", [b"{}x\n", b"[1]\n", b"\xff\n", b"\n"])
@@ -67,7 +67,7 @@ def test_the_writer_numbers_events_and_refuses_time_that_goes_back(tmp_path: Pat
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        ({"index": 7}, "index 7 where 1 was due"),
+        ({"index": 7}, "index 7 where 1 was expected"),
         ({"time": -1}, "index 1: time -1 after 0"),
         ({"time": 0.5}, "index 1: time 0.5 after 0"),
         ({"type": "done"}, "index 1: type, f or process"),
@@ -108,7 +108,7 @@ def test_ops_are_paired_by_process() -> None:
         ([event("invoke"), event("invoke")], "index 1: process 1 invokes while"),
         ([event("invoke"), event("ok", f="get")], "index 1: f 'get' completes f 'renew' of index 0"),
         ([event("invoke"), event("ok", key="t")], "index 1: key 't' completes key 's' of index 0"),
-        ([event("invoke"), event("info"), event("invoke")], "index 2: process 1 goes on after an op of unknown"),
+        ([event("invoke"), event("info"), event("invoke")], "index 2: process 1 continues after an op of unknown"),
         ([event("invoke"), event("ok"), event("ok")], "index 2: process 1 completes what it never invoked"),
         ([event("invoked")], "index 0: type 'invoked'"),
     ],

@@ -117,9 +117,9 @@ def test_the_gate_is_measured_only_with_packets_that_pass_it(tmp_path, monkeypat
     ("option", "value", "told"),
     [
         ("--clients", "0", "from 1 to"),
-        ("--clients", "many", "whole numbers"),
+        ("--clients", "many", "comma-separated integers"),
         ("--mode", "balanced", "choose from shared, floating"),
-        ("--beside", "/nowhere", "/nowhere is no virtual environment"),
+        ("--beside", "/nowhere", "/nowhere is not a virtual environment"),
         ("--measure", "", "choose from import, rest"),
     ],
 )

@@ -146,7 +146,7 @@ def test_a_carry_that_did_nothing_is_suspected_unless_a_probe_has_seen_the_clien
             first.probed(asked, asked + 1)
     [finding] = Judge([first.account, serving(100, 1_000).account], [], 100).findings(["alice"])
     assert "It must list every client" in finding.hint
-    assert ("`carry` has not let the client in" in finding.hint) is not has_probe
+    assert ("`carry` did not admit the client" in finding.hint) is not has_probe
 
 
 @pytest.mark.parametrize(("is_excused", "found"), [(True, set()), (False, {TWO})])
@@ -195,9 +195,7 @@ def test_a_packet_that_passes_such_a_gate_while_it_is_shut_convicts(kind):
     assert kinds(first, serving(130, 590)) == {TWO}
 
 
-@pytest.mark.parametrize(
-    ("has_left", "hint"), [(True, "came back without"), (False, "`release` at vpn-1 has returned")]
-)
+@pytest.mark.parametrize(("has_left", "hint"), [(True, "came back without"), (False, "`release` at vpn-1 returned")])
 def test_release_is_not_blamed_for_a_client_that_was_seen_gone_and_came_back(has_left, hint):
     first = Told("vpn-1", has_probe=True)
     first.call("carry", 10, 11)

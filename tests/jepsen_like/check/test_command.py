@@ -66,26 +66,26 @@ def run(*words):
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("", "name either a gateway"),
+        ("", "specify either a gateway"),
         ("mine", "write module:name or path/to/file.py:name"),
         ("mine.Whole", "did you mean mine:Whole?"),
         ("mine.py::Whole", "did you mean mine.py:Whole?"),
         ("mine:Whole()", "did you mean mine:Whole?"),
-        ("./mine:Whole", "there is no file ./mine; did you mean ./mine.py?"),
+        ("./mine:Whole", "file not found: ./mine; did you mean ./mine.py?"),
         ("mine:Whole --timing lease=3s", "[timing] has no key 'lease'; use one of election_timeout_min_ms"),
         (".mine:Whole", "is not the name of a module"),
-        ("yours:Whole", "there is no module yours in"),
-        ("yours.py:Whole", "there is no file yours.py"),
+        ("yours:Whole", "module yours not found in"),
+        ("yours.py:Whole", "file not found: yours.py"),
         ("mine:Hole", "mine has no 'Hole'; it defines Half, Whole, NeedsMore, NoDevice"),
-        ("mine.py:number", "is no class or function"),
-        ("pathlib:Path", "is no subclass of raftstore.Gateway"),
-        ("mine:Half", "lacks the methods endpoints, release"),
-        ("mine:NeedsMore", "name a function that takes the node"),
+        ("mine.py:number", "is not a class or function"),
+        ("pathlib:Path", "is not a subclass of raftstore.Gateway"),
+        ("mine:Half", "does not implement endpoints, release"),
+        ("mine:NeedsMore", "specify a function that takes the node"),
         ("mine:Whole --probe os:getcwd", "the probe is called with (node_id, client, directory)"),
-        ("mine:Whole --no-gate", "only a hook"),
-        ("mine:Whole --store mine.py", "name another with --store"),
+        ("mine:Whole --no-gate", "for hooks only"),
+        ("mine:Whole --store mine.py", "choose another --store"),
         ("--hook mine.py", "chmod +x mine.py"),
-        ("--hook ./nothing", "there is no program ./nothing"),
+        ("--hook ./nothing", "program not found: ./nothing"),
     ],
 )
 def test_a_wrong_argument_is_named(words, said):
@@ -128,7 +128,7 @@ def test_the_program_of_the_readme_passes():
 def test_a_release_that_returns_too_early_is_convicted_with_the_command_to_repeat_it():
     status, said = run(f"{USERS}:ReleasesTooEarly", "--seed", "7", "--entry", "{name} x")
     assert status == 1, said
-    assert re.search(r"`release` at vpn-\d has returned while client-\d was still served", " ".join(said.split()))
+    assert re.search(r"`release` at vpn-\d returned while client-\d was still served", " ".join(said.split()))
     assert f"check {USERS}:ReleasesTooEarly --entry '{{name}} x' --time-limit 30 --seed 7\n" in said
 
 

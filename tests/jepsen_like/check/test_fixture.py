@@ -51,15 +51,15 @@ def test_endpoints_that_forget_their_peers(start, monkeypatch):
     monkeypatch.setattr("jepsen_like.check.overdue.GRACE_S", 0.0)
     said = conviction(check, lambda: None)
     assert "does not list alice after `carry`" in said
-    assert "`endpoints` leaves clients out" in said
+    assert "`endpoints` omits clients" in said
 
 
 def test_endpoints_that_ask_the_memory_of_the_process(start):
     check, first, _ = start(users.AsksItsMemory, probe=users.passes)
     second = lose(check, check.crash, first)
     said = conviction(check, check.heal)
-    assert f"alice was served by {first} and {second} at once" in said
-    assert f"After the restart of {first}, `endpoints` did not list alice" in said
+    assert f"alice was served by {first} and {second} at the same time" in said
+    assert f"After {first} restarted, `endpoints` did not list alice" in said
     assert f"crash of {first}" in said
     page = Path(said.rpartition(" ")[2])
     data = json.loads(re.search(r'id="data">(.*?)</script>', page.read_text())[1])
@@ -73,7 +73,7 @@ def test_a_gate_that_is_never_attached(start):
     check, first, _ = start(users.NeverAttachesTheGate, probe=users.passes)
     said = conviction(check, lambda: lose(check, check.pause, first))
     assert "CONVICTED: two gateways served one client" in said
-    assert "`prepare` has never attached `self.gate`" in said
+    assert "`prepare` never attached `self.gate`" in said
 
 
 def test_a_release_that_needs_the_entry(start):
@@ -92,7 +92,7 @@ def test_a_client_that_nobody_serves_in_the_end(start, monkeypatch):
     monkeypatch.setattr("jepsen_like.check.overdue.GRACE_S", 0.0)
     said = conviction(check, lambda: check.move("alice", first))
     assert "CONVICTED: a client was not served in the end" in said
-    assert "`carry` must let the client in each time" in said
+    assert "`carry` must admit the client every time" in said
 
 
 def test_a_carry_that_cannot_be_repeated(start):
@@ -123,8 +123,8 @@ def test_a_blocked_loop_and_clients_that_are_thrown_out_are_warnings(start):
     check.remove("bob")
     said = " ".join(check.verify().split())
     assert "VALID" in said
-    assert re.search(r"Warning: Your code has blocked the event loop .* in carry time.sleep\(0.9\)", said)
-    assert re.search(r"Warning: `release` seems to throw other clients out.* lost (alice|bob) during", said)
+    assert re.search(r"Warning: Your code blocked the event loop .* in carry time.sleep\(0.9\)", said)
+    assert re.search(r"Warning: `release` seems to drop other clients.* lost (alice|bob) during", said)
 
 
 def test_a_data_path_in_user_space_passes_only_if_it_asks_its_gate(start):
@@ -141,7 +141,7 @@ def test_a_data_path_in_user_space_passes_only_if_it_asks_its_gate(start):
         check.wait_served("alice", at=first)
         check.wait_served("alice", at=second)
 
-    assert "must ask `self.gate.allows` before each packet" in conviction(check, cut_off_until_two_serve)
+    assert "must call `self.gate.allows` before each packet" in conviction(check, cut_off_until_two_serve)
 
 
 def test_a_correct_gateway_passes_every_fault(start):
@@ -154,12 +154,12 @@ def test_a_correct_gateway_passes_every_fault(start):
         lose(check, fault, serving)
         check.heal()
         serving = check.wait_served("alice")
-    with pytest.raises(ValueError, match="there is no node 'vpn-4'"):
+    with pytest.raises(ValueError, match="unknown node 'vpn-4'"):
         check.crash("vpn-4")
     check.remove("alice")
     said = check.verify()
     assert "VALID" in said
-    assert "throw other clients out" not in said
+    assert "drop other clients" not in said
     assert "1 x crash, 1 x pause, 1 x cut-off, 1 x drain" in said
     assert not check.directory(serving).exists()
 
@@ -180,7 +180,7 @@ def test_a_hook_passes_and_one_whose_reset_leaves_clients_does_not(start, monkey
     monkeypatch.setenv("MISTAKE", "reset")
     check, first, _ = start(hook=HOOK, probe=users.passes)
     lose(check, check.crash, first)
-    assert f"`reset` at {first} has ended before all clients were stopped" in conviction(check, check.heal)
+    assert f"`reset` at {first} finished before all clients were stopped" in conviction(check, check.heal)
 
 
 def test_a_run_without_clients_is_not_valid_and_leaves_no_daemon(check_gateway):  # noqa: F811 - the fixture

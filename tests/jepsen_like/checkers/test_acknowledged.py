@@ -81,9 +81,9 @@ def test_an_acknowledged_op_that_happened_twice_is_found(either: Run) -> None:
 def test_an_acknowledged_op_that_one_node_lacks_is_found(either: Run) -> None:
     """The operation is missing at the end of one trail, where numbers do not show that, or a node has no events."""
     del either.finals["n2"]["events"][-40:]
-    assert any("which n2 does not have" in error for error in of_acknowledged(either).errors)
+    assert any("is missing on n2" in error for error in of_acknowledged(either).errors)
     either.finals["n2"]["events"] = []
-    assert any("which n2 does not have" in error for error in of_acknowledged(either).errors)
+    assert any("is missing on n2" in error for error in of_acknowledged(either).errors)
 
 
 def test_an_acknowledged_op_that_somebody_else_made_is_found(either: Run) -> None:

@@ -46,13 +46,13 @@ def test_a_session_that_lives_until_its_end_is_fine() -> None:
 def test_an_op_at_or_after_the_end_is_found(at_ms: int) -> None:
     """That is an error even if the sweep has not ended the session yet."""
     (error,) = judge(CREATED, event(at_ms, "Reattached", "reattach", 2))
-    assert f"at {at_ms} ms, and its TTL ended at 5000 ms" in error
+    assert f"at {at_ms} ms, but its TTL expired at 5000 ms" in error
 
 
 def test_a_ttl_that_is_called_over_too_early_is_found() -> None:
     """The reason of the sweep names the TTL. Another timeout may well be over."""
     (error,) = judge(CREATED, event(4_999, "Expired", "sweep", 9, reason="TTL_EXPIRED"))
-    assert "was called over, and ends at 5000 ms" in error
+    assert "was expired, but its TTL runs until 5000 ms" in error
     assert judge(CREATED, event(4_000, "Expired", "sweep", 9, reason="REATTACH_WINDOW")) == []
 
 
@@ -85,14 +85,14 @@ def test_a_jump_beyond_the_bound_is_found() -> None:
     resumed = event(7_000, "ClockResumed", session_id=None, detail="5000")
     assert judge(CREATED, resumed) == []
     (error,) = judge(CREATED, resumed | {"detail": "5001"})
-    assert "jumped by 5001 ms, 5000 are allowed" in error
+    assert "jumped by 5001 ms, the limit is 5000" in error
 
 
 def test_time_that_outruns_the_run_is_found() -> None:
     """The run took ten seconds, and clocks may be wrong by one percent at most."""
     assert judge(CREATED, event(12_000, "NodeJoined", session_id=None)) == []
     (error,) = judge(CREATED, event(12_200, "NodeJoined", session_id=None))
-    assert "cluster time went on by 11200 ms" in error
+    assert "cluster time advanced by 11200 ms" in error
 
 
 def test_a_jump_may_be_among_events_that_no_trail_holds() -> None:

@@ -99,9 +99,9 @@ def test_a_changed_field_breaks_the_chain_and_the_agreement(run: Run) -> None:
 @pytest.mark.parametrize(
     ("damage", "found"),
     [
-        (lambda lines: lines.pop(40), "audit event 42 where 41 was due"),
-        (lambda lines: lines.insert(40, dict(lines[40])), "audit event 41 where 42 was due"),
-        (lambda lines: lines.insert(40, lines.pop(45)), "where 41 was due"),
+        (lambda lines: lines.pop(40), "audit event 42 where 41 was expected"),
+        (lambda lines: lines.insert(40, dict(lines[40])), "audit event 41 where 42 was expected"),
+        (lambda lines: lines.insert(40, lines.pop(45)), "where 41 was expected"),
         (lambda lines: lines[40].update(head="00" * 32), "does not follow"),
         (lambda lines: lines[-1].update(head="00" * 32), "does not follow"),
         (lambda lines: lines[60].update(index=1), "log index 1 after"),
@@ -120,7 +120,7 @@ def test_an_event_that_is_missing_everywhere_is_found_by_the_state(run: Run) -> 
     for final in run.finals.values():
         del final["events"][-1]
         final["events"][-1].pop("head", None)
-    assert any("the chain head of its state" in error for error in chain(run).errors)
+    assert any("the chain head in its state" in error for error in chain(run).errors)
 
 
 def test_states_that_differ_at_the_same_event_are_found(run: Run) -> None:
@@ -248,7 +248,7 @@ def test_a_refusal_without_a_reason_is_found(run: Run) -> None:
     session = {"state_version": 3, "epoch": 1, "state": "ATTACHED", "owner": "n1", "binding": "t"}
     run.history.append(invoke | fail | {"type": "invoke", "value": {"expected_version": 3}})
     run.history.append(done | fail | {"value": {"reason": "VERSION_MISMATCH", "session": session}})
-    assert any("though version 3 was expected and stands" in error for error in of_versions(run).errors)
+    assert any("although the expected version 3 is current" in error for error in of_versions(run).errors)
 
 
 def test_a_node_that_ends_with_less_than_was_told_is_found(run: Run) -> None:

@@ -76,7 +76,7 @@ def test_an_error_of_linearizable_is_in_words() -> None:
     get = next(event for event in answers(run, "ok", "get") if event["value"]["state_version"] > 2)
     get["value"] = get["value"] | {"epoch": 99}
     (error,) = linearizable.check(run.history, TEST).errors
-    assert f"which was told version {get['value']['state_version']} (epoch 99, " in error
+    assert f"which returned version {get['value']['state_version']} (epoch 99, " in error
     assert not any(sign in error for sign in ("{", "'", "None"))
 
 

@@ -84,7 +84,7 @@ def test_names_are_parsed() -> None:
     assert parse_names("kill, pause,kill") == ["kill", "pause"]
     assert [*parse_names("all"), "restore"] == parse_names("all,restore") == list(NEMESES)
     assert parse_names("none") == []
-    with pytest.raises(ValueError, match=r"no nemesis 'kil'; choose from partition, kill"):
+    with pytest.raises(ValueError, match=r"unknown nemesis 'kil'; choose from partition, kill"):
         parse_names("kil")
 
 

@@ -216,7 +216,7 @@ def test_sessions_of_another_time_can_be_left_out(page: Browser, big: Path) -> N
 def test_two_owners_glare(page: Browser, failed: Path) -> None:
     """They are shown at the top of the page, beside the session and on its lane. A key leads to them."""
     opened(page, failed)
-    assert "two owners: 1 objection" in str(page.ask("document.getElementById('count').textContent"))
+    assert "two owners: 1 anomaly" in str(page.ask("document.getElementById('count').textContent"))
     assert page.ask("document.querySelector('button.lane .flag').textContent") == "2 owners"
     assert page.ask("document.getElementById('verdict').textContent") == "FAIL"
     page.key("n")

@@ -179,7 +179,7 @@ def test_without_matplotlib_the_page_says_how_to_get_it(tmp_path: Path, monkeypa
     write_report(run)
     text = (run / "index.html").read_text()
     for name in plots.PLOTS:
-        assert f"{name}: matplotlib is not installed; to get it: pip install" in text
+        assert f"{name}: matplotlib is not installed; install it with: pip install" in text
     assert "<img" not in text and not list(run.glob("*.png"))
 
 
@@ -284,4 +284,4 @@ def test_a_simulation_with_two_owners_shows_seconds_and_no_pass_of_that_checker(
     write_report(run := stopped_simulation(tmp_path / "run", "s1 is owned by n3 and n2 at 4550275178"))
     text = (run / "index.html").read_text()
     assert "n3 and n2 at 4.550275 s" in text
-    assert "has found two owners itself" in text and "PASS" not in text
+    assert "itself detected two owners" in text and "PASS" not in text

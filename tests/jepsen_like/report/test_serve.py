@@ -123,8 +123,8 @@ def test_runs_of_the_benchmark_are_listed_beside_those_of_tests(store: Path) -> 
 
 def test_an_empty_store_says_so(tmp_path: Path) -> None:
     """A store that does not exist any more says so, too."""
-    assert "No run is kept here" in catalogue.render(tmp_path)
-    assert "No run is kept here" in catalogue.render(tmp_path / "gone")
+    assert "No runs yet" in catalogue.render(tmp_path)
+    assert "No runs yet" in catalogue.render(tmp_path / "gone")
 
 
 def test_pages_and_files_are_served_as_they_lie_there(store: Path) -> None:

@@ -38,7 +38,7 @@ def test_concurrency_is_a_number_or_a_number_per_node() -> None:
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["--nemesis", "kil"], "no nemesis 'kil'"),
+        (["--nemesis", "kil"], "unknown nemesis 'kil'"),
         (["--nodes", "4"], "4 nodes"),
         (["--concurrency", "many"], "concurrency 'many'"),
         (["--time-limit", "0"], "'--time-limit': '0' is too short"),
@@ -64,7 +64,7 @@ def test_an_unknown_command_is_refused() -> None:
 def test_a_directory_that_is_no_run_is_not_analyzed(tmp_path: Path) -> None:
     """`analyze` says which files are missing."""
     found = CliRunner().invoke(main, ["analyze", str(tmp_path)])
-    assert found.exit_code == BAD_ARGUMENTS and "is not the directory of a run" in found.output
+    assert found.exit_code == BAD_ARGUMENTS and "is not a run directory" in found.output
 
 
 def test_a_run_is_replayed_by_one_line() -> None:
@@ -96,7 +96,7 @@ def test_a_nemesis_that_cannot_be_had_is_told_and_is_no_pass(tmp_path: Path, mon
         alone = CliRunner().invoke(main, ["test", "--nemesis", "member", *options])
         swept = CliRunner().invoke(main, ["test-all", "--workloads", "lease", "--nemeses", "member,member", *options])
     assert alone.exit_code == UNKNOWN and "unavailable: member: " in alone.output
-    assert "none of the faults asked for is available" in alone.output
+    assert "none of the requested faults is available" in alone.output
     assert swept.exit_code == UNKNOWN and "unavailable lease-member" in swept.output
     assert "--seed 5 " in swept.output and "--seed 6 " in swept.output  # each run of a sweep has its own
 

@@ -20,11 +20,11 @@ SECONDS = 10
 
 WORDS = {
     "attach-always-creates": "although it had create=False",
-    "expected-epoch-ignored": "although it expected the epoch",
-    "attach-creates-with-defaults": "made a session with the",
+    "expected-epoch-ignored": "although it expected epoch",
+    "attach-creates-with-defaults": "created a session with the",
     "newest-request-gives-up": "although its nonce was unused",
-    "loser-called-a-replay": "had a fresh nonce at its first look",
-    "loser-left-in-doubt": "has certainly had no effect",
+    "loser-called-a-replay": "had a fresh nonce at its first read",
+    "loser-left-in-doubt": "definitely had no effect",
     "repetition-called-a-replay": "repeated the last request at the owner",
     "older-request-goes-first": "a call with a higher nonce waited",
     "used-nonce-goes-on": "although its nonce was used up",

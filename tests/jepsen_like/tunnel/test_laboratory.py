@@ -131,9 +131,9 @@ def test_the_kernel_has_no_process_that_could_hang(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
-        ("--mode balanced --fault move", "It has kill, crash, off, pause, rehash,"),
-        ("--mode floating --fault outer", "has no fault outer"),
-        ("--fault rehash", "has no fault rehash"),
+        ("--mode balanced --fault move", "It supports kill, crash, off, pause, rehash,"),
+        ("--mode floating --fault outer", "does not support the fault outer"),
+        ("--fault rehash", "does not support the fault rehash"),
         ("--mode balanced --network lan", "Use routed or translating"),
         ("--mode floating --network lan --announce-delay 5", "--network routed"),
         ("--mode floating --check-every 100", "--mode balanced"),

@@ -139,8 +139,8 @@ def test_a_row_that_fails_is_named_and_the_others_are_kept(monkeypatch: pytest.M
 @pytest.mark.parametrize(
     ("words", "advice"),
     [
-        ("--mode shared losses", "Write them after its name"),
-        ("losses --installation nowhere", "no virtual environment"),
+        ("--mode shared losses", "Put them after its name"),
+        ("losses --installation nowhere", "not a virtual environment"),
         ("losses --timing busy --short-lease 2s", "only one of them"),
     ],
 )

@@ -38,7 +38,7 @@ def test_the_example_is_valid_with_two_workers_for_each_node(tmp_path):
 def test_probes_that_share_a_session_get_no_verdict(tmp_path):
     status, said = check(tmp_path, probe=PROBE.replace("{client}", "client-1"))
     assert status == 2, said
-    assert "both have the session 'client-1'. Let each log in as another user" in said
+    assert "both have the session 'client-1'. Make each one log in as a different user" in said
 
 
 @pytest.mark.parametrize(
@@ -46,14 +46,14 @@ def test_probes_that_share_a_session_get_no_verdict(tmp_path):
     [
         (["--node", "true"], "--node needs --probe"),
         (["--node", "", "--probe", "true"], "--node needs a command"),
-        (["--node", "true 'x", "--probe", "true"], "--node is no command line: No closing quotation"),
-        (["--node", "./nothing", "--probe", "true"], "--node begins with ./nothing, which is no program"),
-        (["--node", "true", "--probe", "mine:passes"], "--probe begins with mine:passes, which is no program"),
+        (["--node", "true 'x", "--probe", "true"], "--node is not a valid command line: No closing quotation"),
+        (["--node", "./nothing", "--probe", "true"], "--node starts with ./nothing, which is not an executable"),
+        (["--node", "true", "--probe", "mine:passes"], "--probe starts with mine:passes, which is not an executable"),
         (["--node", "true {id}", "--probe", "true"], "--node has no placeholder {id}; use {config}, {node}"),
         (["--node", "true", "--probe", "true {node}"], "--probe has no placeholder {node}"),
-        (["mine:Gateway", "--node", "true", "--probe", "true"], "--node takes no gateway"),
-        (["mine:Gateway", "--reattach"], "--reattach goes only with --node"),
-        (["mine:Gateway", "--ping-previous"], "--ping-previous goes only with --node"),
+        (["mine:Gateway", "--node", "true", "--probe", "true"], "--node cannot be combined with a gateway"),
+        (["mine:Gateway", "--reattach"], "--reattach requires --node"),
+        (["mine:Gateway", "--ping-previous"], "--ping-previous requires --node"),
     ],
 )
 def test_a_wrong_argument_is_named(words, said):
@@ -65,4 +65,4 @@ def test_a_wrong_argument_is_named(words, said):
 def test_a_command_that_does_not_start_is_shown_with_its_last_words(tmp_path):
     status, said = check(tmp_path, node="sh -c 'echo there is no {node}.key; exit 1'")
     assert status == 2
-    assert re.search(r"COULD NOT CHECK: the process of (vpn-\d) has ended by itself.*\nthere is no \1.key", said)
+    assert re.search(r"COULD NOT CHECK: the process of (vpn-\d) exited unexpectedly.*\nthere is no \1.key", said)

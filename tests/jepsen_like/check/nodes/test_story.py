@@ -52,10 +52,10 @@ def test_an_owner_may_serve_an_ended_session_until_its_lease_is_over():
 @pytest.mark.parametrize(
     ("script", "said"),
     [
-        ("echo no key >&2", "has ended, and has not answered `ping there`.*\nno key"),
-        ("read line; echo maybe", "must answer `ping` with yes or no, and has answered 'maybe'"),
+        ("echo no key >&2", "exited without answering `ping there`.*\nno key"),
+        ("read line; echo maybe", "must answer `ping` with yes or no, but answered 'maybe'"),
         ("cat /dev/zero", "with more than 1,024 bytes"),
-        ("sleep 600", "has not answered `ping there` in 0.1 s.*flush"),
+        ("sleep 600", "did not answer `ping there` within 0.1 s.*flush"),
     ],
 )
 async def test_a_probe_that_breaks_its_protocol_is_named(script, said, tmp_path, monkeypatch):
@@ -73,4 +73,4 @@ async def test_a_probe_that_breaks_its_protocol_is_named(script, said, tmp_path,
 def test_a_probe_that_never_sees_service_gets_no_verdict(tmp_path):
     status, said = check(tmp_path, probe="sh -c 'while read line; do echo no; done'")
     assert status == 2
-    assert "COULD NOT CHECK: no client was ever served. The probe has answered each `attach` with no" in said
+    assert "COULD NOT CHECK: no client was ever served. The probe answered every `attach` with no" in said
