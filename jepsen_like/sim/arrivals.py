@@ -1,7 +1,7 @@
-"""Clients that arrive at nodes, which call `attach` for them. Many of the requests race with each other.
+"""Clients that arrive at nodes, which then call `attach`. Many of the requests race with each other.
 
-A client roams while its requests are on their way, so that rising nonces reach several nodes or wait at one. The
-network delivers one request to two nodes. A client repeats its last request, and a stranger replays an old one.
+A client roams while its requests are in flight, so increasing nonces reach several nodes or queue up at one. The
+network delivers one request to two nodes. A client retransmits its last request, and an attacker replays an old one.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from jepsen_like.sim.load import Known, SimLoad
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 
-WAYS = {"alone": 5, "roams": 2, "insists": 1, "doubled": 1.5, "repeats": 1, "replayed": 0.5}  # with their weights
-APART_MS = (0, 0, 3, 30, 200)  # between the requests of one client
-LONG_TIMEOUT_MS = 9_000  # long enough to wait for the lease of a lost owner
+WAYS = {"alone": 5, "roams": 2, "insists": 1, "doubled": 1.5, "repeats": 1, "replayed": 0.5}  # relative weights
+APART_MS = (0, 0, 3, 30, 200)  # delay between the requests of one client
+LONG_TIMEOUT_MS = 9_000  # long enough for the lease of a lost owner to expire
 TTLS_MS = (None, None, 1_500, 4_000)
 
 Request = dict[str, Any]  # the arguments of `attach`
@@ -29,10 +29,10 @@ class Arrivals:
         self._load = load
         self._world = load.world
         self._calls = AttachCalls(load)
-        self._last: dict[str, tuple[Process, Request]] = {}  # by session, the last request that has succeeded
+        self._last: dict[str, tuple[Process, Request]] = {}  # the last successful request, by session
 
     def arrive(self, process: Process, known: Known, rng: Random) -> None:
-        """A client arrives at that node, and perhaps at others."""
+        """Simulate a client arriving at this node, and possibly at others."""
         way = rng.choices(list(WAYS), list(WAYS.values()))[0]
         request = self._request(known, rng)
         if way == "alone" and rng.random() < 0.5:
@@ -67,12 +67,12 @@ class Arrivals:
             self._world.later(rng.choice(APART_MS) * MS, self.send, process, session_id, request, rng)
 
     def send(self, process: Process, session_id: str, request: Request, rng: Random) -> None:
-        """One request reaches that process, if it runs."""
+        """Deliver one request to the process, if it is running."""
         if process in self._world.serving():
             process.loop.run(process.loop.create_task, self._attach(process, session_id, request, rng))
 
     async def _attach(self, process: Process, session_id: str, request: Request, rng: Random) -> None:
-        # The checkers must know that its owner may hand the session over now, as in a drain.
+        # Notify the checkers that the owner may now hand the session over, as in a drain.
         self._world.record("observer", "info", "drain", key=session_id, node=process.node_id)
         session = await AttachCall(self._calls, process, session_id, request).run(rng)
         if session is not None:

@@ -1,4 +1,4 @@
-"""Writes calls of `attach` into the history, with all that their node knew. `checkers/attach_rules.py` judges them."""
+"""Records each `attach` call in the history, along with its node's view. `checkers/attach_rules.py` checks them."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ class AttachCalls:
     def __init__(self, load: SimLoad) -> None:
         self.load = load
         self.world = load.world
-        self.waiting: dict[tuple[str, str], list[int]] = {}  # by process and session, the calls after their first look
-        self._noted: set[tuple[str, int]] = set()  # the freezes, by cluster and number of their audit events
-        if not load.plan.has_gateways and load.plan.host is None:  # Those have checks of their own.
+        self.waiting: dict[tuple[str, str], list[int]] = {}  # calls past their first read, by process and session
+        self._noted: set[tuple[str, int]] = set()  # recorded freezes, by cluster and audit event number
+        if not load.plan.has_gateways and load.plan.host is None:  # Those runs have their own checks.
             self.world.on_events.append(self._note_freezes)
 
     def _note_freezes(self, process: Process, events: Sequence[Event]) -> None:
@@ -51,7 +51,7 @@ class AttachCalls:
 
 
 class AttachCall:
-    """One call, with these arguments. Its operations are in the history as calls of their own, too."""
+    """A single `attach` call. Its operations also appear in the history as separate calls."""
 
     def __init__(self, calls: AttachCalls, process: Process, session_id: str, arguments: dict[str, Any]) -> None:
         self._load = calls.load
@@ -75,7 +75,7 @@ class AttachCall:
         self._index: int = event["index"]
 
     async def run(self, rng: Random) -> Session | None:
-        """Return the session if the call has bound it."""
+        """Return the session if the call bound it."""
         process = self._process
         began_ns = process.loop.clock()
         counters = process.runtime.counters.copy()
@@ -89,7 +89,7 @@ class AttachCall:
         finally:
             if self._told["looked"]:
                 self._waiting.remove(self._index)
-            if end:  # Otherwise the process has ended.
+            if end:  # Otherwise the process has exited.
                 counter = f"refused:{end['reason']}"
                 self._told["end"] = end | {
                     "took_ms": (process.loop.clock() - began_ns) // MS,
@@ -100,7 +100,7 @@ class AttachCall:
                 }
 
     def _watched_node(self, rng: Random) -> Node:
-        """Return the node for this call, which tells of the call's reads and operations."""
+        """Return a wrapper of the node that records the reads and operations of this call."""
         node = self._load.noted(self._process, rng)
         get, do = node.get, node._do
 
@@ -110,7 +110,7 @@ class AttachCall:
                 session = await get(session_id, **options)
                 has_read = True
                 return session
-            except Rejected:  # There is no such session.
+            except Rejected:  # The session does not exist.
                 has_read = True
                 raise
             finally:
@@ -135,7 +135,7 @@ class AttachCall:
             self._waiting.append(self._index)
 
     def _known(self) -> dict[str, Any] | None:
-        """Return the session as the node's replica has it now."""
+        """Return the session as currently stored in the node's replica."""
         core = self._process.core
         record = core.replica.machine.sessions.get(self._session_id)
         if record is None:
@@ -145,13 +145,13 @@ class AttachCall:
         return _with_terms(to_session(record)) | {"nonce": record.nonce, "lives": lives}
 
     def _unreleased(self) -> int:
-        """Return how often any program has failed to release a session."""
+        """Return the number of failed releases across all programs."""
         runtimes = [process.runtime for process in self._world.started if process.runtime is not None]
         return sum(runtime.counters[f"refused:{Reason.NOT_RELEASED}"] for runtime in runtimes)
 
 
 async def _noting(told: dict[str, Any], call: Awaitable[Session]) -> Session:
-    """Return or raise what the call does, and write into `told` how it has ended."""
+    """Await the call, record its outcome in `entry`, and pass on its result or exception."""
     try:
         session = await call
     except (Rejected, Unavailable, OutcomeUnknown) as problem:
@@ -164,5 +164,5 @@ async def _noting(told: dict[str, Any], call: Awaitable[Session]) -> Session:
 
 
 def _with_terms(session: Session) -> dict[str, Any]:
-    ttl_ms = session.expires_at_ms - session.created_at_ms  # until the first renewal
+    ttl_ms = session.expires_at_ms - session.created_at_ms  # valid until the first renewal
     return session_value(session) | {"created_at_ms": session.created_at_ms, "ttl_ms": ttl_ms, "policy": session.policy}

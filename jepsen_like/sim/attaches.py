@@ -1,7 +1,7 @@
-"""Checks that a refused `attach` has no effect, neither before its refusal nor later.
+"""Checks that a refused `attach` has no effect, either before or after the refusal.
 
-Each call has a name of its own, which the audit events of its steps carry. If the owner hands the session over, the
-event names only the node that has asked. Then one of the calls there must be one that was not refused.
+Each call has a unique name, which appears in the audit events of its steps. When the owner hands the session over, the
+event names only the requesting node. In that case at least one call on that node must not have been refused.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ class Call:
     node_id: str
     session_id: str
     refusal: str = ""
-    # What it may have caused, each with all calls that may have caused it.
+    # The effects that this call may have caused, each with every call that could be responsible.
     effects: list[tuple[str, list[Call]]] = field(default_factory=list)
 
 
@@ -28,29 +28,29 @@ class Attaches:
     def __init__(self, violation: Callable[[str, str], None]) -> None:
         self._violation = violation
         self._calls: dict[str, Call] = {}
-        self._unfinished: dict[tuple[str, str], list[Call]] = {}  # by node and session, those that have not `ended`
+        self._unfinished: dict[tuple[str, str], list[Call]] = {}  # calls not yet `ended`, by node and session
 
     def begin(self, node_id: str, session_id: str) -> Call:
-        """Note that a client has arrived at that node."""
+        """Record that a client has arrived at the node."""
         call = Call(f"attach-{len(self._calls)}", node_id, session_id)
         self._calls[call.name] = call
         self._unfinished.setdefault((node_id, session_id), []).append(call)
         return call
 
     def ended(self, call: Call) -> None:
-        """The call has returned its session, and its time is over. It explains nothing that happens later."""
+        """Retire a successful call whose timeout has passed. It cannot account for later events."""
         self._unfinished[call.node_id, call.session_id].remove(call)
 
     def refused(self, call: Call, refusal: Exception) -> None:
-        """The call has raised an error which says that nothing has happened, or that the session has ended."""
+        """Record that the call raised an error meaning "nothing happened" or "the session has ended"."""
         if getattr(refusal, "reason", None) == "SESSION_TERMINATED":
-            call.effects.clear()  # Its steps came before the end. It must have no later effect all the same.
+            call.effects.clear()  # Its steps preceded the termination. It must still have no later effect.
         call.refusal = f"{call.name} at {call.node_id} raised {type(refusal).__name__} ({refusal})"
         for effect, suspects in call.effects:
             self._judge(effect, suspects)
 
     def changed(self, session_id: str, kind: str, asked_by: str) -> None:
-        """The cluster has changed a session, with an event of this kind."""
+        """Check a change to a session, given the kind of its audit event."""
         if asked_by in self._calls:
             suspects = [self._calls[asked_by]]
         elif asked_by.startswith("node:") and kind == "Frozen":
@@ -64,5 +64,5 @@ class Attaches:
 
     def _judge(self, effect: str, suspects: list[Call]) -> None:
         if all(call.refusal for call in suspects):
-            why = suspects[-1].refusal if suspects else "no client waits there"
-            self._violation("refused_attach", f"the trail has {effect}, but {why}")
+            why = suspects[-1].refusal if suspects else "no client is waiting on that node"
+            self._violation("refused_attach", f"the audit trail has {effect}, but {why}")

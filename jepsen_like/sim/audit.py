@@ -1,7 +1,7 @@
 """The production audit trail on virtual time and on a simulated disk.
 
-Events of the process's life take the place of the writer's thread. The production code decides everything else: what is
-written, how a file is repaired after a failure, and where the trail goes on after a crash.
+Scheduler events replace the writer thread. Everything else is production code: what is written, how a file is repaired
+after a failure, and where the trail resumes after a crash.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from raftstore.store.ownership.events import Event
 
 
 class SimAudit(AuditTrail):
-    """The trail of one process.
+    """The audit trail of one process.
 
-    `on_open` is told the last event that the files hold when they are opened. `on_durable` is told the last event that
-    is durable, at the instant at which the disk has synced it. `on_events` is told the events of each applied entry,
-    also if it has none.
+    `on_open` receives the number of the last event in the files when they are opened. `on_durable` receives the number
+    of the last durable event at the instant the disk syncs it. `on_events` receives the events of each applied entry,
+    even if there are none.
     """
 
     _disk: SimDisk
@@ -46,7 +46,7 @@ class SimAudit(AuditTrail):
         self._on_durable = on_durable
         self._on_events = on_events
         self._is_busy = False
-        self._through_ns = 0  # when the writer has finished what it has begun
+        self._through_ns = 0  # when the writer will finish its current work
 
     def open(self, *, start_writer: bool = False, is_converted: bool = False) -> None:
         super().open(start_writer=False, is_converted=is_converted)
@@ -57,7 +57,7 @@ class SimAudit(AuditTrail):
         super().append(index, first_number, events, head)
 
     def wait_durable(self, number: int, timeout_s: float) -> bool:
-        """The calling thread does the writer's work instead of waiting for it, and takes as long."""
+        """Do the writer's work on the calling thread instead of waiting for it. It takes the same time."""
         ends_ns = self._disk.cursor + int(timeout_s * 1e9)
         self._wait_for_writer()
         if self.durable_number < number and self._disk.cursor < ends_ns and not self._loop.life.is_cut_off:
@@ -74,7 +74,7 @@ class SimAudit(AuditTrail):
         super().close(timeout_s)
 
     def _wait_for_writer(self) -> None:
-        """Time passes for the calling thread until the writer has finished what it has begun."""
+        """Advance the calling thread's time until the writer has finished its current work."""
         self._disk.cursor = max(self._disk.cursor, self._through_ns)
 
     def _wake(self) -> None:

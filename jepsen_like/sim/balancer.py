@@ -1,4 +1,4 @@
-"""A load balancer that spreads clients over the gateways which pass its health check, or over all if none does."""
+"""A load balancer that spreads clients over the gateways that pass its health check, or over all if none passes."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from jepsen_like.sim.tunnels import Client
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 
-CHECK_EVERY_MS = (200, 1_000, 1_000, 5_000)  # in four kinds of balancers. Calm runs have no time for the last.
+CHECK_EVERY_MS = (200, 1_000, 1_000, 5_000)  # four kinds of balancer; calm runs are too short for the last
 
 
 class Balancer:
-    """It believes two equal answers in a row, and checks from its creation until the run is over."""
+    """Polls the gateways until the run is over. Two consecutive equal results change a gateway's state."""
 
     def __init__(self, world: World, is_ready: Callable[[Process], bool]) -> None:
         self._world = world
@@ -26,13 +26,13 @@ class Balancer:
         self._is_healthy: dict[str, bool] = {}
         self._targets = world.node_ids
         self._salt = 0
-        self._flows: dict[str, str] = {}  # by a client's endpoint
-        self.changes = 0  # how often flows may have got other targets
-        self.is_stuck = False  # whether it takes no notice of its checks now
+        self._flows: dict[str, str] = {}  # by client endpoint
+        self.changes = 0  # how many times flows may have been reassigned
+        self.is_stuck = False  # whether it currently ignores its health checks
         self._check()
 
     def route(self, client: Client) -> str:
-        """Return the target of this client. Like ECMP, this keeps no flow at a target that is not its first choice."""
+        """Return the client's target. As with ECMP, flows are not sticky: each goes to its first choice."""
         if client.place not in self._flows:
             self._flows[client.place] = max(self._targets, key=lambda node_id: self._hash(client.place, node_id))
         return self._flows[client.place]
@@ -41,7 +41,7 @@ class Balancer:
         return blake2b(f"{self._salt} {place} {node_id}".encode(), digest_size=8).digest()
 
     def rehash(self) -> None:
-        """Spread all clients anew."""
+        """Redistribute all clients."""
         self._salt += 1
         self._forget_flows()
 

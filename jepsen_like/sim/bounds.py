@@ -1,10 +1,11 @@
-"""Bounds inside the product that no load of a test reaches, unless a seed makes them very small.
+"""Internal limits of the product that no test load would reach, unless a seed makes them very small.
 
-What happens beyond a bound is defined, so every promise holds with these values, too. The constants are patched for the
-time of one run. That works in a compiled build as well, but the bounds of Raft keep their usual values there.
+The behavior beyond each limit is defined, so every guarantee must also hold with these values. The constants are
+patched for the duration of one run. This also works in a compiled build, except that the Raft limits keep their
+defaults there.
 
-`REMEMBERED_OPS_MAX` is not among them. It must stay above the number of ops that one node may have open, and no load
-here reaches a value that does.
+`REMEMBERED_OPS_MAX` is not included. It must exceed the number of operations that one node may have pending, and no
+simulated load would reach such a value.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any
 from jepsen_like.sim.defects import patched
 from raftstore.store.core import core
 
-CONSTANTS: dict[str, tuple[int, ...]] = {  # where each constant is defined, and the small values to choose from
+CONSTANTS: dict[str, tuple[int, ...]] = {  # the dotted path of each constant, and the small values to choose from
     "raftstore.store.ownership.sessions.UNPACKED_KEPT": (0, 1, 3),
     "raftstore.store.ownership.sessions.PACK_MIN": (1,),
     "raftstore.store.ownership.sessions.MERGE_MIN": (1,),
@@ -38,7 +39,7 @@ CONSTANTS: dict[str, tuple[int, ...]] = {  # where each constant is defined, and
     "raftstore.store.core.peer_exchange.READS_WAITING_MAX": (1, 3),
     "raftstore.store.core.replica.COMPARE_EVERY_MS": (100, 60_000),
     "raftstore.store.core.agreement.SUMS_KEPT": (1, 3),
-    "raftstore.store.raft.messages.HELD_MESSAGES_MAX": (10, 30),  # an election needs one for each peer at once
+    "raftstore.store.raft.messages.HELD_MESSAGES_MAX": (10, 30),  # an election sends one to each peer
 }
 RAFT_BOUNDS: dict[str, tuple[int, ...]] = {  # fields of `RaftTiming`
     "apply_entries_max": (1, 2, 3),
@@ -51,8 +52,8 @@ RAFT_BOUNDS: dict[str, tuple[int, ...]] = {  # fields of `RaftTiming`
 }
 USUAL = {
     "raftstore.store.core.replica.COMPARE_EVERY_MS": 2_000
-}  # for all seeds, because runs are shorter than a minute
-CHANCE = 0.3  # that a given bound is small, in a seed that has small bounds
+}  # applied to all seeds, because runs last less than a minute
+CHANCE = 0.3  # probability that a given bound is small, in a seed that has small bounds
 
 
 def draw_bounds(rng: Random) -> dict[str, int]:
@@ -62,7 +63,7 @@ def draw_bounds(rng: Random) -> dict[str, int]:
 
 @contextmanager
 def small_bounds(bounds: Mapping[str, int]) -> Iterator[None]:
-    """Give the product these bounds for a while."""
+    """Temporarily apply these bounds to the product."""
     bounds = {**USUAL, **bounds}
     of_raft = {name: value for name, value in bounds.items() if name in RAFT_BOUNDS}
     usual = vars(core)["raft_timing"]

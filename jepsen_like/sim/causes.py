@@ -1,18 +1,20 @@
 """Checks that no client of a gateway moves or loses its session without a cause.
 
-Each audit event is judged at the instant at which the first node applies it.
+Each audit event is checked at the instant the first node applies it.
 
-- A session is handed over only for an operator, for a client that has arrived elsewhere, in a drain, or because the
-  kernel or the disk of its gateway has had a trouble, or its clients were silent (`evidence.py`). The mode `floating`
-  has further causes for its address.
-- Nobody gets a client that a gateway without a gate still serves. An operator stops that VPN before the order.
-- A session that was being moved to a lost node waits there like its neighbours.
+- A session is handed over only on an operator's request, for a client that has arrived elsewhere, during a drain,
+  because its gateway's kernel or disk had a fault, or because the gateway's clients were silent (`evidence.py`). The
+  `floating` mode has additional causes for moving the virtual IP.
+- No node acquires a client that a gateway without a gate still serves. An operator stops that VPN before ordering the
+  failover.
+- A session that was being moved to a lost node waits there like the node's other sessions.
 
-Two rules hold in calm runs only, because in others any fault can keep a renewal from arriving in time.
+Two rules apply only to calm runs, because in other runs any fault can delay a renewal too long.
 
-- Others take over by themselves only from a node that was down, or had no lease while another one had long had one.
-- A bound session does not expire, unless its owner has lately had no lease. A hook without a gate must disconnect its
-  clients when its lease ends, so the sessions of those who do not come back expire too.
+- Automatic takeover happens only from a node that was down, or that had no lease while another node had held one for
+  some time.
+- A bound session does not expire unless its owner was recently without a lease. A hook without a gate must disconnect
+  its clients when its lease expires, so the sessions of clients that do not return also expire.
 """
 
 from __future__ import annotations
@@ -29,27 +31,27 @@ from raftstore.store.ownership.events import Event, event_as_dict
 from raftstore.store.ownership.records import is_lost
 
 LOOK_NS = 50 * MS
-STEADY_NS = 400 * MS  # A node that has had its lease for so long has given the others time to renew theirs.
-RENEWAL_NS = 1_200 * MS  # how long a gateway may take to renew a session that was bound shortly before its end
+STEADY_NS = 400 * MS  # Once a node has held its lease this long, the others have had time to renew theirs.
+RENEWAL_NS = 1_200 * MS  # time allowed to renew a session that was bound shortly before its expiry
 BEGINS = ("SessionCreated", "Revived", "OwnerChanged")
 BINDING_EVENTS = (*BEGINS, "Reattached", "Resumed")  # the audit events that can give a session a binding
 
 
 class Causes:
-    """What has befallen each gateway, and the judge of all events. It looks from its creation until the run ends."""
+    """Tracks the faults of each gateway and checks every event against them, until the run ends."""
 
     def __init__(self, world: World, attaches: Attaches, mode: ModeWatch | None) -> None:
         self._world = world
         self._attaches = attaches
         self._mode = mode
-        self._judged: dict[str, int] = {}  # by cluster, the number of its last event
-        self._troubled: set[str] = set()  # nodes whose kernel or disk has had a trouble
-        self._without_lease_at: dict[str, int] = {}  # when each node last had no lease
-        self._lost_at: dict[str, int] = {}  # when each was last down, or the only one to blame for that
-        self._came: dict[str, tuple[str, int]] = {}  # the owner of each session, and when it came there
+        self._judged: dict[str, int] = {}  # the last event number, by cluster
+        self._troubled: set[str] = set()  # nodes that have had a kernel or disk fault
+        self._without_lease_at: dict[str, int] = {}  # when each node was last without a lease
+        self._lost_at: dict[str, int] = {}  # when each was last down, or lacked a lease while another had one
+        self._came: dict[str, tuple[str, int]] = {}  # the owner of each session, and since when
         self._bound_at: dict[str, int] = {}
-        self._stalled_at: list[int] = []  # the looks that have found all disks stalled
-        self._thaws: dict[str, tuple[int, int]] = {}  # its epoch then, and the cluster time at which it would thaw
+        self._stalled_at: list[int] = []  # the times of the polls that found all disks stalled
+        self._thaws: dict[str, tuple[int, int]] = {}  # its epoch on arrival, and the cluster time of its thaw
         self._look_again()
 
     def _look_again(self) -> None:
@@ -75,7 +77,7 @@ class Causes:
                 self._lost_at[machine.node_id] = now
 
     def applied(self, process: Process, events: Sequence[Event]) -> None:
-        """That process has applied an entry with these events."""
+        """Check the events of an entry that the process has applied."""
         if process.core is None or self._world.is_ending or self._world.is_lost(process):
             return
         cluster_id = process.core.raft.cluster_id
@@ -117,24 +119,24 @@ class Causes:
         if self._mode is not None and self._mode.explains_move(event):
             return
         if event["asked_by"] is None and event["reason"] != "DRAIN" and event["owner"] not in self._troubled:
-            self._violation("needless_move", event, "nobody has asked for that, and the gateway is healthy")
+            self._violation("needless_move", event, "it was not requested, and the gateway is healthy")
 
     def _judge_takeover(self, event: dict[str, Any]) -> None:
         former, came_at = self._came[event["session_id"]]
         if self._lost_at.get(former, -1) < came_at:
-            self._violation("needless_move", event, f"{former} had no lease only while the others had none either")
+            self._violation("needless_move", event, f"{former} lacked a lease only while all other nodes did too")
 
     def _judge_beginning(self, event: dict[str, Any]) -> None:
         for kernel in self._world.kernels.all:
             if not kernel.has_gate and kernel.node_id != event["owner"] and event["session_id"] in kernel.peers:
-                self._violation("without_order", event, f"{kernel.node_id} has no gate, and still serves the client")
+                self._violation("without_order", event, f"{kernel.node_id} has no gate and still serves the client")
 
     def _judge_thaw(self, process: Process, event: dict[str, Any]) -> None:
-        """A thaw that was due before the owner was lost may have been on its way."""
+        """Check a thaw. One that was due before the owner was lost may already have been in flight."""
         owner = process.core.replica.machine.nodes.get(event["owner"])
         epoch, due_ms = self._thaws.get(event["session_id"], (0, 0))
         if owner is not None and not owner.left and epoch == event["epoch"] and is_lost(owner, due_ms):
-            self._violation("needless_end", event, "its owner is lost, so the time for its client must not begin")
+            self._violation("needless_end", event, "its owner is lost, so its reattach window must not start")
 
     def _judge_expiry(self, event: dict[str, Any]) -> None:
         now, ttl_ns = self._world.scheduler.now, self._world.plan.sessions["ttl_default_ms"] * MS
@@ -143,10 +145,10 @@ class Causes:
         had_time = bound_at + stalled_ns < now - RENEWAL_NS
         had_lease = self._without_lease_at[event["owner"]] < now - ttl_ns // 2
         if had_time and had_lease and not self._was_disconnected(event["session_id"], event["owner"]):
-            self._violation("needless_end", event, "its client is there, and its gateway has a lease")
+            self._violation("needless_end", event, "its client is connected, and its gateway has a lease")
 
     def _was_disconnected(self, session_id: str, owner: str) -> bool:
-        """Whether a hook without a gate has lost its lease and this client, which has not connected since."""
+        """Whether a hook without a gate dropped this client with its lease, and the client has not reconnected."""
         kernel = self._world.machines[owner].kernel
         if not self._world.plan.has_hooks or kernel.has_gate or session_id in kernel.peers:
             return False

@@ -1,6 +1,6 @@
-"""The certificates of the nodes, and the check of the revocations in the cluster map.
+"""The node certificates, and the check of the revocations in the cluster map.
 
-Simulated connections have no TLS. So a certificate is only the time at which it began to be valid, in Unix seconds.
+Simulated connections have no TLS, so a certificate is just the start of its validity period, in Unix seconds.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from collections.abc import Callable
 
 from raftstore.members import ClusterMap
 
-FIRST_START_S = 1  # of a certificate that was never renewed
+FIRST_START_S = 1  # for a certificate that was never renewed
 
 
 class Certificates:
-    """The certificate that each node has now, and the revocations that operators have taken back."""
+    """The current certificate of each node, and the revocations that operators have undone."""
 
     def __init__(self, violation: Callable[[str, str], None]) -> None:
         self._violation = violation
@@ -27,11 +27,11 @@ class Certificates:
         self._starts_s[node_id] = max(start_s, self.start_s(node_id))
 
     def check_change(self, former: ClusterMap, proposed: ClusterMap) -> None:
-        """A leader has proposed the next map. It must keep all revocations, and must not shut a majority out."""
+        """Check a proposed map. It must keep all revocations and must not lock out a majority."""
         for name, before_s in former.revoked.items():
             if proposed.revoked.get(name, 0) < before_s and (name, before_s) not in self.forgotten:
-                self._violation("revocation", f"map {proposed.version} lets {name} in again, and nobody has asked")
+                self._violation("revocation", f"map {proposed.version} drops the revocation of {name} unrequested")
         is_stricter = any(before_s > former.revoked.get(name, 0) for name, before_s in proposed.revoked.items())
         shut_out = [name for name in proposed.seats if self.start_s(name) < proposed.revoked.get(name, 0)]
         if is_stricter and shut_out and 2 * len(shut_out) >= len(proposed.seats):
-            self._violation("revocation", f"map {proposed.version} shuts {shut_out} out, and leaves no majority")
+            self._violation("revocation", f"map {proposed.version} locks out {shut_out}, leaving no majority")

@@ -1,9 +1,9 @@
 """Clients of real gateways, and the operators who add, rename, move and remove them. There are no other callers.
 
-At the end of a run, one gateway must serve each client that is in the table, and nobody may serve others. This also
-holds for a client that one of the gateways can never serve. In a mode that fetches, it must be the gateway that the
-client's packets reach. If the operators have left no client, a last one is added. They may have changed each one before
-its time had come, and then the run would have shown nothing.
+At the end of a run, exactly one gateway must serve each client in the table, and no other client may be served. This
+includes a client that one of the gateways can never serve. In a fetching mode, it must be the gateway that the client's
+packets reach. If the operators have removed every client, a final one is added: they may have changed each client
+before it was due to be served, and then the run would have tested nothing.
 """
 
 from __future__ import annotations
@@ -24,25 +24,25 @@ from raftstore.errors import RaftstoreError
 from raftstore.gateway import Gateway
 from raftstore.types import Table
 
-SHARE = 0.3  # how many operators there are for each moment at which one may act
+SHARE = 0.3  # probability that an operator acts at a given opportunity
 CLIENTS_MAX = 5
 NAMES = [f"{Gateway.prefix}c{i}" for i in range(12)]
 ADDRESSES = [f"10.0.0.{i}".encode() for i in range(8)]
 TALK_EVERY_MS = 300
-AGAIN_S = 0.1  # the pause before a change of the table is tried again
+AGAIN_S = 0.1  # delay before a table change is retried
 HOME = "198.51.100.1:4500"
 
 
 class Clients(SimLoad):
-    """All clients of a run and their operators. In a mode that fetches, `mode` lets the clients talk."""
+    """All clients of a run, and their operators. In a fetching mode, `mode` generates the client traffic."""
 
     def __init__(self, world: World, mode: ModeWatch | None) -> None:
         super().__init__(world)
         self.mode = mode
         self._rng = Random(f"clients:{world.plan.seed}")
         never = Random(f"never:{world.plan.seed}")
-        world.kernels.never = never.choice(world.node_ids), ADDRESSES[0]  # There often is a client with this address.
-        world.kernels.without_gate = never.choice((*world.node_ids, *[""] * len(world.node_ids)))  # in every other run
+        world.kernels.never = never.choice(world.node_ids), ADDRESSES[0]  # This address is often in use.
+        world.kernels.without_gate = never.choice((*world.node_ids, *[""] * len(world.node_ids)))  # in half of the runs
         if world.plan.has_ailments:
             world.kernels.without_gate = ""
         self._entries = 0
@@ -51,10 +51,10 @@ class Clients(SimLoad):
             world.later(TALK_EVERY_MS * MS, self._talk)
 
     def do(self, *_call: Any, **_more: Any) -> None:
-        """Gateways alone ask for operations on sessions."""
+        """Do nothing: only gateways request operations on sessions."""
 
     def act(self, salt: int) -> None:
-        """One operator may do something."""
+        """Give one operator a chance to act."""
         rng = Random(salt)
         process = self.any_node(rng)
         if process is not None and rng.random() < SHARE:
@@ -74,9 +74,9 @@ class Clients(SimLoad):
                 taken = set(map(address_of, clients.values()))
                 free = next(address for address in ADDRESSES if address not in taken)
                 await node.change_table(table.version, {new: self._entry(free)})
-            elif kind == "rename":  # The former session ends, and another one gets the client's address.
+            elif kind == "rename":  # The old session ends, and a new one gets the client's address.
                 await node.change_table(table.version, {old: None, new: self._entry(address_of(clients[old]))})
-            elif kind == "swap":  # Two clients exchange their addresses and keep their sessions.
+            elif kind == "swap":  # Two clients swap addresses and keep their sessions.
                 other = rng.choice(sorted(clients))
                 changes = {old: self._entry(address_of(clients[other])), other: self._entry(address_of(clients[old]))}
                 await node.change_table(table.version, changes)
@@ -90,7 +90,7 @@ class Clients(SimLoad):
                     await node.terminate(session_id, expected_version=version, operator=True)
 
     def keep_one_client(self, process: Process) -> None:
-        """Let that node add a client whenever there is none, from now on."""
+        """From now on, have this node add a client whenever there is none."""
         process.loop.run(process.loop.create_task, self._keep_one_client(process))
 
     async def _keep_one_client(self, process: Process) -> None:
@@ -107,7 +107,7 @@ class Clients(SimLoad):
         return b"%b %d" % (address, self._entries)
 
     def _talk(self) -> None:
-        """Each client sends a packet, some from a new place. A kernel hears it if it knows the client."""
+        """Send a packet from each client, some from a new endpoint. Only kernels that know a client accept it."""
         for address in ADDRESSES:
             if self._rng.random() < 0.05:
                 self._places[address] = f"198.51.100.{self._rng.randrange(250)}:4500"
@@ -119,7 +119,7 @@ class Clients(SimLoad):
             self.world.later(TALK_EVERY_MS * MS, self._talk)
 
     def unserved(self, table: Table) -> list[str]:
-        """What is wrong with the clients, if this is the table."""
+        """Describe the clients that are served incorrectly according to this table."""
         wanted = clients_in(table)
         if not wanted:
             return ["no client could be added"]
@@ -127,5 +127,5 @@ class Clients(SimLoad):
             (s, address) for kernel in self.world.kernels.all if kernel.passes for s, address in kernel.peers.items()
         )
         wrong = [f"{s} ({address.decode()}) is served by mistake" for s, address in served if wanted.get(s) != address]
-        wrong += [f"nobody serves {s}" for s, address in wanted.items() if (s, address) not in served]
+        wrong += [f"no gateway serves {s}" for s, address in wanted.items() if (s, address) not in served]
         return wrong if self.mode is None else wrong + self.mode.tunnels.unserved(table)

@@ -1,7 +1,7 @@
-"""A cloud that brings all packets for the virtual IP to one machine, and moves the address when a gateway asks for it.
+"""A cloud that routes the virtual IP to one machine, and moves it when a gateway requests that.
 
-A request that has left a machine cannot be taken back. So it takes effect also if its gateway has cancelled it, has
-been told of a failure, stands still or is dead by then.
+A request cannot be recalled once it has left the machine. It takes effect even if its gateway has since cancelled it,
+received an error, been paused or died.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from jepsen_like.sim.tunnels import Client
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 
-USUAL_MS = (1, 200, 2_000)  # how long a move takes at most, in three kinds of clouds. The first stands for ARP.
-TROUBLES = (0.0, 0.1, 0.4)  # how often a request fails or hangs, in three kinds of clouds
-HANGS = 0.25  # the share of these that hang
+USUAL_MS = (1, 200, 2_000)  # the longest a move takes, in three kinds of cloud; the first models ARP
+TROUBLES = (0.0, 0.1, 0.4)  # probability that a request fails or hangs, in three kinds of cloud
+HANGS = 0.25  # the share of those that hang
 HANG_LOOK_S = 0.25
-LATE = 0.5  # the share of these that take effect nevertheless
+LATE = 0.5  # the share of those that still take effect
 LATE_MAX_MS = 10_000
 
 
 class Cloud:
-    """Where the virtual IP leads."""
+    """Tracks which machine the virtual IP is routed to."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -30,19 +30,19 @@ class Cloud:
         self._usual_ms = self._rng.choice(USUAL_MS)
         self._troubles = 0.0 if world.plan.is_calm else self._rng.choice(TROUBLES)
         self.at: str | None = None
-        self.refused: set[str] = set()  # the nodes whose requests all fail now
+        self.refused: set[str] = set()  # the nodes whose requests currently all fail
 
     def route(self, _client: Client) -> str | None:
         return self.at
 
     def move(self, node_id: str) -> None:
-        """A request of that node takes effect."""
+        """Apply a request from this node."""
         if node_id != self.at:
             self.at = node_id
             self._world.record("observer", "info", "address", node=node_id)
 
     async def request(self, node_id: str) -> None:
-        """Return when the address leads to that node. This may fail, or hang until all faults end."""
+        """Return once the virtual IP is routed to this node. May fail, or hang until all faults are healed."""
         world, rng = self._world, self._rng
         takes_ms = rng.uniform(self._usual_ms / 2, self._usual_ms)
         if node_id in self.refused:

@@ -1,4 +1,4 @@
-"""The commands `jepsen_like sim` and `jepsen_like mutants`."""
+"""The `jepsen_like sim` and `jepsen_like mutants` commands."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ NO_EXTRAS = "nothing"
 
 
 class SeedRange(click.ParamType):  # type: ignore[type-arg]  # generic in newer releases only
-    """`A:B`, the seeds from A up to B, without B."""
+    """`A:B`, the seeds from A (inclusive) to B (exclusive)."""
 
     name = "A:B"
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> range:
         first, colon, end = str(value).partition(":")
         if not colon or not first.isdigit() or not end.isdigit() or int(end) <= int(first):
-            self.fail(f"{value!r} is not of the form A:B, where A and B are numbers and B is larger", param, ctx)
+            self.fail(f"{value!r} is not of the form A:B, where A and B are integers and A < B", param, ctx)
         return range(int(first), int(end))
 
 
@@ -45,61 +45,60 @@ time_limit_option = click.option(
     type=Duration("s", 3, 3600, whole=True),
     default=60,
     show_default=True,
-    help="How long each run lasts, in virtual seconds.",
+    help="Duration of each run, in virtual seconds.",
 )
 
 
 @click.command()
-@click.option("--seed", type=click.IntRange(min=0), help="Run this one seed.")
-@click.option("--seeds", type=SEEDS, help="Run the seeds from A up to B, without B.")
+@click.option("--seed", type=click.IntRange(min=0), help="Run a single seed.")
+@click.option("--seeds", type=SEEDS, help="Run the seeds from A (inclusive) to B (exclusive).")
 @click.option(
-    "--jobs", type=click.IntRange(1, 64), default=1, show_default=True, help="How many seeds run at the same time."
+    "--jobs", type=click.IntRange(1, 64), default=1, show_default=True, help="Number of seeds to run in parallel."
 )
 @time_limit_option
 @click.option(
     "--mutant",
     type=click.Choice(sorted(MUTANTS)),
     metavar="NAME",
-    help='Switch on a known defect in the code under test. The page "Planted defects" of the manual lists them.',
+    help='Plant a known defect in the code under test. See "Planted defects" in the manual for the list.',
 )
 @click.option(
     "--policy",
     type=click.Choice(["deny", "terminate"]),
-    help="Use this partition policy instead of the one that the seed chooses.",
+    help="Override the partition policy that the seed chooses.",
 )
 @click.option("--workload", type=click.Choice(["mix", "sticky", "gateway"]), default="mix", show_default=True)
 @click.option(
     "--mode",
     type=click.Choice(MODES),
-    help="With --workload gateway, use this mode instead of the one that the seed chooses.",
+    help="Override the gateway mode that the seed chooses. Requires --workload gateway.",
 )
 @click.option(
     "--gateway-timing",
     is_flag=True,
-    help="Use the timing of gateways, instead of the one that the seed chooses. With --short-lease it is the "
-    "timing `dedicated`.",
+    help="Use the gateway timing instead of the seed's. With --short-lease, use the `dedicated` timing.",
 )
 @click.option(
     "--short-lease",
     is_flag=True,
-    help="Add a short lease in memory, and let all disks stall at times.",
+    help="Enable the in-memory short lease, and occasionally stall all disks.",
 )
 @click.option(
     "--with",
     "extras",
     type=click.Choice([*EXTRAS, NO_EXTRAS]),
     multiple=True,
-    help="Add this extra instead of those that the seed chooses: short stalls of event loops, a cluster that begins "
+    help="Add this extra instead of those that the seed chooses: short event loop stalls, a cluster that starts "
     "at the previous protocol level, servers on SessionHost, or worker processes. May be repeated.",
 )
 @click.option("--beyond-drift", is_flag=True, help="Let clocks drift beyond the configured bound, to see what breaks.")
-@click.option("--shrink", "shrinks", is_flag=True, help="After a failure, look for a smaller plan that fails, too.")
+@click.option("--shrink", "shrinks", is_flag=True, help="After a failure, search for a smaller plan that still fails.")
 @click.option(
     "--store",
     type=click.Path(file_okay=False),
-    help="Keep the history and the verdict of every failing seed in this directory.",
+    help="Save the history and the verdict of every failing seed in this directory.",
 )
-@click.option("--commit", help="The commit or version at which the seed failed. You are warned if this is another.")
+@click.option("--commit", help="The commit or version at which the seed failed. Warns if the current one differs.")
 def sim(
     seed: int | None,
     seeds: range | None,
@@ -117,18 +116,18 @@ def sim(
     store: str | None,
     commit: str | None,
 ) -> None:
-    """Run whole clusters in one process, on virtual time. The seed decides everything that happens.
+    """Simulate whole clusters in one process, on virtual time. The seed determines everything that happens.
 
-    The exit status is 0 if all seeds passed, 1 if one failed, 2 if the verdict on one is unknown, 254 if the arguments
-    are wrong, and 255 if the program crashed.
+    The exit status is 0 if all seeds passed, 1 if any failed, 2 if a result is unknown, 254 if the arguments are
+    invalid, and 255 if the program crashed.
     """
     if seed is not None and seeds is not None:
-        raise click.UsageError("give either --seed or --seeds, not both")
+        raise click.UsageError("specify either --seed or --seeds, not both")
     if mode is not None and workload != "gateway":
-        raise click.UsageError("--mode needs --workload gateway")
+        raise click.UsageError("--mode requires --workload gateway")
     chosen = seeds if seeds is not None else range(seed or 0, (seed or 0) + 1)
     if commit is not None and commit != (here := commit_id()):
-        click.echo(f"This code is {here}, but the seed failed at {commit}. The run may differ.", err=True)
+        click.echo(f"The current code is at {here}, but the seed failed at {commit}. The run may differ.", err=True)
     options = Options(time_limit, policy, workload, mutant, beyond_drift, mode, gateway_timing, short_lease)
     if extras:
         options = options._replace(extras=tuple(name for name in extras if name != NO_EXTRAS))
@@ -158,14 +157,14 @@ def _run(seeds: range, options: Options, jobs: int, shrinks: bool, store: str | 
 
 
 def _tell(result: Result, options: Options, shrinks: bool, store: str | None) -> None:
-    """Print what failed, and the command that repeats it."""
+    """Print the failure and the command that reproduces it."""
     click.echo(f"\n{with_seconds(result.line())}\n  {replay_line(result.seed, options)}")
     plan = plan_of(result.seed, options)
     if store is not None:
         directory = Path(store) / f"sim-{result.seed}"
         run_plan(plan, options._replace(store=str(directory), replay=replay_line(result.seed, options)))
         write_report(directory)
-        click.echo(f"  The run is kept in {directory}. Open {directory / 'index.html'} to read it.")
+        click.echo(f"  Saved the run in {directory}. Open {directory / 'index.html'} to view it.")
     if shrinks:
         checker = result.found[0][0]
         smaller = shrink(plan, lambda tried: any(name == checker for name, _ in run_plan(tried, options).found))
@@ -174,7 +173,7 @@ def _tell(result: Result, options: Options, shrinks: bool, store: str | None) ->
 
 
 def replay_line(seed: int, options: Options) -> str:
-    """The command that repeats the run of this seed."""
+    """Return the command that reproduces the run of this seed."""
     parts = [f"python -m jepsen_like sim --seed {seed} --commit {commit_id()}"]
     if options.time_limit_s != 60:
         parts.append(f"--time-limit {options.time_limit_s}")
@@ -198,9 +197,9 @@ def replay_line(seed: int, options: Options) -> str:
 
 
 def commit_id() -> str:
-    """The short id of the commit that this code is from. A "+" follows if files have changed since.
+    """Return the short id of the current commit, followed by "+" if there are uncommitted changes.
 
-    An installed package has no commit, even if it lies inside somebody's repository. Its version stands for that.
+    An installed package has no commit, even if it is located inside another repository. Its version is used instead.
     """
     try:
         _git("ls-files", "--error-unmatch", Path(__file__).name)
@@ -222,13 +221,13 @@ class Hunt(NamedTuple):
 
     mutant: str
     commit: str
-    tried: int  # how many seeds were run; 0 if a written schedule was run instead
-    seed: int | None  # the seed with which the mutant was found
-    check: str  # the check that noticed the mutant; empty if none did
+    tried: int  # the number of seeds run; 0 if a scripted schedule was run instead
+    seed: int | None  # the seed that exposed the mutant
+    check: str  # the check that detected the mutant; empty if none did
     seconds: float
 
     def row(self) -> str:
-        """A line of the table."""
+        """Format the result as a table row."""
         seeds = str(self.tried or "schedule")
         return f"| {self.mutant} | {seeds if self.check else '-'} | {self.check or f'NOT FOUND, tried: {seeds}'} |"
 
@@ -236,28 +235,32 @@ class Hunt(NamedTuple):
 @click.command()
 @click.argument("names", nargs=-1)
 @click.option(
-    "--seeds", type=SEEDS, default="0:2000", show_default=True, help="Try the seeds from A up to B, without B."
+    "--seeds",
+    type=SEEDS,
+    default="0:2000",
+    show_default=True,
+    help="Try the seeds from A (inclusive) to B (exclusive).",
 )
 @click.option(
-    "--jobs", type=click.IntRange(1, 64), default=2, show_default=True, help="How many seeds run at the same time."
+    "--jobs", type=click.IntRange(1, 64), default=2, show_default=True, help="Number of seeds to run in parallel."
 )
 @time_limit_option
 @click.option(
     "--keep",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Append each result to this file. Mutants that it already lists for this commit are not run again.",
+    help="Append each result to this file. Mutants that it already lists for this commit are skipped.",
 )
 def mutants(names: tuple[str, ...], seeds: range, jobs: int, time_limit: int, keep: Path | None) -> None:
-    """Show that the checks find known defects, which are called mutants.
+    """Verify that the checks detect known defects (mutants).
 
-    The table says how many seeds each mutant took, and which check found it. Without NAMES all mutants are tried, which
-    can take hours. With --keep, the command can be interrupted and started again.
+    The table shows how many seeds each mutant took and which check found it. Without NAMES, all mutants are tried,
+    which can take hours. With --keep, the command can be interrupted and resumed.
 
-    The exit status is 0 if all mutants were found, 1 if one was not, and 254 if the arguments are wrong.
+    The exit status is 0 if all mutants were found, 1 if any was missed, and 254 if the arguments are invalid.
     """
     unknown = sorted(set(names) - set(MUTANTS))
     if unknown:
-        click.echo(f"There is no mutant {', '.join(unknown)}. Choose from: {', '.join(sorted(MUTANTS))}", err=True)
+        click.echo(f"Unknown mutant: {', '.join(unknown)}. Choose from: {', '.join(sorted(MUTANTS))}", err=True)
         sys.exit(BAD_ARGUMENTS)
     commit = commit_id()
     known = {} if keep is None else _read(keep, commit)
@@ -293,15 +296,15 @@ def _hunt(name: str, commit: str, seeds: range, jobs: int, time_limit: int) -> H
 
 
 def _passes(sound: Result) -> bool:
-    """Whether the same run passes without the mutant. Otherwise the mutant was not what the check found."""
+    """Whether the same run passes without the mutant. If not, the check found something else."""
     if sound.valid is not True:
         failure = with_seconds(sound.line())
-        click.echo(f"\nThis does not count, because the run fails without the mutant, too: {failure}", err=True)
+        click.echo(f"\nIgnoring this run, because it also fails without the mutant: {failure}", err=True)
     return sound.valid is True
 
 
 def _read(path: Path, commit: str) -> dict[str, Hunt]:
-    """The results in the file that are for this commit. There are none for changed files, which no commit names."""
+    """Return the saved results for this commit. There are none if the tree has uncommitted changes."""
     if not path.exists() or commit.endswith("+"):
         return {}
     found: dict[str, Hunt] = {}

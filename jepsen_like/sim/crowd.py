@@ -1,4 +1,4 @@
-"""The clients of a calm run with `Gateway`. They are all added at its beginning, and there may be hundreds."""
+"""The clients of a calm run with `Gateway`. There may be hundreds, all added at the start."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ class Crowd(Clients):
         world.later(ARRIVE_MS * MS, self.add, world.plan.clients)
 
     def add(self, count: int) -> None:
-        """Add so many new clients to the table."""
+        """Add `count` new clients to the table."""
         numbers = range(self._added, self._added + count)
         self._added += count
         entries = [(f"{Gateway.prefix}c{i}", self._entry(b"10.1.%d.%d" % divmod(i, 256))) for i in numbers]
         self._begin([dict(entries[i : i + CHANGES_AT_ONCE]) for i in range(0, count, CHANGES_AT_ONCE)], 0)
 
     def remove(self, rng: Random) -> str:
-        """Remove most clients as fast as possible, or most of one gateway so that it is always releasing one."""
+        """Remove most clients as fast as possible, or most of one gateway's so that it is always releasing one."""
         served = [sorted(kernel.peers) for kernel in self.world.kernels.all]
         clients, pause_s = [name for names in served for name in names], 0.0
         if rng.random() < STEADY:

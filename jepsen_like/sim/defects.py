@@ -1,4 +1,4 @@
-"""How a defect is put into the code under test, and taken out again."""
+"""Helpers that plant a defect in the code under test and remove it again."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ Mutant = Callable[[], AbstractContextManager[None]]
 
 
 class Defect(NamedTuple):
-    """A mutant with its row in the manual's page "Planted defects". A call plants it."""
+    """A mutant and its row on the manual's "Planted defects" page. Calling it plants the defect."""
 
     what_is_wrong: str
-    noticed_by: str  # the name of a check, or several with " or " between them
+    noticed_by: str  # the name of a check, or several names joined by " or "
     plant: Mutant
 
     def __call__(self) -> AbstractContextManager[None]:
@@ -23,7 +23,7 @@ class Defect(NamedTuple):
 
 @contextmanager
 def patched(owner: Any, name: str, value: Any) -> Iterator[None]:
-    """Replace `owner.name` for a while. A function must take the arguments of the one that it replaces."""
+    """Temporarily replace `owner.name`. A function must accept the arguments of the one it replaces."""
     _check_arguments(getattr(owner, name), value)
     had = name in vars(owner)
     before = vars(owner).get(name)
@@ -38,7 +38,7 @@ def patched(owner: Any, name: str, value: Any) -> Iterator[None]:
 
 
 def _check_arguments(before: Any, value: Any) -> None:
-    """Raise TypeError if calls of `before` do not fit `value`. Such a defect would be found for the wrong reason."""
+    """Raise TypeError if `value` rejects the arguments of `before`: the defect would be found for the wrong reason."""
     if isfunction(before) and isfunction(value):
         parameters = signature(before).parameters.values()
         by_name = {one.name: None for one in parameters if one.kind is Parameter.KEYWORD_ONLY}
@@ -48,7 +48,7 @@ def _check_arguments(before: Any, value: Any) -> None:
 
 @contextmanager
 def replaced(table: dict[Any, Any], key: Any, value: Any) -> Iterator[None]:
-    """Replace `table[key]` for a while."""
+    """Temporarily replace `table[key]`."""
     before = table[key]
     table[key] = value
     try:
@@ -58,12 +58,12 @@ def replaced(table: dict[Any, Any], key: Any, value: Any) -> Iterator[None]:
 
 
 def attribute(owner: Any, name: str, make: Callable[[Any], Any]) -> Mutant:
-    """A mutant that replaces an attribute, which may be inherited, by `make(the original)`."""
+    """Return a mutant that replaces an attribute, possibly an inherited one, with `make(original)`."""
     return lambda: patched(owner, name, make(getattr(owner, name)))
 
 
 def several(*mutants: Mutant) -> Mutant:
-    """One mutant that plants all of these at once."""
+    """Combine several mutants into one."""
 
     @contextmanager
     def together() -> Iterator[None]:

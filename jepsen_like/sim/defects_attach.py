@@ -1,4 +1,4 @@
-"""Defects in `attach`. Each takes one of the rules away that `checkers/attach_rules.py` knows."""
+"""Defects in `attach`. Each removes one of the rules that `checkers/attach_rules.py` checks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def _ignored(*names: str) -> Mutant:
 
 
 def _forgets_the_life(original: Any) -> Any:
-    """A call does not remember that it has seen the session alive."""
+    """A call forgets that it has seen the session alive."""
 
     def check_life(self: Any, record: Any) -> None:
         self._life = None
@@ -37,7 +37,7 @@ def _any_policy(original: Any) -> Any:
 
 
 def _never_fresh(original: Any) -> Any:
-    """A nonce that was used up during the call counts as a replay."""
+    """A nonce that was consumed during the call counts as a replay."""
 
     def check_nonce(self: Any, record: Any) -> None:
         self._was_fresh = False
@@ -54,7 +54,7 @@ def _loser_in_doubt(original: Any) -> Any:
 
 
 def _always_the_deadline(original: Any) -> Any:
-    """Each unknown outcome is blamed on the deadline."""
+    """Every unknown outcome is blamed on the deadline."""
 
     async def run(self: Any, timeout_ms: int) -> Any:
         try:
@@ -76,17 +76,17 @@ ATTACH_MUTANTS: dict[str, Defect] = {
         _ignored("create"),
     ),
     "attach-undoes-the-end": Defect(
-        "A call revives a session that has ended while the call waited.",
+        "A call revives a session that ended while the call was waiting.",
         "attach_rules",
         attribute(Attachment, "_check_life", _forgets_the_life),
     ),
     "attach-outruns-the-policy": Defect(
-        "A call takes over a session with the policy `terminate` before the sweep has ended it.",
+        "A call takes over a session with the policy `terminate` before the sweep has terminated it.",
         "attach_rules",
         attribute(Attachment, "_take", _any_policy),
     ),
     "expected-epoch-ignored": Defect(
-        "`expected_epoch` is not compared.",
+        "`expected_epoch` is not checked.",
         "attach_rules",
         _ignored("expected_epoch"),
     ),
@@ -96,17 +96,17 @@ ATTACH_MUTANTS: dict[str, Defect] = {
         _ignored("ttl_ms", "policy"),
     ),
     "newest-request-gives-up": Defect(
-        "A call gives up when another one was faster, although it has the highest nonce.",
+        "A call with the highest nonce gives up because another call was faster.",
         "attach_rules",
         attribute(attach, "TRANSIENT", lambda passing: passing - OF_A_RACE),
     ),
     "loser-called-a-replay": Defect(
-        "A call whose nonce was fresh at its first look gets `REPLAY_DETECTED`.",
+        "A call whose nonce was fresh on its first read gets `REPLAY_DETECTED`.",
         "attach_rules",
         attribute(Attachment, "_check_nonce", _never_fresh),
     ),
     "loser-left-in-doubt": Defect(
-        "The loser of a race gets `OutcomeUnknown`, although it has done nothing.",
+        "The loser of a race gets `OutcomeUnknown`, although it had no effect.",
         "attach_rules",
         attribute(Attachment, "_may_refuse", _loser_in_doubt),
     ),
@@ -121,12 +121,12 @@ ATTACH_MUTANTS: dict[str, Defect] = {
         attribute(SessionTurns, "is_overtaken", lambda _: lambda self, session_id, nonce: False),
     ),
     "used-nonce-goes-on": Defect(
-        "A call goes on when its nonce has been used up.",
+        "A call continues after its nonce has been consumed.",
         "attach_rules",
         attribute(Attachment, "_check", lambda _: lambda self, record: self._check_life(record)),
     ),
     "deadline-always-blamed": Defect(
-        "A call says `DEADLINE_PASSED` while it has time.",
+        "A call reports `DEADLINE_PASSED` before its deadline.",
         "attach_rules",
         attribute(Attachment, "run", _always_the_deadline),
     ),

@@ -1,4 +1,4 @@
-"""Defects in the gateway. They need `--workload gateway`, in which the nodes are real gateways."""
+"""Defects in the gateway. They require `--workload gateway`, in which the nodes are real gateways."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftstore.store.node.takeover import Takeovers
 
 
 def _opens_always(original: Any) -> Any:
-    """The gate opens, although another gateway may serve clients that are still in the data path."""
+    """The gate opens even though another gateway may serve clients that are still in the data path."""
 
     async def look(self: Any) -> None:
         await original(self)
@@ -28,7 +28,7 @@ def _opens_always(original: Any) -> Any:
 
 
 def _forgets_its_former_process(original: Any) -> Any:
-    """A gateway waits for the leases of the others only. A former process of the same node may still serve clients."""
+    """A gateway waits only for other nodes' leases, although its own previous process may still serve clients."""
 
     def end_of_all(self: Any, leases: Any) -> Any:
         others = {node_id: lease for node_id, lease in leases.by_node.items() if node_id != self._store.node.node_id}
@@ -38,7 +38,7 @@ def _forgets_its_former_process(original: Any) -> Any:
 
 
 async def _leaves_the_gate_open(self: Any) -> None:
-    """The node says goodbye, so others take over at once. But the gate is open until the end of the last lease."""
+    """The node leaves, so others take over immediately, but the gate stays open until the last lease expires."""
     self._loops.cancel()
     self.is_stopping = True
     self._store.allow_goodbye()
@@ -46,7 +46,7 @@ async def _leaves_the_gate_open(self: Any) -> None:
 
 
 def _trusts_the_living(self: Any) -> bool:
-    """A living gateway without a gate counts as one that has released its former clients. But its kernel may hang."""
+    """A live gateway without a gate is assumed to have released its old clients, although its kernel may hang."""
     return None not in self.unstoppable_gateways().values()
 
 
@@ -62,7 +62,7 @@ GATEWAY_MUTANTS: dict[str, Defect] = {
         attribute(Gate, "version", lambda _: ANY),
     ),
     "former-gateway-forgotten": Defect(
-        "A gateway does not wait for the lease of its own former process, which may run on another machine.",
+        "A gateway does not wait for the lease of its previous process, which may be running on another machine.",
         "two_gateways",
         attribute(ClientTable, "_end_of_all", _forgets_its_former_process),
     ),
@@ -72,17 +72,17 @@ GATEWAY_MUTANTS: dict[str, Defect] = {
         attribute(Engine, "check_gate", _opens_always),
     ),
     "goodbye-with-an-open-gate": Defect(
-        "A gateway shuts down gracefully, and its gate stays open.",
+        "A gateway shuts down gracefully but leaves its gate open.",
         "two_gateways",
         attribute(Lifecycle, "_shut_down", lambda _: _leaves_the_gate_open),
     ),
     "living-gateway-trusted": Defect(
-        "Nobody waits until a living gateway without a gate has released a removed client.",
+        "The cluster does not wait for a live gateway without a gate to release a removed client.",
         "two_gateways",
         attribute(ClientTable, "all_have_released", lambda _: _trusts_the_living),
     ),
     "nobody-takes-over": Defect(
-        "The sessions of a lost node wait, although the others should take them over by themselves.",
+        "The sessions of a lost node are never taken over, although takeover is automatic.",
         "liveness",
         attribute(Takeovers, "tick", lambda _: lambda self: None),
     ),
@@ -92,12 +92,12 @@ GATEWAY_MUTANTS: dict[str, Defect] = {
         attribute(GatewaySessions, "pass_on", lambda _: _keeps),
     ),
     "served-under-two-names": Defect(
-        "A client with a new name is served before the gateway that knew the old one has stopped.",
+        "A renamed client is served before the gateway that served it under the old name has stopped.",
         "two_gateways",
         attribute(ClientTable, "is_settled", lambda _: lambda self, session_id: True),
     ),
     "start-overlaps-release": Defect(
-        "A client is put into the data path while it is being removed there.",
+        "A client is added to the data path while it is being removed from it.",
         "two_gateways",
         attribute(GatewaySessions, "lock", lambda _: lambda self, session_id: asyncio.Lock()),
     ),

@@ -30,7 +30,7 @@ def _true_after_a_gap(self: Any) -> bool:
 
 
 def _reconnect_forgets(field: str) -> Any:
-    """Return a mutant whose `reconnect` commits as if the caller had left out this field."""
+    """Return a mutant whose `reconnect` commits as if the caller had omitted this field."""
     row = transitions.TABLE[ops.reconnect.number]
     position = ops.SESSION_ID_AT + [one.name for one in ops.reconnect.fields].index(field)
 
@@ -41,7 +41,7 @@ def _reconnect_forgets(field: str) -> Any:
 
 
 def _always_fresh(record: Any, nonce: int | None, token: bytes | None) -> None:
-    """No proof is stale."""
+    """No proof is ever stale."""
 
 
 def _any_life(original: Any) -> Any:
@@ -75,17 +75,17 @@ async def _releases_nothing(self: Any, request: Any) -> bool:
 
 HOST_MUTANTS: dict[str, Defect] = {
     "replaced-handle-stays-live": Defect(
-        "A reconnect at the same node leaves the previous handle live.",
+        "A reconnect on the same node leaves the previous handle live.",
         "handles",
         attribute(Bindings, "end", _spares_the_replaced),
     ),
     "handle-ignores-the-lease": Defect(
-        "A handle is live until the node ends it, so also while its process is paused.",
+        "A handle stays live until the node ends it, even while its process is paused.",
         "handles",
         attribute(BaseHandle, "__bool__", lambda _: lambda self: self._is_live),
     ),
     "handle-comes-back": Defect(
-        "A handle that has ended with the lease is live again when the session comes back.",
+        "A handle that ended with the lease becomes live again when the session returns.",
         "handles",
         attribute(BaseHandle, "__bool__", lambda _: _true_after_a_gap),
     ),
@@ -95,14 +95,14 @@ HOST_MUTANTS: dict[str, Defect] = {
         attribute(Bindings, "lost", lambda _: lambda self, lost, reason: None),
     ),
     "bound-before-the-release": Defect(
-        "A reconnect at the same node does not wait for `on_release` of the previous handle.",
+        "A reconnect on the same node does not wait for the previous handle's `on_release`.",
         "handles",
         attribute(Binder, "_release_previous", lambda _: _releases_nothing),
     ),
     "token-not-spent": Defect("A reconnect does not spend its token.", "host_rules", _reconnect_forgets("token")),
     "counter-not-spent": Defect("A reconnect does not store its counter.", "host_rules", _reconnect_forgets("nonce")),
     "replay-evicts": Defect(
-        "Only the machine checks a proof, after the owner has released the session.",
+        "Only the state machine checks a proof, after the owner has already released the session.",
         "host_rules",
         several(
             attribute(binders, "why_stale", lambda _: _always_fresh),
@@ -110,12 +110,12 @@ HOST_MUTANTS: dict[str, Defect] = {
         ),
     ),
     "reconnect-into-any-life": Defect(
-        "A reconnect continues the present life, and not the one that the program has verified.",
+        "A reconnect continues the session's current life instead of the one that the program verified.",
         "host_rules",
         attribute(Reconnect, "_check", _any_life),
     ),
     "login-begins-two-lives": Defect(
-        "A login takes the session that it has just created for a previous life, and replaces it.",
+        "A login mistakes the session that it has just created for a previous life, and replaces it.",
         "host_rules",
         attribute(Login, "_step_here", _goes_on_after_create),
     ),
@@ -125,7 +125,7 @@ HOST_MUTANTS: dict[str, Defect] = {
         attribute(Unreleased, "_call", _without_last_value),
     ),
     "arrival-not-offered": Defect(
-        "`on_arrival` gets no handle for a session that has come or has come back.",
+        "`on_arrival` gets no handle for a session that has arrived or returned.",
         "liveness",
         attribute(Bindings, "offer", lambda _: lambda self, session_id: None),
     ),

@@ -1,4 +1,4 @@
-"""Defects in changes of the cluster map. Each takes one rule away that `raftstore.members` or its users follow."""
+"""Defects in cluster map changes. Each removes one rule that `raftstore.members` or its users follow."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftstore.store.raft.replication import quorum_value
 
 
 def _propose(self: Any, wanted: ClusterMap, asked_by: str) -> str | None:
-    """Propose a new map as if an entry of the own term and the last map were committed."""
+    """Propose a new map as if the previous map and an entry of the current term were committed."""
     core, raft = self._core, self._core.raft
     leader = LeaderView(core.node_id, True, True, raft.caught_up(), core.levels)
     refusal: str | None = vars(membership)["why_not_change"](raft.journal.map, wanted, leader)
@@ -29,19 +29,19 @@ def _propose(self: Any, wanted: ClusterMap, asked_by: str) -> str | None:
 
 
 def _before_own_term(self: Any, wanted: ClusterMap, asked_by: str) -> str | None:
-    """A leader changes the map although no entry of its own term is committed."""
+    """A leader changes the map before an entry of its own term is committed."""
     raft = self._core.raft
     is_settled = raft.journal.map_index <= raft.commit_index
     return _propose(self, wanted, asked_by) if raft.role == seams.LEADER and is_settled else BUSY
 
 
 def _before_the_last(self: Any, wanted: ClusterMap, asked_by: str) -> str | None:
-    """A leader changes the map although the last change is not committed."""
+    """A leader changes the map before the previous change is committed."""
     return _propose(self, wanted, asked_by) if self._core.raft.takes_proposals else BUSY
 
 
 def _all_seats(original: Any) -> Any:
-    """All members that have caught up get their seats with one change."""
+    """All members that have caught up get their seats in a single change."""
 
     def next_seat_change(now: ClusterMap, caught_up: Any) -> ClusterMap | None:
         found = original(now, caught_up)
@@ -63,7 +63,7 @@ def _any_seats(original: Any) -> Any:
 
 
 def _any_release(original: Any) -> Any:
-    """The leader raises the protocol level without asking which releases the members run."""
+    """The leader raises the protocol level without checking which releases the members run."""
 
     def why_not_change(now: ClusterMap, wanted: ClusterMap, leader: LeaderView) -> str | None:
         levels = dict.fromkeys(wanted.node_ids, (now.level, wanted.level))
@@ -73,7 +73,7 @@ def _any_release(original: Any) -> Any:
 
 
 def _highest_release(original: Any) -> Any:
-    """What a node has said on a former connection counts, although it may have gone back to an older release."""
+    """A level advertised on an earlier connection still counts, although the node may have been rolled back."""
 
     def peer_connected(self: Any, peer_id: str, hello: Any) -> None:
         original(self, peer_id, hello)
@@ -84,7 +84,7 @@ def _highest_release(original: Any) -> Any:
 
 
 def _renew_since(first: Any) -> Any:
-    """The read lease counts everybody who has acknowledged the entry `first(raft)`."""
+    """The read lease counts every voter that has acknowledged entry `first(raft)`."""
 
     def renew_read_lease(self: Any, now: int) -> None:
         shows_all = self.is_leader_ready and self.last_applied >= self.commit_index
@@ -98,7 +98,7 @@ def _renew_since(first: Any) -> Any:
 
 
 def _keeps_read_lease(original: Any) -> Any:
-    """A leader goes on reading alone when it adds a new map to its log."""
+    """A leader keeps its read lease when it appends a new map to its log."""
 
     def use_map(self: Any) -> None:
         until_ns = getattr(self, "read_lease_until_ns", 0)
@@ -109,7 +109,7 @@ def _keeps_read_lease(original: Any) -> Any:
 
 
 def _promises_as_at_start(original: Any) -> Any:
-    """A voter goes by the election timeout that counted when its process began."""
+    """A voter uses the election timeout that was in effect when its process started."""
 
     def promise_to_leader(self: Any, now: int, election_timeout_min_ns: int) -> None:
         original(self, now, vars(self).setdefault("first_timeout_ns", self.timing.election_timeout_min_ns))
@@ -118,7 +118,7 @@ def _promises_as_at_start(original: Any) -> Any:
 
 
 def _any_directory(original: Any) -> Any:
-    """The vote of a member counts, whatever data directory it has. Only the founding goes on as usual."""
+    """A member's vote counts regardless of its data directory. Only the bootstrap works as usual."""
 
     def is_seated(self: Any, peer_id: str) -> bool:
         has_begun = self.journal.last_index > election.BOOTSTRAP_INDEX
@@ -128,7 +128,7 @@ def _any_directory(original: Any) -> Any:
 
 
 def _ends_leases(original: Any) -> Any:
-    """The lease of a node ends when the node is removed from the cluster."""
+    """A node's lease ends as soon as the node is removed from the cluster."""
 
     def apply_map(self: Any, index: int, entry: MapEntry) -> Any:
         for node_id, node in self.nodes.items():
@@ -149,7 +149,7 @@ def _notes_newest(original: Any) -> Any:
 
 
 def _by_newest_map(original: Any) -> Any:
-    """A lease counts for as long as the newest map in the log says, not for as long as the machine granted it."""
+    """A lease lasts as long as the newest map in the log says, not as long as the state machine granted."""
 
     def holder_lease_ns(self: Any) -> int:
         self._lease_terms, granted = self.newest_terms, self._lease_terms
@@ -162,7 +162,7 @@ def _by_newest_map(original: Any) -> Any:
 
 
 def _keeps_nobody(original: Any) -> Any:
-    """A map that says nothing about revocations gets an empty list in place of the present one."""
+    """A map that omits the revocations gets an empty list instead of the current one."""
     return lambda wanted, former: original(wanted, former.with_revoked({}) if former.revoked else former)
 
 
@@ -173,12 +173,12 @@ MEMBER_MUTANTS: dict[str, Defect] = {
         attribute(Membership, "_change", lambda _: _before_own_term),
     ),
     "seats-given-before-the-last": Defect(
-        "A leader changes the map before the last change is committed.",
+        "A leader changes the map before the previous change is committed.",
         "pace",
         attribute(Membership, "_change", lambda _: _before_the_last),
     ),
     "two-seats-at-once": Defect(
-        "One change gives seats to two members.",
+        "A single change gives seats to two members.",
         "pace",
         several(
             attribute(membership, "next_seat_change", _all_seats), attribute(membership, "why_not_change", _any_seats)
@@ -190,42 +190,42 @@ MEMBER_MUTANTS: dict[str, Defect] = {
         attribute(membership, "why_not_change", _any_release),
     ),
     "level-of-a-former-release": Defect(
-        "A member counts as upgraded, although it has gone back to the old release.",
+        "A member counts as upgraded, although it was rolled back to the old release.",
         "level",
         attribute(Core, "peer_connected", _highest_release),
     ),
     "forgotten-process-stays": Defect(
-        "A node that was removed and added again while it was cut off goes on without a lease.",
+        "A node that was removed and re-added while it was isolated keeps running without a lease.",
         "liveness",
         attribute(Core, "forgotten", lambda _: lambda self: None),
     ),
     "read-lease-counts-older-maps": Defect(
-        "A leader trusts followers that do not know the newest map yet.",
+        "A leader trusts followers that do not have the newest map yet.",
         "linearizable",
         attribute(reads.Reads, "_renew_read_lease", lambda _: _renew_since(lambda raft: raft._noop_index)),
     ),
     "read-lease-counts-older-terms": Defect(
-        "A leader trusts followers that may hold a map of a former leader.",
+        "A leader trusts followers that may hold a map from a previous leader.",
         "linearizable",
         attribute(reads.Reads, "_renew_read_lease", lambda _: _renew_since(lambda raft: raft.journal.map_index)),
     ),
     "read-lease-outlives-its-map": Defect(
-        "A leader goes on reading alone after the map has changed.",
+        "A leader keeps its read lease after the map has changed.",
         "old_read",
         attribute(reads.Reads, "_use_map", _keeps_read_lease),
     ),
     "promise-by-a-former-map": Defect(
-        "A voter goes by the election timeout that counted when it started.",
+        "A voter uses the election timeout that was in effect when it started.",
         "linearizable",
         attribute(election.Elections, "_promise_to_leader", _promises_as_at_start),
     ),
     "removal-ends-the-lease": Defect(
-        "The lease of a node ends when the node is removed.",
+        "A node's lease ends as soon as the node is removed.",
         "dual_owner",
         attribute(StateMachine, "_apply_map", _ends_leases),
     ),
     "lease-by-other-terms": Defect(
-        "A lease counts as long as the newest map in the log says, whatever was granted.",
+        "A lease lasts as long as the newest map in the log says, regardless of what was granted.",
         "dual_owner",
         several(
             attribute(Core, "_use_settings", _notes_newest),
@@ -233,17 +233,17 @@ MEMBER_MUTANTS: dict[str, Defect] = {
         ),
     ),
     "revocations-not-kept": Defect(
-        "A map that says nothing about revocations takes them all back.",
+        "A map that omits the revocations undoes all of them.",
         "revocation",
         attribute(cluster_changes, "keeping_unspecified", _keeps_nobody),
     ),
     "majority-revoked": Defect(
-        "A leader revokes the certificates of so many nodes that no majority is left.",
+        "A leader revokes so many node certificates that no majority is left.",
         "revocation",
         attribute(Membership, "_why_not_shut_out", lambda _: lambda self, now, wanted: None),
     ),
     "wiped-member-votes": Defect(
-        "The vote of a member counts, whatever data directory it has.",
+        "A member's vote counts regardless of its data directory.",
         "liveness",
         several(
             attribute(seams.Seams, "_is_seated", _any_directory),

@@ -1,4 +1,4 @@
-"""Defects in the rules of the modes `floating` and `balanced`. They need `--workload gateway` and their mode."""
+"""Defects in the `floating` and `balanced` modes. They require `--workload gateway` and the matching mode."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ FOR_EVER = 10**18
 
 # --- both modes ----------------------------------------------------------------------------------------------
 def _is_never_certain(original: Any) -> Any:
-    """A gateway fetches as a caller of `attach` does, so an owner keeps a client that has only just come."""
+    """A gateway fetches like an ordinary `attach` caller, so an owner keeps a client that has just arrived."""
     return lambda *arguments, is_certain: original(*arguments)
 
 
 def _comes_anew(original: Any) -> Any:
-    """A client that was fetched and installed is released again when the node tells of its arrival."""
+    """A client that was fetched and installed is released again when the node reports its arrival."""
     return lambda self, session, silent_ns: original(self, session._replace(epoch=-1), silent_ns)
 
 
@@ -43,12 +43,12 @@ async def _waits_for_nobody(self: Any, progress: Any, mine: list[str]) -> list[s
 
 
 def _overlooks_the_drain(original: Any) -> Any:
-    """A drained gateway says that it is ready."""
+    """A drained gateway reports that it is ready."""
     return lambda self: None if self._store.why_drained() else original(self)
 
 
 def _lets_go_when_leaving(original: Any) -> Any:
-    """A drained gateway releases its clients at once, and not when they are fetched."""
+    """A drained gateway releases its clients immediately instead of when they are fetched."""
 
     async def start(engine: Any) -> None:
         def see(session: Any) -> None:
@@ -64,7 +64,7 @@ def _lets_go_when_leaving(original: Any) -> Any:
 
 # --- floating ------------------------------------------------------------------------------------------------
 def _leaves_the_address(original: Any) -> Any:
-    """A takeover takes the clients, and not the address."""
+    """A takeover moves the clients but not the virtual IP."""
 
     async def take_one(self: Any, gone: str, automatic: bool, session_id: str) -> Any:
         return session_id == ADDRESS or await original(self, gone, automatic, session_id)
@@ -73,12 +73,12 @@ def _leaves_the_address(original: Any) -> Any:
 
 
 def _never_asks_whether_held(original: Any) -> Any:
-    """An announcement goes on after the address has left."""
+    """An announcement continues after the virtual IP has moved away."""
     return lambda *arguments, is_held, on_success: original(*arguments, lambda: True, on_success)
 
 
 def _pushes_all(_original: Any) -> Any:
-    """A drain gives the clients away together with the address."""
+    """A drain hands the clients over together with the virtual IP."""
 
     async def let_follow(self: Any, progress: Any, mine: list[str], anchor: str) -> None:
         await asyncio.gather(*map(partial(self._hand_over, progress), mine))
@@ -87,7 +87,7 @@ def _pushes_all(_original: Any) -> Any:
 
 
 def _passes_on_after_any_failure(original: Any) -> Any:
-    """Repetitions that fail move the address, too."""
+    """A failed repeat announcement also moves the virtual IP."""
 
     async def look(self: Any) -> None:
         await original(self)
@@ -100,7 +100,7 @@ def _passes_on_after_any_failure(original: Any) -> Any:
 
 # --- the warm standby of floating ----------------------------------------------------------------------------
 def _leaves_the_gate_open(original: Any) -> Any:
-    """The gate is only not opened any further."""
+    """The gate is not closed; its deadline merely stops advancing."""
 
     def hold_shut(self: Any, pass_probes: Any) -> None:
         until_ns = self.gate.deadline_ns
@@ -123,7 +123,7 @@ def _passes_probes_for_ever(original: Any) -> Any:
 
 
 async def _removes_nobody(self: Any, others: list[str]) -> None:
-    """This alone does no harm, and is what happens when the data path fails."""
+    """Harmless by itself: the same thing happens when the data path fails."""
 
 
 def _keeps_former_looks(original: Any) -> Any:
@@ -157,7 +157,7 @@ def _stands_by_without_address(self: Any) -> bool:
 
 # --- balanced ------------------------------------------------------------------------------------------------
 def _carries_at_once(original: Any) -> Any:
-    """A client's packets pass as soon as it has shaken hands, whoever owns it."""
+    """A client's packets pass as soon as it completes a handshake, regardless of who owns it."""
 
     async def fetch(self: Any, session_id: str) -> None:
         await self._data_path.carry(await self._sessions.get(session_id), self._table.entries[session_id])
@@ -171,12 +171,12 @@ async def _takes_hint_for_proof(self: Any, session_id: str, remote: str) -> None
 
 
 async def _follows_no_hint(self: Any, senders: Any) -> None:
-    """The client has to begin a handshake itself, which one that only listens never does."""
+    """The client must initiate the handshake itself, which a client that only listens never does."""
 
 
 _OF_FLOATING: dict[str, Defect] = {
     "owner-insists-on-a-client": Defect(
-        "An owner keeps a client for its first five seconds, although the packets arrive elsewhere.",
+        "An owner keeps a client for the first five seconds, although its packets arrive elsewhere.",
         "not_fetched",
         attribute(gateway_api, "Attachment", _is_never_certain),
     ),
@@ -191,17 +191,17 @@ _OF_FLOATING: dict[str, Defect] = {
         attribute(Engine, "start", _lets_go_when_leaving),
     ),
     "clients-leave-with-the-address": Defect(
-        "A drain pushes the clients away together with the address.",
+        "A drain hands the clients over together with the virtual IP.",
         "drain",
         attribute(Drain, "_let_follow_anchor", _pushes_all),
     ),
     "address-not-taken-over": Defect(
-        "Rule 1: A takeover leaves the address with the lost gateway.",
+        "Rule 1: A takeover leaves the virtual IP with the lost gateway.",
         "detour or liveness",
         attribute(Takeovers, "_take_one", _leaves_the_address),
     ),
     "former-holder-announces": Defect(
-        "Rule 1: A gateway goes on to announce an address that has left it.",
+        "Rule 1: A gateway keeps announcing a virtual IP that it no longer holds.",
         "without_address",
         several(
             attribute(floating, "Announcement", _never_asks_whether_held),
@@ -209,12 +209,12 @@ _OF_FLOATING: dict[str, Defect] = {
         ),
     ),
     "fetched-before-the-announcement": Defect(
-        "Rule 2: The holder fetches the clients before the cloud has moved the address.",
+        "Rule 2: The holder fetches the clients before the cloud has moved the virtual IP.",
         "without_address",
         attribute(Floating, "is_announced", lambda _: lambda self: self.held_epoch() is not None),
     ),
     "anybody-serves-clients": Defect(
-        "Rule 2: A gateway installs the clients that it owns, wherever the address is.",
+        "Rule 2: A gateway installs the clients that it owns, regardless of where the virtual IP is.",
         "without_address",
         several(
             attribute(Floating, "may_install", lambda _: lambda self, session_id: True),
@@ -222,7 +222,7 @@ _OF_FLOATING: dict[str, Defect] = {
         ),
     ),
     "holder-fetches-nobody": Defect(
-        "Rule 2: The clients stay with the former holder.",
+        "Rule 2: The clients stay with the previous holder.",
         "not_fetched or liveness",
         attribute(Floating, "fetch_with", lambda _: lambda self, session: None),
     ),
@@ -232,37 +232,37 @@ _OF_FLOATING: dict[str, Defect] = {
         attribute(takeover, "successor_rule", lambda _: lambda node, placement: placement.preferred_node),
     ),
     "announced-only-once": Defect(
-        "Rule 4: An address that a late request has taken away does not come back.",
+        "Rule 4: A virtual IP that a late request has moved away is never reclaimed.",
         "unserved or liveness",
         attribute(AnnounceSchedule, "pauses_s", lambda _: lambda self: (10**6,)),
     ),
     "unannounced-address-stays": Defect(
-        "Rule 5: A holder keeps an address that it cannot announce.",
+        "Rule 5: A holder keeps a virtual IP that it cannot announce.",
         "unserved",
         attribute(floating, "ANNOUNCE_TRIES", lambda _: FOR_EVER),
     ),
     "failed-repetition-moves": Defect(
-        "Rule 5: A holder passes the address on because a repetition has failed.",
+        "Rule 5: A holder passes the virtual IP on because a repeat announcement failed.",
         "needless_move",
         attribute(Floating, "_manage_address", _passes_on_after_any_failure),
     ),
     "warm-behind-an-open-gate": Defect(
-        "A standby sets its warm clients while its gate is still open.",
+        "A standby installs its warm clients while its gate is still open.",
         "two_gateways",
         attribute(GateDeadline, "hold_shut", _leaves_the_gate_open),
     ),
     "clients-pass-with-the-probes": Defect(
-        "What lets probes through a standby's gate lets its clients through too.",
+        "Letting probes through a standby's gate also lets client packets through.",
         "two_gateways",
         attribute(GateDeadline, "_move_probes", _passes_all_with_the_probes),
     ),
     "probes-pass-for-ever": Defect(
-        "A standby's gate passes probes after the end of its lease.",
+        "A standby's gate passes probes after its lease has expired.",
         "standby",
         attribute(GateDeadline, "_move_probes", _passes_probes_for_ever),
     ),
     "foreign-warm-clients-forgotten": Defect(
-        "The gate opens for the warm clients that another gateway serves.",
+        "The gate opens for warm clients that another gateway serves.",
         "two_gateways",
         several(
             attribute(WarmStandby, "_remove_others", lambda _: _removes_nobody),
@@ -270,7 +270,7 @@ _OF_FLOATING: dict[str, Defect] = {
         ),
     ),
     "look-from-before-the-switch": Defect(
-        "The gate opens for a lease from before the switch, while warm clients of others have yet to leave.",
+        "The gate opens on a lease from before the switch, while other gateways' warm clients are still installed.",
         "two_gateways",
         several(
             attribute(WarmStandby, "_remove_others", lambda _: _removes_nobody),
@@ -283,12 +283,12 @@ _OF_FLOATING: dict[str, Defect] = {
         attribute(WarmStandby, "_switch", _waits_for_all),
     ),
     "called-before-the-gate-opens": Defect(
-        "A standby calls its clients while its gate still drops the calls.",
+        "A standby sends handshake initiations while its gate still drops them.",
         "standby",
         attribute(WarmStandby, "_hand_over", _calls_at_the_switch),
     ),
     "warm-without-a-release": Defect(
-        "A former holder stands by before it has released its clients, and so keeps their handshakes.",
+        "A previous holder becomes a standby before releasing its clients, and so keeps their handshakes.",
         "standby",
         attribute(WarmStandby, "_may_stand_by", lambda _: _stands_by_without_address),
     ),
@@ -300,7 +300,7 @@ _OF_FLOATING: dict[str, Defect] = {
 }
 _OF_BALANCED: dict[str, Defect] = {
     "drain-pushes-at-once": Defect(
-        "A drain does not wait for the balancer.",
+        "A drain does not wait for the load balancer.",
         "drain",
         attribute(Drain, "_await_fetches", lambda _: _waits_for_nobody),
     ),
@@ -310,7 +310,7 @@ _OF_BALANCED: dict[str, Defect] = {
         attribute(GatewayHealth, "why_not_serving", _overlooks_the_drain),
     ),
     "handshake-lets-packets-pass": Defect(
-        "Rule 1: A client is served as soon as it has shaken hands, whoever owns it.",
+        "Rule 1: A client is served as soon as it completes a handshake, regardless of who owns it.",
         "two_gateways or without_proof",
         attribute(Reconciler, "_fetch", _carries_at_once),
     ),
@@ -320,7 +320,7 @@ _OF_BALANCED: dict[str, Defect] = {
         attribute(Balanced, "_call", lambda _: _takes_hint_for_proof),
     ),
     "proof-used-again": Defect(
-        "Rule 2: A former owner fetches a client back with its old proof.",
+        "Rule 2: A previous owner fetches a client back with its old proof.",
         "without_proof or back_and_forth",
         several(
             attribute(Balanced, "note_fetched", lambda _: lambda self, session_id, binding: None),
@@ -328,7 +328,7 @@ _OF_BALANCED: dict[str, Defect] = {
         ),
     ),
     "proof-never-expires": Defect(
-        "Rule 2: A gateway that is healthy again uses the proofs from long ago.",
+        "Rule 2: A gateway that has recovered uses stale proofs.",
         "without_proof",
         attribute(balanced, "PROOF_NS", lambda _: FOR_EVER),
     ),
@@ -343,15 +343,15 @@ _OF_BALANCED: dict[str, Defect] = {
         attribute(balanced, "CALL_PAUSE_NS", lambda _: 0),
     ),
     "unhealthy-gateway-fetches": Defect(
-        "Rule 4: A gateway calls and fetches clients, although another one is fitter.",
+        "Rule 4: A gateway initiates handshakes and fetches clients, although another gateway is healthier.",
         "unfit_fetch",
         attribute(Balanced, "_takes_clients", lambda _: lambda self: not self._context.is_leaving()),
     ),
     "takeover-left-to-fetches": Defect(
-        "Rule 5: The clients of a lost gateway wait until they are fetched, which those that only listen never are.",
+        "Rule 5: The clients of a lost gateway wait to be fetched, which never happens to those that only listen.",
         "unserved or liveness",
         attribute(Takeovers, "tick", lambda _: lambda self: None),
     ),
 }
 MODE_MUTANTS = _OF_FLOATING | _OF_BALANCED
-MODE_OF = dict.fromkeys(_OF_FLOATING, FLOATING) | dict.fromkeys(_OF_BALANCED, BALANCED)  # in which mode each one shows
+MODE_OF = dict.fromkeys(_OF_FLOATING, FLOATING) | dict.fromkeys(_OF_BALANCED, BALANCED)  # the mode of each defect

@@ -1,4 +1,4 @@
-"""Defects in the node: leases, cluster time, what callers are told, what is owned, and what operators do to it."""
+"""Defects in the node: leases, cluster time, results for callers, ownership and operator actions."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def _without_lease(original: Any) -> Any:
 
 
 def _without_drift(original: Any) -> Any:
-    """The holder counts the whole lease, as if its clock were as good as the leader's."""
+    """The holder uses the full lease, as if its clock ran at exactly the leader's rate."""
 
     def holder_lease_ns(self: Any) -> int:
         return 0 if original(self) == 0 else self._lease_terms[0] * 1_000_000 - replica.STAMP_GRAIN_NS
@@ -69,7 +69,7 @@ def _without_drift(original: Any) -> Any:
 
 
 def _writes_no_vote(original: Any) -> Any:
-    """A granted vote and its term are not written at once, but only with the next entries."""
+    """A granted vote and its term are not written until the next entries are."""
 
     def on_request_vote(self: Any, peer: str, message: Any, now: int) -> None:
         journal = self.journal
@@ -105,12 +105,12 @@ def _keeps_after_snapshot(original: Any) -> Any:
 
 
 def _local_is_good_enough(self: Any, timeout_ms: int | None, deliver: Any) -> None:
-    """A read is answered from this replica at once, however old its state is."""
+    """A read is answered from the local replica immediately, however stale it is."""
     deliver(None)
 
 
 def _without_flush(self: Any, job: int) -> None:
-    """Messages that waited for the disk are given to the links, but not flushed before the node's next step."""
+    """Messages that waited for the disk are passed to the links, but not flushed until the node's next step."""
     self.raft.on_durable(job)
     self.outbox.on_durable(job)
     if self.raft.last_applied < self.raft.commit_index:
@@ -119,7 +119,7 @@ def _without_flush(self: Any, job: int) -> None:
 
 
 def _never_again(original: Any) -> Any:
-    """Operations that went to a former leader, or over a lost connection, are not sent again."""
+    """Operations sent to a previous leader, or over a lost connection, are not resent."""
 
     def follow_leader(self: Any, now: int) -> None:
         leader = (self._raft.leader_id, self._raft.term, self._generation)
@@ -134,7 +134,7 @@ def _never_again(original: Any) -> Any:
 
 
 def _waits_for_ever(original: Any) -> Any:
-    """A caller whose timeout has passed is told nothing."""
+    """A caller whose timeout has expired never gets a result."""
 
     def lose_patience(self: Any, now: int) -> None:
         self.proposals.timed_out(now, self.replica.machine.clock_ms)
@@ -143,7 +143,7 @@ def _waits_for_ever(original: Any) -> Any:
 
 
 def answers_of_former_processes(original: Any) -> Any:
-    """A process takes results for operations of the node's former processes as its own, if the numbers are the same."""
+    """A process accepts results meant for the node's previous processes if the sequence numbers match."""
 
     def apply(self: Any, index: int, term: int, payload: bytes) -> None:
         machine, node_id, own = self.machine, self.node_id, self.incarnation
@@ -166,7 +166,7 @@ def answers_of_former_processes(original: Any) -> Any:
 
 
 def _strikes_off_last(original: Any) -> Any:
-    """Sessions that an entry takes from this node are removed after its answers, one of which may renew the lease."""
+    """Sessions that an entry takes away are removed only after its results, one of which may renew the lease."""
 
     def apply(self: Any, index: int, term: int, payload: bytes) -> None:
         note_change, tell_lost = self._note_change, self._report_lost
@@ -191,7 +191,7 @@ def _strikes_off_last(original: Any) -> Any:
 
 
 def _reads_lease_last(self: Any, session_id: Any, epoch: Any = None) -> bool:
-    """`owns` reads the lease only after the list, so a lease that is renewed in between counts."""
+    """`owns` reads the lease after the session list, so a lease renewed in between counts."""
     held = self._held.get(session_id)
     if held is None or (epoch is not None and epoch != held & lease.EPOCH_MASK):
         return False
@@ -200,13 +200,13 @@ def _reads_lease_last(self: Any, session_id: Any, epoch: Any = None) -> bool:
 
 
 def _time_out_callers(self: Any, now: int) -> None:
-    """A caller whose timeout has passed is told that the operation never happened, although it still may."""
+    """A caller whose timeout has expired is told that the operation never happened, although it still may."""
     for pending, answer in self.proposals.timed_out(now, self.replica.machine.clock_ms):
         self.replica.finish(pending, answer._replace(decided=True, reason=Reason.REQUEST_EXPIRED), now)
 
 
 def _refuses_large_entries(original: Any) -> Any:
-    """The size limit for new entries is applied to entries that are already in the log, too."""
+    """The size limit for new entries is also applied to entries that are already in the log."""
 
     def append(self: Any, entries: Any) -> int:
         if any(len(entry[0]) > 2 * self._config.limits.entry_bytes_max for entry in entries):
@@ -217,12 +217,12 @@ def _refuses_large_entries(original: Any) -> Any:
 
 
 def _any_voter(original: Any) -> Any:
-    """A leader whose disk is short of space hands over to a voter whose disk is no better."""
+    """A leader that is low on disk space transfers leadership to a voter that is just as low."""
     return lambda self, peer: self.is_connected(peer) and self._progress[peer].votes
 
 
 def _trusts_itself(original: Any) -> Any:
-    """A node takes its own state for right, whatever the others say."""
+    """A node assumes that its own state is correct, whatever the others report."""
 
     def note(self: Any, node_id: str, store_id: int, its_sum: Any) -> None:
         self._agreed = max(self._agreed, its_sum.index)
@@ -232,7 +232,7 @@ def _trusts_itself(original: Any) -> Any:
 
 
 def _join_at_once(original: Any) -> Any:
-    """The next process of a node need not wait until the lease of the former one has lapsed."""
+    """A node's next process does not wait for the lease of the previous one to expire."""
 
     def join(step: Any, node: Any, node_id: str, incarnation: int, op: Any) -> Any:
         result = original(step, node, node_id, incarnation, op)
@@ -244,7 +244,7 @@ def _join_at_once(original: Any) -> Any:
 
 
 def _releases_last(self: Any, request: Any, propose: Any = None) -> Any:
-    """The application releases a session only when the cluster has frozen or ended it."""
+    """The application releases a session only after the cluster has frozen or terminated it."""
 
     async def give_up() -> Any:
         before = self._node.machine.sessions.get(request.session_id)
@@ -257,7 +257,7 @@ def _releases_last(self: Any, request: Any, propose: Any = None) -> Any:
 
 
 def _noted_as_released(original: Any) -> Any:
-    """A program that releases no sessions counts as one that has released them, so it is not told of the loss."""
+    """A program without `on_release` is treated as having released, so it is not notified of the loss."""
 
     async def release(self: Any, session_id: str) -> None:
         await original(self, session_id)
@@ -268,7 +268,7 @@ def _noted_as_released(original: Any) -> Any:
 
 
 async def _skips_the_owner(self: Any, session: Any, _binding: Any) -> Any:
-    """A node where a client has arrived serves the client without asking the owner of its session."""
+    """A node serves a newly arrived client without asking the owner of its session."""
     return session._replace(state=SessionState.ATTACHED)
 
 
@@ -282,7 +282,7 @@ def _remembers_the_lost(original: Any) -> Any:
 
 
 async def _all_come_back(self: Any) -> None:
-    """A node acts again for all that it has lost with its lease, and does not look who owns it now."""
+    """A node resumes every session that it lost with its lease, without checking who owns it now."""
     owned = self._node.owned
     for session_id, epoch in vars(owned).pop("lapsed", ()):
         owned.grant(session_id, epoch, 1 << 62)
@@ -302,17 +302,17 @@ _ignores_gaps = attribute(lease.LeaseKeeper, "_report_gap", lambda _: lambda sel
 
 NODE_MUTANTS: dict[str, Defect] = {
     "short-stall-unreported": Defect(
-        "After a stall that the watchdog has missed, `owns()` is true again and no callback has told of the gap.",
+        "After a stall that the watchdog missed, `owns()` is true again without any callback reporting the gap.",
         "fenced",
         _ignores_gaps,
     ),
     "late-renewal-unreported": Defect(
-        "A `renew` that commits after the time to live has run out makes `owns()` true again without a callback.",
+        "A `renew` that commits after the TTL has expired makes `owns()` true again without a callback.",
         "fenced or recipe",
         attribute(lease.Owned, "renew", lambda _: _renews_after_the_end),
     ),
     "regained-without-a-callback": Defect(
-        "A node acts for a session again after a gap, and does not call `on_assigned`.",
+        "A node resumes acting for a session after a gap without calling `on_assigned`.",
         "fenced",
         attribute(dispatch.Dispatcher, "assigned", _comes_back_silently),
     ),
@@ -322,32 +322,32 @@ NODE_MUTANTS: dict[str, Defect] = {
         attribute(Releases, "give_up", lambda _: _releases_last),
     ),
     "loss-told-only-to-releasers": Defect(
-        "A program without `on_release` does not hear that others have taken a session away.",
+        "A program without `on_release` is not notified when another node takes a session.",
         "fenced",
         attribute(Releases, "_release", _noted_as_released),
     ),
     "attached-without-the-owner": Defect(
-        "A gateway serves a client that has arrived, and does not ask the session's owner.",
+        "A gateway serves a newly arrived client without asking the session's owner.",
         "two_gateways",
         attribute(Attachment, "_take", lambda _: _skips_the_owner),
     ),
     "promise-not-awaited": Defect(
-        "A node gives a session away while its `promise` to another process runs.",
+        "A node gives a session away while its `promise` to another process is still valid.",
         "promise",
         attribute(Promises, "_earliest_ns", lambda _: lambda self, request: 0),
     ),
     "promise-outlasts-the-lease": Defect(
-        "A `promise` reaches beyond the end of the node's lease.",
+        "A `promise` extends beyond the end of the node's lease.",
         "promise",
         attribute(lease.Owned, "ends_ns", lambda _: lambda self, session_id: 1 << 62),
     ),
     "not-named-after-an-outage": Defect(
-        "When its lease is back, a node does not name the sessions that are still bound there.",
+        "After regaining its lease, a node does not report the sessions that are still bound to it.",
         "liveness",
         attribute(Comeback, "tick", lambda _: lambda self: None),
     ),
     "regained-although-taken": Defect(
-        "When its lease is back, a node acts again for sessions that others have taken over.",
+        "After regaining its lease, a node resumes sessions that other nodes have taken over.",
         "dual_owner",
         several(
             attribute(lease.Owned, "fence", _remembers_the_lost),
@@ -355,22 +355,22 @@ NODE_MUTANTS: dict[str, Defect] = {
         ),
     ),
     "lease-from-the-answer": Defect(
-        "A node counts its lease from the answer, not from before it sent the renewal.",
+        "A node measures its lease from the response instead of from before it sent the renewal.",
         "dual_owner",
         attribute(lease.LeaseKeeper, "_answered", _from_the_answer),
     ),
     "lease-ignored": Defect(
-        "`owns()` does not look at the lease.",
+        "`owns()` does not check the lease.",
         "dual_owner",
         attribute(lease.Owned, "keep_until", _without_lease),
     ),
     "drift-ignored": Defect(
-        "A node counts the whole lease, as if clocks were perfect.",
+        "A node uses the full lease, as if clocks never drifted.",
         "dual_owner",
         attribute(replica.Replica, "holder_lease_ns", _without_drift),
     ),
     "cluster-clock-ahead": Defect(
-        "A node believes that cluster time is ahead of the truth.",
+        "A node's estimate of cluster time is ahead of the real value.",
         "pace",
         attribute(ClusterClock, "anchor", _ahead),
     ),
@@ -385,17 +385,17 @@ NODE_MUTANTS: dict[str, Defect] = {
         attribute(lease.Owned, "begin_giving_up", lambda _: lambda self, session_id: None),
     ),
     "fenced-callback-missing": Defect(
-        "The gateway is not told that it must stop acting.",
+        "The gateway is not notified that it must stop acting.",
         "fenced",
         attribute(dispatch.Dispatcher, "fenced", _never_told),
     ),
     "owned-across-snapshot": Defect(
-        "A node goes on acting, although a snapshot shows another owner.",
+        "A node keeps acting for a session, although a snapshot shows another owner.",
         "held",
         attribute(replica.Replica, "_strike_what_is_lost", _keeps_after_snapshot),
     ),
     "snapshot-forgets-callers": Defect(
-        "Callers whose entry was replaced by a snapshot get no answer.",
+        "Callers whose entry was replaced by a snapshot get no result.",
         "acknowledged",
         attribute(replica.Replica, "_settle_from", _tells_nobody),
     ),
@@ -408,7 +408,7 @@ NODE_MUTANTS: dict[str, Defect] = {
         ),
     ),
     "read-from-the-replica": Defect(
-        "A linearizable read is answered from the node's own copy.",
+        "A linearizable read is answered from the local replica.",
         "versions",
         attribute(runtime.Runtime, "read", lambda _: _local_is_good_enough),
     ),
@@ -418,7 +418,7 @@ NODE_MUTANTS: dict[str, Defect] = {
         attribute(Core, "on_durable", lambda _: _without_flush),
     ),
     "forward-lost": Defect(
-        "Operations that were sent to a lost leader are not sent again.",
+        "Operations that were sent to a lost leader are not resent.",
         "liveness",
         several(
             attribute(peer_exchange.PeerExchange, "follow_leader", _never_again),
@@ -426,12 +426,12 @@ NODE_MUTANTS: dict[str, Defect] = {
         ),
     ),
     "answers-of-former-processes": Defect(
-        "A node takes answers that were meant for its former process.",
+        "A node accepts results that were meant for its previous process.",
         "node_failed",
         attribute(replica.Replica, "apply", answers_of_former_processes),
     ),
     "struck-off-after-answers": Defect(
-        "A node stops acting for a lost session only after all answers of the same entry, and ignores the gap in its "
+        "A node stops acting for a lost session only after all results of the same entry, and ignores the gap in its "
         "lease.",
         "dual_owner",
         several(attribute(replica.Replica, "apply", _strikes_off_last), _ignores_gaps),
@@ -442,32 +442,32 @@ NODE_MUTANTS: dict[str, Defect] = {
         attribute(lease.Owned, "owns", lambda _: _reads_lease_last),
     ),
     "unknown-told-as-no": Defect(
-        "A caller is told that nothing happened, although nobody knows.",
+        "A caller is told that nothing happened, although the outcome is unknown.",
         "acknowledged",
         attribute(Core, "_time_out_callers", lambda original: _time_out_callers),
     ),
     "restarted-voter-promised-nothing": Defect(
-        "A restarted voter helps a candidate at once.",
+        "A restarted voter supports a candidate immediately.",
         "linearizable",
         attribute(Elections, "_may_have_heard_leader", lambda _: lambda self, now: None),
     ),
     "entry-bound-where-stored": Defect(
-        "A lowered size limit also refuses entries that are in the log already.",
+        "A lowered size limit also rejects entries that are already in the log.",
         "node_failed",
         attribute(Persistence, "append", _refuses_large_entries),
     ),
     "hanging-disk-unnoticed": Defect(
-        "Nobody notices that a disk hangs.",
+        "A hanging disk goes undetected.",
         "node_failed",
         attribute(DiskWatch, "state", lambda _: property(lambda self: DiskState.FINE)),
     ),
     "short-disks-lead-in-turn": Defect(
-        "A leader whose disk is nearly full hands over to a node whose disk is no better.",
+        "A leader whose disk is nearly full transfers leadership to a node whose disk is just as full.",
         "restless",
         attribute(HardenedSyncObj, "_is_eligible", _any_voter),
     ),
     "states-not-compared": Defect(
-        "A node takes its own state for right, whatever the others say.",
+        "A node assumes that its own state is correct, whatever the others report.",
         "liveness",
         attribute(Agreement, "note", _trusts_itself),
     ),
@@ -477,7 +477,7 @@ NODE_MUTANTS: dict[str, Defect] = {
         attribute(Runtime, "forget_after_fork", lambda _: lambda self: None),
     ),
     "former-lease-forgotten": Defect(
-        "A new process need not wait for the lease of the former one.",
+        "A new process does not wait for the lease of the previous one.",
         "two_gateways",
         lambda: patched(nodes, "join", _join_at_once(nodes.join)),
     ),

@@ -1,4 +1,4 @@
-"""Defects in the ownership machine: the rules that decide who may do what to a session."""
+"""Defects in the ownership state machine, which decides who may do what to a session."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _row(kind: int, **changes: Any) -> Mutant:
 
 
 def _failover_early(step: Any, actor: Any, op: Any, record: Any) -> Any:
-    """The owner counts as lost while its lease still runs."""
+    """The owner is considered lost while its lease is still valid."""
     if record.owner == actor.node_id:
         return Reason.INVALID_TRANSITION
     if record.state_version != op[4]:
@@ -39,7 +39,7 @@ def _failover_early(step: Any, actor: Any, op: Any, record: Any) -> Any:
 
 
 def _takeover_early(step: Any, actor: Any, op: Any, record: Any) -> Any:
-    """The same, but only for nodes that take over by themselves."""
+    """Like `_failover_early`, but only for automatic takeovers."""
     return (_failover_early if op[6] else transitions._successor)(step, actor, op, record)
 
 
@@ -76,7 +76,7 @@ def _former_is_current(original: Any) -> Any:
 
 
 def _any_sender(original: Any) -> Any:
-    """A leader accepts operations that a former process of the sender made."""
+    """A leader accepts operations from a previous process of the sender."""
 
     def is_well_formed(data: bytes, node_id: str, incarnation: int, ops_max: int) -> Any:
         made_by = batches.unpack(b"\x91" + data)
@@ -95,7 +95,7 @@ def _failover_same_epoch(step: Any, actor: Any, op: Any, record: Any) -> Any:
 
 
 def _sweep_blindly(step: Any, _actor: Any, op: Any) -> Any:
-    """A sweep changes every session that the leader chose, even if the session is no longer due."""
+    """A sweep changes every session that the leader selected, even if it is no longer due."""
     for session_id, _ in op[3]:
         record = step.sessions.get(session_id)
         if record is not None and record.state in (ATTACHED, RECOVERING, FROZEN):
@@ -126,12 +126,12 @@ def _version_stays(original: Any) -> Any:
 
 
 def _any_table_version(step: Any, actor: Any, op: Any) -> Any:
-    """The table can be changed on the base of an old version."""
+    """The table can be changed based on a stale version."""
     return change_table(step, actor, [*op[:3], step.machine.table.version, op[4]])
 
 
 def _bulk_cut_short(step: Any, actor: Any, op: Any) -> Any:
-    """A change in bulk ends where an ordinary one would have to."""
+    """A bulk change is truncated to the size limit of an ordinary change."""
     return change_table(step, actor, [*op[:4], op[4][: ops.TABLE_CHANGES_MAX]])
 
 
@@ -160,7 +160,7 @@ def _floor_stays(original: Any) -> Any:
 
 
 def _resume_as_if_counted(original: Any) -> Any:
-    """The time that a voter has told counts as if the former leader's clock had shown it."""
+    """Time reported by a voter is counted as if it had elapsed on the previous leader's clock."""
 
     def resume(self: Any, step: Any, before_ms: int, jump_ms: int) -> None:
         told_ms = self.clock_ms - before_ms
@@ -171,7 +171,7 @@ def _resume_as_if_counted(original: Any) -> Any:
 
 
 def _standing_for_ever(_machine: Any, record: Any, _now_ms: int) -> Any:
-    """A session goes on after its time to live."""
+    """A session outlives its TTL."""
     return Reason.SESSION_TERMINATED if record.state == TERMINATED else None
 
 
@@ -193,7 +193,7 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
         _row(ops.failover.number, authority=_failover_early),
     ),
     "takeover-before-lapse": Defect(
-        "Nodes take over by themselves before the owner's lease has expired.",
+        "Automatic takeover happens before the owner's lease has expired.",
         "dual_owner",
         several(
             _row(ops.failover.number, authority=_takeover_early),
@@ -216,12 +216,12 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
         attribute(StateMachine, "_apply_op", _no_deadline),
     ),
     "op-id-not-remembered": Defect(
-        "An operation that arrives twice is carried out twice.",
+        "An operation that arrives twice is applied twice.",
         "acknowledged",
         attribute(StateMachine, "_apply_op", _forgets_results),
     ),
     "old-incarnation-accepted": Defect(
-        "Operations of a former process are accepted.",
+        "Operations from a previous process are accepted.",
         "node_failed",
         several(
             attribute(StateMachine, "_newcomer", _former_is_current),
@@ -230,12 +230,12 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
         ),
     ),
     "transfer-keeps-epoch": Defect(
-        "The epoch does not grow when a session is moved.",
+        "The epoch is not incremented when a session is moved.",
         "dual_owner",
         _row(ops.transfer.number, effect=_transfer_same_epoch),
     ),
     "failover-keeps-epoch": Defect(
-        "The epoch does not grow when a session is taken over.",
+        "The epoch is not incremented when a session is taken over.",
         "dual_owner",
         _row(ops.failover.number, effect=_failover_same_epoch),
     ),
@@ -250,17 +250,17 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
         lambda: replaced(machines.HANDLERS, ops.sweep.number, _sweep_blindly),
     ),
     "audit-event-dropped": Defect(
-        "A detach has no audit event.",
+        "A detach produces no audit event.",
         "versions",
         attribute(machines.Step, "commit", _no_event("Detached")),
     ),
     "version-not-raised": Defect(
-        "A renewal does not raise the version.",
+        "A renewal does not increment the version.",
         "versions",
         _row(ops.renew.number, effect=_version_stays(transitions.TABLE[ops.renew.number].effect)),
     ),
     "begins-while-owned": Defect(
-        "An ended session begins again while its cut-off owner still acts for it.",
+        "An ended session is revived while its isolated owner still acts for it.",
         "dual_owner",
         several(
             lambda: patched(transitions, "has_stopped", lambda *_: True),
@@ -268,12 +268,12 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
         ),
     ),
     "resume-ends-the-wait": Defect(
-        "The time that a new leader hears from a voter shortens the wait for a cut-off owner.",
+        "The time that a voter reports to a new leader shortens the wait for an isolated owner.",
         "pace",
         attribute(StateMachine, "_resume_clock", _resume_as_if_counted),
     ),
     "floor-not-raised": Defect(
-        "A forgotten id begins anew with the version and the epoch that it had before.",
+        "A forgotten id is recreated with a version and an epoch that it has had before.",
         "versions",
         attribute(machines.Step, "forget", _floor_stays),
     ),
@@ -293,7 +293,7 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
         _row(ops.transfer.number, effect=_transfer_drops_value),
     ),
     "value-not-replaced": Defect(
-        "`set_value` succeeds, and the session keeps its old value.",
+        "`set_value` succeeds, but the session keeps its old value.",
         "linearizable",
         _row(ops.set_value.number, effect=_value_stays),
     ),
@@ -306,17 +306,17 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
         ),
     ),
     "lease-not-rearmed": Defect(
-        "Leases do not start again after a stop of all nodes.",
+        "Leases do not restart after a full cluster outage.",
         "dual_owner",
         lambda: patched(nodes, "rearm", lambda *_: None),
     ),
     "loss-not-recorded": Defect(
-        "A lost owner that comes back before the sweep keeps its sessions with the policy `terminate`.",
+        "A lost owner that returns before the sweep keeps its sessions with the policy `terminate`.",
         "lost_owners",
         attribute(nodes, "_lost_index", lambda _: lambda step, node: 0),
     ),
     "failover-outruns-the-policy": Defect(
-        "An operation that comes before the sweep saves a `terminate` session whose owner is lost.",
+        "An operation that precedes the sweep rescues a `terminate` session whose owner is lost.",
         "lost_owners or versions",
         attribute(transitions, "ended_with_owner", lambda _: _never_ended),
     ),
@@ -331,7 +331,7 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
         attribute(nodes, "counts_as_lost", lambda _: _lost_at_any_level),
     ),
     "ttl-not-checked": Defect(
-        "Sessions live on after their time.",
+        "Sessions outlive their TTL.",
         "cluster_time",
         lambda: patched(transitions, "standing", _standing_for_ever),
     ),

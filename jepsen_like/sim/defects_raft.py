@@ -1,4 +1,4 @@
-"""Defects in consensus. Each takes away one protection that `HardenedSyncObj` adds, where that is possible."""
+"""Defects in consensus. Where possible, each removes one safeguard that `HardenedSyncObj` adds."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftstore.store.raft.hardened import HardenedSyncObj
 
 
 def _at_once(self: Any) -> None:
-    """Messages leave before what they promise is on disk."""
+    """Messages are sent before the state that they vouch for is on disk."""
     self._journal.submit()
     fresh, self._fresh = self._fresh, []
     for _, peer, data in fresh:
@@ -24,19 +24,19 @@ def _counts_itself(self: Any) -> int:
 
 
 def _any_term(self: Any) -> None:
-    """The leader commits entries of former terms as soon as a majority has them."""
+    """The leader commits entries from previous terms as soon as a majority has them."""
     if self.role == seams.LEADER:
         self._set_commit(max(self.commit_index, self._held_by_majority()))
 
 
 def _minority(self: Any) -> int:
-    """A commit needs one member less than a majority."""
+    """A commit needs one member fewer than a majority."""
     matches = [self.journal.durable_index] + [p.match if p.votes else 0 for p in self._progress.values()]
     return replication.quorum_value(matches, max(1, self.quorum - 1))
 
 
 def _counts_who_is_served_later(self: Any) -> int:
-    """A follower that gets a lone entry later counts as if it had the entry."""
+    """A follower whose copy of a lone entry is deferred counts as if it already had the entry."""
     matches = [self.journal.durable_index]
     for held in self._progress.values():
         rests = self._may_rest(held) and held.next <= self.journal.last_index
@@ -45,7 +45,7 @@ def _counts_who_is_served_later(self: Any) -> int:
 
 
 def _read_at_once(self: Any, callback: Any) -> bool:
-    """The leader answers reads without asking anybody whether it still leads."""
+    """The leader answers reads without confirming that it is still the leader."""
     if self.role != seams.LEADER:
         return False
     callback(self.commit_index)
@@ -53,21 +53,21 @@ def _read_at_once(self: Any, callback: Any) -> bool:
 
 
 def _heartbeat_commits(self: Any, peer: str, message: Any, now: int) -> None:
-    """A heartbeat commits entries of this log, although nobody has compared them with the leader's."""
+    """A heartbeat commits local entries that were never compared with the leader's log."""
     if self._follow(peer, message["term"], now):
         self._set_commit(min(message["commit_index"], self.journal.last_index))
     self._answer(peer, "heartbeat_response", message)
 
 
 def _tells_everything(self: Any, peer: str, now: int, probe: int) -> None:
-    """Heartbeats carry the leader's commit index, whatever the follower has acknowledged."""
+    """Heartbeats carry the leader's commit index, regardless of what the follower has acknowledged."""
     held = self._progress[peer]
     held.sent_commit = self.commit_index
     self._send(peer, "heartbeat", commit_index=self.commit_index, probe=probe, sent_ns=now)
 
 
 def _cuts_always(original: Any) -> Any:
-    """A follower deletes everything behind the point where a message fits, even entries that match the leader's."""
+    """A follower truncates its log after the point where a message fits, even if the entries match the leader's."""
 
     def conflict_hint(self: Any, previous: int, previous_term: int) -> Any:
         hint = original(self, previous, previous_term)
@@ -80,7 +80,7 @@ def _cuts_always(original: Any) -> Any:
 
 
 def _hears_all_terms(original: Any) -> Any:
-    """An answer from a former term counts as one from this term."""
+    """A response from a previous term counts for the current term."""
 
     def hear(self: Any, peer: str, message: Any, now: int) -> Any:
         if message["term"] < self.term and self.role == seams.LEADER:
@@ -102,7 +102,7 @@ def _rolls_back(original: Any) -> Any:
 
 
 def _again_from_the_past(original: Any) -> Any:
-    """The leader sends its snapshot to every peer that connects anew, even if the peer has newer entries."""
+    """The leader sends its snapshot to every peer that reconnects, even if the peer has newer entries."""
 
     def restart_probes(self: Any, peer: str) -> None:
         original(self, peer)
@@ -115,7 +115,7 @@ def _again_from_the_past(original: Any) -> Any:
 
 
 def _commits_at_start(original: Any) -> Any:
-    """After a start, every entry in the log counts as committed."""
+    """After a restart, every entry in the log is considered committed."""
 
     def init(self: Any, *args: Any, **options: Any) -> None:
         original(self, *args, **options)
@@ -125,7 +125,7 @@ def _commits_at_start(original: Any) -> Any:
 
 
 def _votes_twice(self: Any, peer: str, message: Any, now: int) -> None:
-    """A voter gives its vote to every candidate that asks, even to two in one term."""
+    """A voter grants its vote to every candidate that asks, even to two in the same term."""
     self._follow_higher_term(message["term"])
     granted = message["term"] == self.term and self.role == seams.FOLLOWER and self._is_up_to_date(message)
     known = self._cluster_ms()
@@ -140,7 +140,7 @@ def _no_quorum_check(original: Any) -> Any:
 
 
 def _votes_of_former_campaigns(self: Any, peer: str, message: Any, now: int) -> None:
-    """A candidate also counts votes that it was given in earlier terms."""
+    """A candidate also counts votes from earlier terms."""
     if self._follow_higher_term(message["term"]) or self.role != seams.CANDIDATE or not message["granted"]:
         return
     self._votes.add(peer)
@@ -151,7 +151,7 @@ def _votes_of_former_campaigns(self: Any, peer: str, message: Any, now: int) -> 
 
 
 def _transfers_in_silence(original: Any) -> Any:
-    """The leader releases its voters for a transfer, and still answers reads as if they were bound to it."""
+    """The leader releases its voters for a transfer, but keeps answering reads as if they were still bound."""
 
     def tick_transfer(self: Any, now: int) -> None:
         original(self, now)
@@ -161,7 +161,7 @@ def _transfers_in_silence(original: Any) -> Any:
 
 
 def _trusts_too_long(original: Any) -> Any:
-    """The leader relies on its voters for the longest election timeout, instead of the shortest."""
+    """The leader relies on its voters for the maximum election timeout instead of the minimum."""
 
     def renew_read_lease(self: Any, now: int) -> None:
         original(self, now)
@@ -174,57 +174,57 @@ def _trusts_too_long(original: Any) -> Any:
 
 RAFT_MUTANTS: dict[str, Defect] = {
     "acknowledge-before-sync": Defect(
-        "Acknowledgements leave before the disk has the entry.",
+        "Acknowledgements are sent before the entry is on disk.",
         "audit",
         attribute(messages.Outbox, "release", lambda _: _at_once),
     ),
     "leader-counts-itself-before-sync": Defect(
-        "The leader counts its own copy before its disk has it.",
+        "The leader counts its own copy before it is on disk.",
         "pace",
         attribute(replication.Replication, "_held_by_majority", lambda _: _counts_itself),
     ),
     "commit-by-a-minority": Defect(
-        "One member less than a majority is enough to commit.",
+        "One member fewer than a majority is enough to commit.",
         "node_failed",
         attribute(replication.Replication, "_held_by_majority", lambda _: _minority),
     ),
     "served-later-counts-at-once": Defect(
-        "A follower counts before the entry was sent to it.",
+        "A follower is counted before the entry is sent to it.",
         "node_failed",
         attribute(replication.Replication, "_held_by_majority", lambda _: _counts_who_is_served_later),
     ),
     "former-terms-committed-by-count": Defect(
-        "A leader commits entries of former terms by counting copies.",
+        "A leader commits entries from previous terms by counting replicas.",
         "node_failed",
         attribute(replication.Replication, "_advance_commit", lambda _: _any_term),
     ),
     "vote-given-twice": Defect(
-        "A voter gives its vote to everybody who asks.",
+        "A voter grants its vote to every candidate that asks.",
         "leaders",
         attribute(election.Elections, "_on_request_vote", lambda _: _votes_twice),
     ),
     "vote-of-any-term-counts": Defect(
-        "A vote counts in another term than its own.",
+        "A vote is counted in a different term.",
         "leaders",
         attribute(election.Elections, "_on_response_vote", lambda _: _votes_of_former_campaigns),
     ),
     "read-without-quorum": Defect(
-        "A leader answers reads without asking whether it still leads.",
+        "A leader answers reads without confirming that it is still the leader.",
         "versions",
         attribute(reads.Reads, "read_index", lambda _: _read_at_once),
     ),
     "read-lease-over-transfer": Defect(
-        "A leader that hands leadership over goes on answering reads from memory.",
+        "A leader that is transferring leadership keeps answering reads locally.",
         "versions",
         attribute(HardenedSyncObj, "_tick_transfer", _transfers_in_silence),
     ),
     "read-lease-too-long": Defect(
-        "A leader trusts for too long that nobody has replaced it.",
+        "A leader assumes for too long that it has not been replaced.",
         "versions",
         attribute(reads.Reads, "_renew_read_lease", _trusts_too_long),
     ),
     "commit-without-matching": Defect(
-        "A heartbeat commits entries that were never compared.",
+        "A heartbeat commits entries that were never compared with the leader's log.",
         "node_failed",
         several(
             attribute(replication.Replication, "_on_heartbeat", lambda _: _heartbeat_commits),
@@ -232,12 +232,12 @@ RAFT_MUTANTS: dict[str, Defect] = {
         ),
     ),
     "append-cuts-what-matches": Defect(
-        "A late message cuts entries off that match.",
+        "A delayed message truncates matching entries.",
         "counted",
         attribute(replication.Replication, "_conflict_hint", _cuts_always),
     ),
     "acknowledgement-of-any-term": Defect(
-        "An acknowledgement of a former term counts.",
+        "An acknowledgement from a previous term is counted.",
         "counted",
         attribute(replication.Replication, "_hear", _hears_all_terms),
     ),
@@ -250,12 +250,12 @@ RAFT_MUTANTS: dict[str, Defect] = {
         ),
     ),
     "commit-index-kept-over-restart": Defect(
-        "After a start everything in the log counts as committed.",
+        "After a restart, every entry in the log is considered committed.",
         "node_failed",
         attribute(HardenedSyncObj, "__init__", _commits_at_start),
     ),
     "leader-without-quorum-stays": Defect(
-        "A leader without a majority goes on.",
+        "A leader without a majority does not step down.",
         "quorumless",
         attribute(replication.Replication, "_quorum_confirmed_ns", _no_quorum_check),
     ),

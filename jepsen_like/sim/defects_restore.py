@@ -1,4 +1,4 @@
-"""Defects in how a cluster is restored. Each takes away a rule that docs/never-two.md gives for that."""
+"""Defects in cluster restore. Each removes one of the restore rules in docs/never-two.md."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftstore.store.transport import hello
 
 
 def _no_former_leases(original: Any) -> Any:
-    """Nodes of the restored cluster may own sessions at once, although former owners may still act."""
+    """Nodes of the restored cluster may own sessions immediately, while previous owners may still be active."""
 
     def begin_again(former: StateMachine, cluster_map: Any, **more: Any) -> StateMachine:
         machine: StateMachine = original(former, cluster_map, **more)
@@ -28,7 +28,7 @@ def _no_former_leases(original: Any) -> Any:
 
 
 def _goes_on_counting(original: Any) -> Any:
-    """Epochs and versions go on from the greatest one that was saved."""
+    """Epochs and versions continue from the highest saved value."""
 
     def begin_again(former: StateMachine, cluster_map: Any, *, wall_ms: int, **more: Any) -> StateMachine:
         return original(former, cluster_map, wall_ms=0, **more)  # type: ignore[no-any-return]
@@ -37,7 +37,7 @@ def _goes_on_counting(original: Any) -> Any:
 
 
 def _leads_at_once(original: Any) -> Any:
-    """A node with a restored backup leads at once, and does not wait for all others."""
+    """A node with a restored backup becomes leader immediately, without waiting for all the others."""
 
     def make_directory(
         disk: Any, place: str, config: Any, node_id: str, found: Any, _: bool, *more: Any, **m: Any
@@ -48,7 +48,7 @@ def _leads_at_once(original: Any) -> Any:
 
 
 def _all_of_one_cluster(original: Any) -> Any:
-    """Every node that knows some cluster counts as one of the own cluster."""
+    """Any node that has a cluster id is treated as a member of this cluster."""
 
     def peer_connected(self: Any, peer_id: str, store_id: int, cluster_id: str) -> None:
         original(self, peer_id, store_id, cluster_id and self.cluster_id)
@@ -57,44 +57,44 @@ def _all_of_one_cluster(original: Any) -> Any:
 
 
 RESTORE_MUTANTS: dict[str, Defect] = {
-    # Without this rule, only the sessions that were saved are safe from a second owner.
+    # Without this rule, only the saved sessions are protected from a second owner.
     "joins-beside-former-owners": Defect(
-        "A session that was not saved can be created again while its former owner still acts.",
+        "A session that was not saved can be recreated while its previous owner is still active.",
         "dual_owner",
         attribute(nodes, "FORMER_CLUSTER", lambda _: -1),
     ),
     "audit-trail-overlaps": Defect(
-        "Audit events of a restored cluster get numbers that the survivor's files hold already.",
+        "A restored cluster reuses audit event numbers that are already in the survivor's files.",
         "audit",
         attribute(recovery, "read_events", lambda _: lambda directory, after, up_to, disk: ()),
     ),
     "former-owners-forgotten": Defect(
-        "A restored cluster does not wait for the leases of the former one.",
+        "A restored cluster does not wait for the leases of the previous one.",
         "dual_owner",
         attribute(recovery, "begin_again", _no_former_leases),
     ),
     "restored-numbers-go-on": Defect(
-        "Epochs and versions go on from what was saved, although the former cluster went further.",
+        "Epochs and versions continue from the saved values, although the previous cluster went further.",
         "eras",
         attribute(recovery, "begin_again", _goes_on_counting),
     ),
     "restored-node-leads-alone": Defect(
-        "A node with a restored backup leads before all others have joined it.",
+        "A node with a restored backup becomes leader before all the others have joined it.",
         "leaders",
         attribute(faults_restore, "make_directory", _leads_at_once),
     ),
     "replaced-cluster-goes-on": Defect(
-        "A node that has met the successor of its cluster goes on, and forms a majority with another former node.",
+        "A node that has contacted its cluster's successor keeps running, and forms a majority with another old node.",
         "lost",
         attribute(Core, "replaced_by", lambda _: lambda self, peer_id: None),
     ),
     "replacement-forgotten": Defect(
-        "A node that has met the successor of its cluster stops, but a restart makes it forget why.",
+        "A node that has contacted its cluster's successor stops, but forgets why after a restart.",
         "lost",
         attribute(Store, "mark_replaced", lambda _: lambda self, text: None),
     ),
     "former-cluster-let-in": Defect(
-        "Nodes of the former cluster count as nodes of the restored one.",
+        "Nodes of the previous cluster are accepted as nodes of the restored one.",
         "node_failed",
         several(
             attribute(hello, "_other_cluster_id", lambda _: lambda hello, local, known: None),

@@ -1,4 +1,4 @@
-"""Defects that cost clients their service, or concern `Hook` and `attach`. They need `--workload gateway`."""
+"""Defects that interrupt service, or that affect `Hook` and `attach`. They require `--workload gateway`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftstore.store.raft.election import Elections
 
 
 def _waits_for_every_client(original: Any) -> Any:
-    """The deadline of the gate moves only at a look that finds no foreign client at all. Hooks share this rule."""
+    """The gate's deadline advances only when a check finds no foreign client at all. Hooks share this rule."""
 
     def cleared(self: Any, look: Any, must_leave: Any) -> Any:
         original(self, look, must_leave)
@@ -32,7 +32,7 @@ def _waits_for_every_client(original: Any) -> Any:
 
 
 def _forgets_ended(original: Any) -> Any:
-    """A gateway without a gate counts as one that has released each session that has ended."""
+    """A gateway without a gate is assumed to have released every terminated session."""
     return lambda machine, record: record.state != TERMINATED and original(machine, record)
 
 
@@ -42,7 +42,7 @@ async def _silence_is_a_refusal(self: Any, refusal: Any) -> bool:
 
 
 def _skips_frozen(original: Any) -> Any:
-    """A drain passes over a session that is just arriving, and does not count it."""
+    """A drain skips a session that is still arriving, and does not count it."""
 
     async def move_away(self: Any, session_id: str) -> Any:
         return usable(self._node, session_id) is not None and await original(self, session_id)
@@ -51,7 +51,7 @@ def _skips_frozen(original: Any) -> Any:
 
 
 def _renews_seldom(original: Any) -> Any:
-    """A hook looks for sessions to renew only four times in a time to live."""
+    """A hook checks for sessions to renew only four times per TTL."""
 
     async def renew(self: Any) -> None:
         await original(self)
@@ -61,7 +61,7 @@ def _renews_seldom(original: Any) -> Any:
 
 
 def _thaws_at_lost_owners(original: Any) -> Any:
-    """A frozen session is thawed although its owner is lost, so that the time for its client runs out."""
+    """A frozen session is thawed although its owner is lost, so its reattach window expires."""
 
     def offer(self: Any, record: Any, now_ms: int, found: dict[str, int]) -> Any:
         with patched(sweep, "is_lost", lambda node, now_ms: False):
@@ -76,17 +76,17 @@ def _all_are_reports(_original: Any) -> Any:
 
 SERVICE_MUTANTS: dict[str, Defect] = {
     "removals-shut-the-gate": Defect(
-        "The gate's deadline moves only when no client at all is leaving the kernel.",
+        "The gate's deadline advances only when no client at all is leaving the kernel.",
         "gate_shut",
         attribute(GateDeadline, "cleared", _waits_for_every_client),
     ),
     "releases-shut-the-gate": Defect(
-        "The deadline of a hook's gate moves only when no client at all is being released.",
+        "The deadline of a hook's gate advances only when no client at all is being released.",
         "gate_shut",
         attribute(GateDeadline, "cleared", _waits_for_every_client),
     ),
     "short-disk-keeps-clients": Defect(
-        "A gateway that is short of disk space counts as healthy, and refuses its own renewals and moves.",
+        "A gateway that is low on disk space counts as healthy, but refuses its own renewals and moves.",
         "needless_end or unserved",
         several(
             attribute(GatewayApi, "upkeep", lambda _: property(lambda self: self.node)),
@@ -99,7 +99,7 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         attribute(ungated, "is_held", lambda _: lambda machine, record: False),
     ),
     "revived-without-a-release": Defect(
-        "An ended session begins elsewhere, although its gateway has no gate and has not released it.",
+        "An ended session is revived elsewhere, although its gateway has no gate and has not released it.",
         "without_order",
         attribute(ungated, "is_held", _forgets_ended),
     ),
@@ -112,12 +112,12 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         ),
     ),
     "outage-releases-all": Defect(
-        "A hook disconnects all its clients when its lease expires, although nobody has taken them.",
+        "A hook disconnects all its clients when its lease expires, although no other node has taken them.",
         "needless_end",
         attribute(Hook, "_may_keep", lambda _: lambda self, reason: False),
     ),
     "releases-time-out-in-the-queue": Defect(
-        "The time for a release runs while it waits for its turn.",
+        "The timeout for a release runs while the release is still queued.",
         "drain",
         attribute(Releases, "limit", lambda _: lambda self, at_once: None),
     ),
@@ -130,12 +130,12 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         ),
     ),
     "first-back-takes-all": Defect(
-        "After an outage, the first node with a lease takes over from the healthy others.",
+        "After an outage, the first node with a lease takes over from the other healthy nodes.",
         "needless_move",
         attribute(Outages, "wait_ms", lambda _: lambda self, now_ms: 0),
     ),
     "drain-skips-frozen": Defect(
-        "A drain neither moves nor counts the sessions that are just arriving.",
+        "A drain neither moves nor counts the sessions that are still arriving.",
         "drain",
         attribute(Drain, "_move_away", _skips_frozen),
     ),
@@ -150,12 +150,12 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         attribute(Drain, "_is_too_unfit", lambda _: lambda self, fitness: False),
     ),
     "undone-drain-goes-on": Defect(
-        "A drain that was taken back still moves the sessions that wait for their release.",
+        "A drain that was undone still moves the sessions that are waiting for their release.",
         "drain",
         attribute(Drain, "_why_aborted", lambda _: lambda self: None),
     ),
     "hook-renews-seldom": Defect(
-        "A hook looks for sessions to renew only four times in a time to live.",
+        "A hook checks for sessions to renew only four times per TTL.",
         "needless_end",
         attribute(Hook, "_renew", _renews_seldom),
     ),
@@ -169,7 +169,7 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         ),
     ),
     "thawed-at-a-lost-owner": Defect(
-        "A session that was moved to a lost node is thawed there, so that its reattach window runs out.",
+        "A session that was moved to a lost node is thawed there, so its reattach window expires.",
         "needless_end",
         attribute(sweep.DueIndex, "_offer", _thaws_at_lost_owners),
     ),

@@ -1,4 +1,4 @@
-"""Defects of the short lease: one for each rule of docs/model/Pulses.tla. Each has a schedule of its name."""
+"""Defects in the short lease, one per rule of docs/model/Pulses.tla. Each has a schedule of the same name."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ SHORT_LEASE_MUTANTS: dict[str, Defect] = {
         "A holder needs no majority for its short lease.", "dual_owner", attribute(Pulses, "until_ns", _by_own_promise)
     ),
     "short-lease-from-the-answer": Defect(
-        "The short lease counts from when the promise arrives.",
+        "The short lease is measured from the arrival of the promise.",
         "dual_owner",
         attribute(Pulses, "take_answer", _from_the_answer),
     ),
@@ -118,17 +118,17 @@ SHORT_LEASE_MUTANTS: dict[str, Defect] = {
         attribute(short_lease, "voter_ns", _without_drift),
     ),
     "promise-without-a-seat": Defect(
-        "The promise of a node counts, although it has no seat.",
+        "The promise of a node without a seat is counted.",
         "dual_owner",
         attribute(short_lease, "_majority_value", _whoever_speaks),
     ),
     "withdrawal-during-a-promise": Defect(
-        "A voter withdraws when half of its promise has passed.",
+        "A voter withdraws halfway through its promise.",
         "dual_owner",
         attribute(short_lease, "voter_ns", lambda original: lambda params: original(params) // 2),
     ),
     "promise-after-a-withdrawal": Defect(
-        "A voter promises for a lease from which it has withdrawn.",
+        "A voter makes a promise for a lease from which it has withdrawn.",
         "dual_owner",
         attribute(Voter, "answer", _promises_again),
     ),
@@ -138,17 +138,17 @@ SHORT_LEASE_MUTANTS: dict[str, Defect] = {
         attribute(EarlyEnds, "_is_withdrawn", lambda _: lambda self, said, lease: True),
     ),
     "withdrawal-from-own-lease": Defect(
-        "A node withdraws from its own lease, and still counts its own seat.",
+        "A node withdraws from its own lease but still counts its own seat.",
         "dual_owner",
         attribute(Voter, "_holders", _also_itself),
     ),
     "restart-forgets-promises": Defect(
-        "A voter that has just started withdraws at once.",
+        "A voter that has just started withdraws immediately.",
         "dual_owner",
         attribute(Voter, "_promise_ends_ns", _owes_nothing_at_start),
     ),
     "restart-forgets-withdrawals": Defect(
-        "A voter that has just started promises for the leases in its log.",
+        "A voter that has just started makes promises for the leases in its log.",
         "dual_owner",
         attribute(Voter, "__init__", _refuses_nothing_at_start),
     ),
@@ -158,27 +158,27 @@ SHORT_LEASE_MUTANTS: dict[str, Defect] = {
         attribute(Voter, "_has_stored", lambda _: lambda self, lease: True),
     ),
     "renewed-lease-ended-early": Defect(
-        "The machine ends a lease early, although the voters have withdrawn from an older one.",
+        "The state machine ends a lease early, although the voters withdrew from an older one.",
         "dual_owner",
         lambda: replaced(machine.HANDLERS, ops.end_lease.number, _ends_any_lease),
     ),
     "early-end-after-a-new-map": Defect(
-        "A lease is ended early while its holder may still go by the former cluster map.",
+        "A lease is ended early while its holder may still be using the previous cluster map.",
         "dual_owner",
         attribute(nodes, "keep_leases_firm", lambda _: lambda step, before, after: None),
     ),
     "early-end-forgotten": Defect(
-        "A gate goes on with a logged lease that was ended early.",
+        "A gate keeps using a logged lease that was ended early.",
         "two_gateways",
         attribute(Replica, "_take_anchor", _forgets_early_end),
     ),
     "early-end-hidden-by-a-snapshot": Defect(
-        "A gate goes on with a logged lease, although a snapshot may cover its early end.",
+        "A gate keeps using a logged lease, although a snapshot may hide its early end.",
         "two_gateways",
         attribute(Replica, "_doubt_lease", lambda _: lambda self: None),
     ),
     "promise-waits-for-the-disk": Defect(
-        "A voter promises only while its disk has its whole log.",
+        "A voter makes promises only while its whole log is on disk.",
         "needless_end",
         attribute(Voter, "answer", _waits_for_the_disk),
     ),

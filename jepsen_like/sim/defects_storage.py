@@ -1,4 +1,4 @@
-"""Defects in storage. Data counts as durable although it is not, or is read back although it is damaged."""
+"""Defects in storage: data is wrongly considered durable, or corrupt data is read back."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftstore.store.storage.wal_format import _RECORD, GROUP_HEADER_BYTES, RECO
 
 
 def _no_sync(self: Any) -> None:
-    """The log is written and never synced."""
+    """The log is written but never synced."""
     if not self._pending:
         return
     file, _ = self._active()
@@ -35,7 +35,7 @@ _sync = wal.Wal.sync
 
 
 def _torn_records(data: bytes, group: Any) -> Any:
-    """Records are accepted although nobody has compared their checksums."""
+    """Records are accepted without verifying their checksums."""
     found, offset = [], group.offset + GROUP_HEADER_BYTES
     for _ in range(group.records):
         if offset + RECORD_HEADER_BYTES > len(data):
@@ -48,7 +48,7 @@ def _torn_records(data: bytes, group: Any) -> Any:
 
 
 def _deaf_sync(self: Any) -> None:
-    """A failed sync counts as a successful one."""
+    """A failed sync is treated as successful."""
     if not self._pending:
         return
     file, _ = self._active()
@@ -66,7 +66,7 @@ def _deaf_sync(self: Any) -> None:
 
 
 def _starts_anew(original: Any) -> Any:
-    """If there is a snapshot, a start clears the whole log, even the entries behind the snapshot."""
+    """If a snapshot exists, startup clears the whole log, including the entries after the snapshot."""
 
     def reconcile(self: Any, snapshot: Any, entries: Any) -> Any:
         if snapshot is None:
@@ -78,12 +78,12 @@ def _starts_anew(original: Any) -> Any:
 
 
 def _unsynced(self: Any) -> None:
-    """A snapshot gets its name before its bytes are on disk."""
+    """A snapshot is renamed into place before its contents are on disk."""
     self._unsynced_bytes = 0
 
 
 def _name_is_enough(original: Any) -> Any:
-    """A damaged snapshot is accepted because its name is right."""
+    """A corrupt snapshot is accepted because its name is valid."""
 
     def check(self: Any, index: int, term: int, temporary: str | None = None) -> SnapshotInfo:
         try:
@@ -97,7 +97,7 @@ def _name_is_enough(original: Any) -> Any:
 
 
 def _empty_where_damaged(original: Any) -> Any:
-    """If a snapshot cannot be read, the node starts with an empty machine."""
+    """If a snapshot cannot be read, the node starts with an empty state machine."""
 
     def restore(self: Any, snapshot: Any) -> StateMachine:
         try:
@@ -109,7 +109,7 @@ def _empty_where_damaged(original: Any) -> Any:
 
 
 def _never_synced(original: Any) -> Any:
-    """Audit events count as durable as soon as they are written."""
+    """Audit events are considered durable as soon as they are written."""
 
     def append(self: AuditFileWriter, data: bytes, *, is_new: bool) -> None:
         self._file.datasync = lambda: None  # type: ignore[method-assign,union-attr]
@@ -119,7 +119,7 @@ def _never_synced(original: Any) -> Any:
 
 
 def _torn_end_kept(original: Any) -> Any:
-    """If an audit file ends with half a line, new lines are written behind that half."""
+    """If an audit file ends with a partial line, new lines are appended after it."""
 
     def last_batch(file: Any, offset: int, layout: Any) -> tuple[int, Any]:
         end, position = original(file, offset, layout)
@@ -130,17 +130,17 @@ def _torn_end_kept(original: Any) -> Any:
 
 STORAGE_MUTANTS: dict[str, Defect] = {
     "audit-never-synced": Defect(
-        "Audit events count as durable before their file is on disk.",
+        "Audit events are considered durable before their file is synced.",
         "audit",
         attribute(AuditFileWriter, "_append", _never_synced),
     ),
     "audit-goes-on-behind-torn-line": Defect(
-        "An audit file that ends with half a line goes on behind it.",
+        "New lines are appended after a partial line at the end of an audit file.",
         "audit",
         attribute(ending, "_last_batch", _torn_end_kept),
     ),
     "log-never-synced": Defect(
-        "The log is written and never flushed with fsync.",
+        "The log is written but never fsynced.",
         "audit",
         attribute(wal.Wal, "sync", lambda _: _no_sync),
     ),
@@ -150,22 +150,22 @@ STORAGE_MUTANTS: dict[str, Defect] = {
         attribute(wal.Wal, "sync", lambda _: _deaf_sync),
     ),
     "torn-tail-accepted": Defect(
-        "Half-written records are read without looking at their checksums.",
+        "Partially written records are read without verifying their checksums.",
         "exception",
         lambda: patched(wal_reading, "decode_records", _torn_records),
     ),
     "snapshot-clears-the-log": Defect(
-        "A start with a snapshot clears the log behind it.",
+        "Starting from a snapshot clears the log entries after it.",
         "audit",
         attribute(Store, "_reconcile", _starts_anew),
     ),
     "snapshot-never-synced": Defect(
-        "A snapshot gets its name before it is on disk.",
+        "A snapshot is renamed into place before it is on disk.",
         "cannot_start",
         attribute(SnapshotWriter, "_sync", lambda _: _unsynced),
     ),
     "damaged-snapshot-is-empty": Defect(
-        "A damaged snapshot counts as an empty one.",
+        "A corrupt snapshot is treated as an empty one.",
         "liveness",
         several(
             attribute(SnapshotDirectory, "check", _name_is_enough),

@@ -1,4 +1,4 @@
-"""Defects in the rules for workers, which are numbered as in raftstore/store/node/workers/deadline.py."""
+"""Defects in the rules for workers. The rules are numbered as in raftstore/store/node/workers/deadline.py."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def _loses_all(original: Any) -> Any:
 
 WORKER_MUTANTS: dict[str, Defect] = {
     "deadline-counts-from-the-answer": Defect(
-        "Rule 1: a worker counts its deadline from the answer, and not from before its request.",
+        "Rule 1: a worker measures its deadline from the response instead of from before its request.",
         "handles",
         attribute(NodeLink, "_deadline_ns", lambda _: _counts_from_the_answer),
     ),
@@ -69,7 +69,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
         attribute(Deadline, "_limit_ns", lambda _: _beyond_the_lease),
     ),
     "deadline-trusts-the-nodes-clock": Defect(
-        "Rule 1: a deadline allows for a slow clock at the worker, but not for a fast one at the node as well.",
+        "Rule 1: a deadline allows for a slow worker clock, but not also for a fast node clock.",
         "handles",
         attribute(deadline, "_for_any_drift", lambda _: _one_clock_drifts),
     ),
@@ -82,7 +82,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
         ),
     ),
     "deadline-overtakes-events": Defect(
-        "Rule 2: a worker takes later deadlines while earlier events still wait in a queue.",
+        "Rule 2: a worker accepts later deadlines while earlier events are still queued.",
         "handles",
         attribute(NodeLink, "_apply", _applies_later),
     ),
@@ -97,7 +97,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
         attribute(RemoteWorker, "disconnect", _loses_at_once),
     ),
     "release-not-confirmed": Defect(
-        "Rule 3: a node asks a worker for a release, and does not wait for the confirmation.",
+        "Rule 3: a node asks a worker for a release, but does not wait for the confirmation.",
         "handles",
         attribute(RemoteWorker, "release", lambda _: _only_asks),
     ),
@@ -112,7 +112,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
         attribute(RemoteWorker, "lose", _loses_all),
     ),
     "dead-worker-keeps-its-sessions": Defect(
-        "Rule 4: the sessions of a lost worker are neither detached nor handed on.",
+        "Rule 4: the sessions of a lost worker are neither detached nor reassigned.",
         "workers",
         attribute(Arrivals, "orphan", lambda _: lambda self, handle: None),
     ),

@@ -1,9 +1,9 @@
-"""A simulated disk that takes time, can fail, and may lose unsynced writes in a crash. Also the worker that uses it.
+"""A simulated disk that takes time, can fail, and may lose unsynced writes in a crash, plus its storage worker.
 
-Calls return at once, but each sync takes virtual time. `cursor` is the time that the calling thread has reached. Every
-change notes when it was made, and every sync when it will be done. A power loss keeps all syncs that are done by then.
-Of the other writes it may keep any part, torn anywhere. A failed sync loses the data that it should have made durable,
-although the data can still be read.
+Calls return immediately, but each sync takes virtual time. `cursor` is the time that the calling thread has reached.
+Every change records when it was made, and every sync when it will complete. A power loss preserves all completed syncs.
+Any part of the other writes may survive, torn at any point. A failed sync loses the data that it should have made
+durable, although that data remains readable.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from jepsen_like.sim.memory_disk import (
 from jepsen_like.sim.virtual_time import Scheduler, SimLoop
 from raftstore.store.storage.worker import MARK_AFTER_S, BaseStorageWorker, Job
 
-WAKE_NS = 15_000  # how long a sleeping thread needs to wake up
+WAKE_NS = 15_000  # how long a sleeping thread takes to wake up
 PAUSE_NS = 500_000  # between two steps of a snapshot
 
 
@@ -39,32 +39,32 @@ class SimDisk(MemoryDisk):
     def __init__(self, rng: Random) -> None:
         super().__init__()
         self.rng = rng
-        self.began = 0  # when the thread's present piece of work began; syncs that were done by then survive a crash
-        self.usual_ns = (100_000, 2_000_000)  # how long a sync takes while nothing is wrong
+        self.began = 0  # when the thread started its current work; syncs completed by then survive a crash
+        self.usual_ns = (100_000, 2_000_000)  # how long a sync takes on a healthy disk
         self.sync_min_ns, self.sync_max_ns = self.usual_ns
-        self.hangs_until = 0  # no sync ends before that
+        self.hangs_until = 0  # no sync completes before this time
         self.hangs_below = "/"  # syncs in other directories do not hang
-        self.stalls_until = 0  # the same for all directories, and so briefly that it counts as no trouble
-        self.told_free: int | None = None  # the free bytes that the system reports, if it reports something else
-        self.fail_in: dict[str, int] = {}  # for a kind of call, how many still succeed before one fails
+        self.stalls_until = 0  # the same for all directories, but too brief to count as a fault
+        self.told_free: int | None = None  # overrides the free space that the system reports
+        self.fail_in: dict[str, int] = {}  # by kind of call, how many more succeed before one fails
         self.fails_below = "/"  # calls for other directories neither count nor fail
         self.failures = 0
         self._had_trouble = False
         self._syncing_names: list[tuple[int, list[NameChange]]] = []
         # What the world knows about the node's data on this disk.
         self.store_id = 0  # of the data directory, or 0 if no process has run on it yet
-        self.cluster_id = ""  # to which it belongs, or "" if the node knows none
-        self.audited = 0  # the last audit event that is durable
-        self.is_damaged = False  # whether a byte at rest was flipped, or the state is wrong
-        self.is_wrong = False  # whether the state changed in memory, so that snapshots may hold that
+        self.cluster_id = ""  # the cluster of the data directory, or "" if it has none yet
+        self.audited = 0  # the last durable audit event
+        self.is_damaged = False  # whether a stored bit was flipped or the state is corrupt
+        self.is_wrong = False  # whether the state was corrupted in memory, so snapshots may be affected
 
-    # --- time and trouble ------------------------------------------------------------------------------------
+    # --- time and faults -------------------------------------------------------------------------------------
     def begin(self, now: int) -> None:
-        """A thread begins a piece of work."""
+        """Start a piece of work on a thread."""
         self.began = self.cursor = now
 
     def sync_time(self, path: str) -> int:
-        """A sync begins. Returns when it will be done."""
+        """Start a sync and return when it will complete."""
         if path.startswith(self.hangs_below):
             self.cursor = max(self.cursor, self.hangs_until)
         self.cursor = max(self.cursor, self.stalls_until)
@@ -92,7 +92,7 @@ class SimDisk(MemoryDisk):
 
     @property
     def has_had_trouble(self) -> bool:
-        """Whether it has ever been short of space, or has hung."""
+        """Whether the disk has ever been low on space or has hung."""
         return (
             self._had_trouble or self.told_free is not None or self.capacity_bytes < ROOMY_BYTES or self.hangs_until > 0
         )
@@ -101,11 +101,11 @@ class SimDisk(MemoryDisk):
         self.sync_min_ns, self.sync_max_ns = self.usual_ns
 
     def hang(self, until: int, below: str = "/") -> None:
-        """Nothing in this directory becomes durable until then."""
+        """Block all syncs under this directory until the given time."""
         self.hangs_until, self.hangs_below = max(self.hangs_until, until), below
 
     def heal(self) -> None:
-        """The disk works again and has enough room. A sync that hangs already still takes its full time."""
+        """Make the disk healthy again, with enough space. A sync that is already hanging still takes its full time."""
         self._had_trouble = self.has_had_trouble
         self.hangs_until, self.hangs_below = 0, "/"
         self.told_free = None
@@ -114,9 +114,9 @@ class SimDisk(MemoryDisk):
         self.capacity_bytes = ROOMY_BYTES
         self.at_usual_speed()
 
-    # --- the end of a process ----------------------------------------------------------------------------------
+    # --- crashes -----------------------------------------------------------------------------------------------
     def kill(self, now: int) -> None:
-        """The process has ended, and the machine runs on. What was written by `now` can be read, durable or not."""
+        """Simulate a process crash. Everything written by `now` stays readable, whether durable or not."""
         self._settle(now)
         self.locked.clear()
         names = dict(self._durable_names)
@@ -137,7 +137,7 @@ class SimDisk(MemoryDisk):
         self.names = names
 
     def lose_power(self, now: int, keep: float) -> None:
-        """The machine has stopped. Each change that was not synced survives with probability `keep`, whole or torn."""
+        """Simulate a power loss. Each unsynced change survives with probability `keep`, whole or torn."""
         self.kill(now)
         names = dict(self._durable_names)
         for changes in self._unsynced_names.values():
@@ -169,7 +169,7 @@ class SimDisk(MemoryDisk):
             apply_torn(content, change, self.rng)
 
     def wipe(self, but: str | None = None) -> None:
-        """The disk was replaced by an empty one, to which somebody has copied the directory `but`."""
+        """Replace the disk with an empty one that holds only a copy of the directory `but`."""
         kept = {name: inode for name, inode in self.names.items() if but is not None and name.startswith(f"{but}/")}
         self.names = dict(kept)
         self._durable_names = dict(kept)
@@ -185,9 +185,9 @@ class SimDisk(MemoryDisk):
         self.is_damaged = self.is_wrong = False
 
     def flip(self, begin: str = "") -> str | None:
-        """Flip one bit of a byte that is not zero, in a file whose path has this beginning.
+        """Flip one bit of a nonzero byte in a file whose path starts with `begin`.
 
-        Returns where, or None if there is no such file.
+        Return the location, or None if there is no such file.
         """
         paths = sorted(p for p, inode in self.names.items() if p.startswith(begin) and inode.current.strip(b"\0"))
         if not paths:
@@ -199,11 +199,11 @@ class SimDisk(MemoryDisk):
         inode.flip(offset, bit)
         return f"{path}:{offset}"
 
-    # --- what `MemoryDisk` leaves to this disk -----------------------------------------------------------------
+    # --- abstract methods of `MemoryDisk` ----------------------------------------------------------------------
     def change_file(self, path: str, inode: Inode, change: Change) -> None:
         try:
             self.may_fail("write", path)
-        except OSError:  # A failed write leaves any part of its data behind.
+        except OSError:  # A failed write may leave a prefix of its data behind.
             change = change._replace(data=change.data[: self.rng.randint(0, len(change.data))])
             raise
         finally:
@@ -234,7 +234,7 @@ class SimDisk(MemoryDisk):
     def room_bytes(self) -> int:
         return ROOMY_BYTES if self.capacity_bytes == ROOMY_BYTES else super().room_bytes()
 
-    # --- inside ------------------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------------------
     def _settle(self, now: int) -> None:
         through = sorted((sync for sync in self._syncing_names if sync[0] <= now), key=lambda sync: sync[0])
         self._syncing_names = [sync for sync in self._syncing_names if sync[0] > now]
@@ -246,10 +246,10 @@ class SimDisk(MemoryDisk):
 
 
 class SimWorker(BaseStorageWorker):
-    """The storage worker of one life of a process. Events take the place of the production worker's two threads.
+    """The storage worker of one process. Scheduler events replace the two threads of the production worker.
 
-    One thread writes the log: it takes everything that waits, and syncs once. The other writes snapshots, one step at a
-    time. What they write is durable, and reported, when the disk has taken its time, not when the event runs.
+    One thread writes the log: it takes all queued jobs and syncs once. The other writes snapshots, one step at a time.
+    Their writes become durable, and are reported, after the disk's delay rather than when the event runs.
     """
 
     def __init__(self, scheduler: Scheduler, loop: SimLoop, disk: SimDisk, store: Any, **options: Any) -> None:
@@ -260,25 +260,25 @@ class SimWorker(BaseStorageWorker):
         self._jobs: deque[tuple[int, Job, int]] = deque()
         self._steps: deque[Iterator[None]] = deque()
         self._is_busy = self._is_busy_aside = self._is_closed = False
-        self._through_ns = 0  # when the last group of jobs is durable
+        self._through_ns = 0  # when the last group of jobs becomes durable
 
     def start(self) -> None:
-        """There is nothing to start, because every job brings its own events."""
+        """Do nothing: each job schedules its own events."""
 
     def close(self) -> bool:
-        """Do what is queued for the log, and give up unfinished snapshots. A thread of the process calls this."""
+        """Finish the queued log jobs and abandon unfinished snapshots. Called from a thread of the process."""
         self._is_closed = True
         if self._loop.life.is_cut_off:
-            return False  # The disk belongs to the next process. To this one it seems to hang.
+            return False  # The disk belongs to the next process. To this one it appears to hang.
         jobs = list(self._jobs)
         self._jobs.clear()
         self._steps.clear()
-        self._disk.cursor = max(self._disk.cursor, self._through_ns)  # it waits for the log's thread
+        self._disk.cursor = max(self._disk.cursor, self._through_ns)  # wait for the log thread
         if jobs and self.failure is None and self._store.failure is None:
             self._perform(jobs)
         return True
 
-    # --- the log's thread ------------------------------------------------------------------------------------
+    # --- the log thread --------------------------------------------------------------------------------------
     def _put(self, item: tuple[int, Job, int]) -> None:
         self._jobs.append(item)
         if not self._is_busy:
@@ -307,7 +307,7 @@ class SimWorker(BaseStorageWorker):
             self._mark()
             self._loop.end_thread()
 
-    # --- the snapshots' thread -------------------------------------------------------------------------------
+    # --- the snapshot thread ---------------------------------------------------------------------------------
     def _put_aside(self, steps: Iterator[None]) -> None:
         self._steps.append(steps)
         if not self._is_busy_aside:

@@ -1,7 +1,7 @@
-"""Gives an operator's orders to drain a node and to take that back, and checks what the node makes of them.
+"""Issues an operator's drain and undrain requests, and checks how the node handles them.
 
-- A working gateway refuses a drain while no other one can serve, unless it is forced or the node is stopping.
-- When a drain is taken back, only those sessions still leave whose release had begun.
+- A working gateway refuses a drain while no other gateway can serve, unless it is forced or the node is stopping.
+- After an undrain, the only sessions that still leave are those whose release had already started.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from raftstore.store.ownership.gateway_reports import Fitness, GatewayReport
 
 
 class Drains:
-    """The drains of one world. The orders run on the event loop of the process that gets them."""
+    """The drains of one world. Each request runs on the event loop of the process that receives it."""
 
     def __init__(self, world: World) -> None:
         self._world = world
-        # For each process that has taken its drain back: the epochs of the sessions for which it still acted then.
+        # For each undrained process, the epochs of the sessions that it still owned at the time.
         self._kept: dict[Process, dict[str, int]] = {}
 
     async def drain(self, process: Process, *, force: bool = False) -> DrainProgress:
-        """Drain a node. It must refuse if it is the only gateway that can serve, from the order until the answer."""
+        """Drain a node. It must refuse if it is the only gateway able to serve throughout the request."""
         must_refuse = not force and _is_only_one_that_serves(process)
 
         def look(applier: Process, _events: list[Event]) -> None:
@@ -40,8 +40,8 @@ class Drains:
         return report
 
     async def undrain(self, process: Process) -> None:
-        """Take the drain of a node back."""
-        if self._applied not in self._world.on_events:  # Most runs need not look at each event.
+        """Undo the drain of a node."""
+        if self._applied not in self._world.on_events:  # Most runs do not need to inspect every event.
             self._world.on_events.append(self._applied)
         await process.node.undrain()
 
@@ -61,11 +61,11 @@ class Drains:
 
     def _judge_move(self, process: Process, session_id: str, epoch: int) -> None:
         if self._kept.get(process, {}).get(session_id) == epoch:
-            self._world.violation("drain", f"{process.name} moves {session_id}, although its drain was taken back")
+            self._world.violation("drain", f"{process.name} moves {session_id}, although its drain was undone")
 
 
 def _is_only_one_that_serves(process: Process) -> bool:
-    """Whether that process knows itself as a gateway that passes packets, and no other one that takes clients."""
+    """Whether, in its own view, this process passes packets and no other gateway accepts clients."""
     machine = process.core.replica.machine
     serving = []
     for node_id, node in machine.nodes.items():

@@ -1,12 +1,11 @@
-"""How a run ends: all faults stop, and the cluster must serve and agree within a bound of virtual time.
+"""The end of a run: all faults are healed, and the cluster must serve and converge within a bounded virtual time.
 
-In some runs a minority stays broken at first, because a cluster promises to serve with a majority, whatever the others
-do. Afterwards one more leader dies while operations are on their way to it. Then the last checks look at what all
-replicas hold, and the last state of every node goes into the history.
+In some runs a minority stays broken at first, because a majority must be able to serve whatever the other nodes do.
+Next, the leader is killed once more while operations are in flight to it. Finally, the last checks inspect every
+replica, and the final state of each node is recorded in the history.
 
-The cluster is the one that the newest map names. Nodes that were removed come back with the disks that they have. They
-must neither lead nor own anything, and may not disturb the others. If the cluster was restored, its members get empty
-disks in place of those from before.
+The newest map defines the cluster. Removed nodes come back with their existing disks. They must not become leader, own
+anything or disrupt the others. If the cluster was restored, members that still have their old disks get empty ones.
 """
 
 from __future__ import annotations
@@ -35,22 +34,22 @@ from raftstore.types import Binding, Reason, SessionState
 
 FOR_EVER_NS = 1 << 62
 WAYS = ("dead", "cut", "deaf", "mute", "paused", "hangs")
-HAND_OVER_MS = 9_000  # how long an operation may take when its leader dies, besides the time for elections
+HAND_OVER_MS = 9_000  # how long an operation may take when its leader dies, excluding elections
 ELECTIONS = 3  # how many elections it may have to wait for
-WITHOUT_MS = 12_000  # how long the load goes on without a minority
+WITHOUT_MS = 12_000  # how long the load continues without the minority
 OPS_WITHOUT = 60
 PROBE = Binding("probe", "udp", "198.51.100.250:4500")
-AUDIT_MS = 10_000  # how late audit files may be, because their writer pauses for up to 5 seconds after a failure
+AUDIT_MS = 10_000  # how far audit files may lag; their writer backs off for up to 5 seconds after a failure
 SERVICE_LOOK_MS = 250
-# How much longer it may take in a mode that fetches until all is well. A drain waits for the network for 30 s, or an
-# address that a late request has taken comes back after as long. Then a client may take 20 s to begin a handshake.
+# The extra recovery time allowed in a fetching mode. A drain waits 30 s for the network, and it takes just as long to
+# reclaim a virtual IP that a late request has moved. After that, a client may take 20 s to initiate a handshake.
 FETCHING_MS = 50_000
 AILS_MAX_MS = 100_000
-QUIET_MS = 60_000  # for how long sessions may go on to end after the run
+QUIET_MS = 60_000  # how long sessions may keep expiring after the run
 
 
 class BrokenMinority:
-    """The machines that stay broken at first. There are none if the plan says so, or if the others need them."""
+    """The machines that stay broken at first. Empty unless the plan asks for it and the others can spare them."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -68,7 +67,7 @@ class BrokenMinority:
             self._break(machine, rng.choice(WAYS))
 
     def _can_lead(self, machines: list[SimMachine], but: SimMachine) -> bool:
-        """Whether a node is left that may lead for long. A witness hands the leadership on."""
+        """Whether a node remains that can stay leader. A witness always transfers leadership away."""
         left = {machine.node_id for machine in machines if machine not in self.machines and machine is not but}
         newest = self._world.maps.newest
         return newest is not None and any(m.store_id and m.owns and m.node_id in left for m in newest.members)
@@ -93,7 +92,7 @@ class BrokenMinority:
         world.start(machine)
 
     def repair(self) -> None:
-        """Repair these machines and start them anew."""
+        """Repair and restart these machines."""
         for end in self._ends:
             end()
         for machine in self.machines:
@@ -104,7 +103,7 @@ class BrokenMinority:
 
 
 class Ending:
-    """The last part of a run."""
+    """The final phase of a run."""
 
     def __init__(self, world: World, load: SimLoad, faults: Faults) -> None:
         self.world = world
@@ -112,7 +111,7 @@ class Ending:
         self.faults = faults
 
     def run(self) -> None:
-        """Stop all faults, and check that the cluster recovers, at first perhaps without a minority."""
+        """Heal all faults and check that the cluster recovers, possibly without a minority at first."""
         world = self.world
         if world.plan.is_calm and not self._serves_without_repair():
             return
@@ -127,7 +126,7 @@ class Ending:
                 world.kill(machine)
                 if world.is_member(machine):
                     machine.wipe()
-        # A change of the members that is still under way may need every node.
+        # A membership change that is still in progress may need every node.
         world.scheduler.run_until(world.scheduler.now + CHANGE_MAX_MS * MS, lambda: not world.members_may_change)
         self._minority = BrokenMinority(world)
         self._start_others()
@@ -142,14 +141,14 @@ class Ending:
             self._finals()
 
     def _serves_without_repair(self) -> bool:
-        """Whether all clients of a calm run are served soon, while a disk that is short of space stays so."""
+        """Whether all clients of a calm run are served promptly, even if a disk stays low on space."""
         world, bound_ms = self.world, self._recovery_bound_ms()
-        if world.plan.has_ailments:  # They end by themselves, and `Service` judges the time until then.
+        if world.plan.has_ailments:  # They end on their own, and `Service` checks the time until then.
             world.scheduler.run_until(world.scheduler.now + AILS_MAX_MS * MS, self._have_ailments_ended)
 
         def wrong() -> list[str]:
             leader = world.leader()
-            return ["nobody leads"] if leader is None else self.load.unserved(leader.core.replica.machine.table)
+            return ["there is no leader"] if leader is None else self.load.unserved(leader.core.replica.machine.table)
 
         if not self._comes_right(wrong, bound_ms):
             world.violation("unserved", f"{bound_ms} ms after the end of a calm run: {wrong()[:5]}")
@@ -168,21 +167,21 @@ class Ending:
                 self.world.start(machine)
 
     def _healthy(self) -> list[SimMachine]:
-        """The machines that must work: those of all members but the broken ones."""
+        """The machines that must work: all members except the broken ones."""
         members = [machine for machine in self.world.machine_list if self.world.is_member(machine)]
         return [machine for machine in members if machine not in self._minority.machines]
 
     def _working(self) -> list[Process]:
-        """The processes on these machines that can be asked."""
+        """The processes on those machines that accept requests."""
         healthy = self._healthy()
         return [process for process in self.world.serving() if process.machine in healthy]
 
     def _owning(self) -> list[Process]:
-        """Those that may own sessions."""
+        """The working processes that may own sessions."""
         return [process for process in self._working() if not process.core.is_witness]
 
     def _converges(self) -> bool:
-        """Whether all nodes are ready in time, answer an operation each, and have applied the same log."""
+        """Whether all nodes become ready in time, each completes an operation, and all apply the same log."""
         world = self.world
         without = "".join(f", without {machine.node_id}" for machine in self._minority.machines)
         bound_ns = self._recovery_bound_ms() * MS
@@ -212,7 +211,7 @@ class Ending:
         return not world.violations
 
     def _hand_over(self) -> bool:
-        """Kill the leader while operations are on their way to it. Returns whether the next one decides them all."""
+        """Kill the leader with operations in flight, and return whether the next leader decides them all."""
         leader = self.world.leader()
         if leader is None or len(self._healthy()) == 1:
             return True
@@ -226,16 +225,17 @@ class Ending:
         bound_ns = (self._hand_over_ms() + self._recovery_bound_ms()) * MS
 
         def done() -> bool:
-            # A gateway may still give up for a kernel that hung before the end. The supervisor judges whether it may.
+            # A gateway may still give up because its kernel hung earlier. The supervisor checks whether that is
+            # allowed.
             are_told = all(process.node_id in told or process.has_failed for process in asking)
-            is_over = leader.life.is_dead and are_told  # A refusal may come before the leader dies.
+            is_over = leader.life.is_dead and are_told  # A refusal may arrive before the leader dies.
             return bool(self.world.violations) or (is_over and self._is_ready() and self._is_equal())
 
         if not self.world.scheduler.run_until(self.world.scheduler.now + bound_ns, done):
             self.world.violation(
                 "liveness", f"not ready {bound_ns // MS} ms after a leader's death: {told} {self._why_not()}"
             )
-        running = [process.node_id for process in asking if not process.has_failed]  # The others could learn nothing.
+        running = [process.node_id for process in asking if not process.has_failed]  # The others got no result.
         unknown = [name for name in running if told.get(name) == "OutcomeUnknown"]
         if unknown:
             self.world.violation(
@@ -244,7 +244,7 @@ class Ending:
         return not self.world.violations
 
     def _are_clients_served(self) -> bool:
-        """Whether one gateway serves each client in the end."""
+        """Whether each client is eventually served by one gateway."""
         bound_ms = self._recovery_bound_ms()
         if len(self._owning()) == 1 or self.world.plan.has_fetching:
             self.world.kernels.never = ("", b"")  # No other gateway could serve a client that this one refuses.
@@ -261,7 +261,7 @@ class Ending:
         return not self.world.violations
 
     def _comes_right(self, wrong: Callable[[], list[str]], bound_ms: int) -> bool:
-        """Let time pass until nothing is wrong with the clients, or another check has found something."""
+        """Advance time until all clients are served correctly or another check fails."""
         scheduler = self.world.scheduler
         for _ in range(0, bound_ms, SERVICE_LOOK_MS):
             if self.world.violations or not wrong():
@@ -270,17 +270,17 @@ class Ending:
         return False
 
     def _former_gateway(self) -> SimMachine | None:
-        """The gateway without a gate, if it was removed or is a witness now. Its sessions must wait for an operator."""
+        """The gateway without a gate, if it was removed or is now a witness. Its sessions must wait for an operator."""
         machine = self.world.machines.get(self.world.kernels.without_gate)
         witnesses = [process.machine for process in self._working() if process.core.is_witness]
         return machine if machine in witnesses or machine not in self._healthy() else None
 
     async def _end_gateway(self, former: SimMachine, owning: Process) -> None:
-        """Say that a former gateway without a gate serves nobody. Only an operator can know that."""
+        """Declare that a former gateway without a gate serves no clients. Only an operator can know this."""
         former.kernel.peers.clear()
         while True:
-            # The order is refused until the last lease of that node has ended. It is refused for good if the cluster
-            # knows nothing of the node. Then no client waits for it, and this loop ends with the run.
+            # The request is refused until the node's last lease has expired, and forever if the cluster does not know
+            # the node. In that case no client is waiting for it, and this loop ends with the run.
             with suppress(RaftstoreError):
                 await owning.node.failover_all(former.node_id)
                 return
@@ -298,12 +298,12 @@ class Ending:
         told[process.node_id] = outcome
 
     def _node_of(self, process: Process) -> Node:
-        """The operations of a recipe or a host are in the history, so each session's beginning must be there too."""
+        """Return the node to call. With a recipe or a host, the history must also show each session's creation."""
         plan = self.world.plan
         return self.load.noted(process, process.rng) if plan.follows_recipe or plan.host is not None else process.node
 
     def _probe(self, process: Process, answers: dict[str, None]) -> None:
-        """Let the node take a new session and send a packet for it. `answers` then names the node."""
+        """Have the node create a session and send a packet for it. On success, add the node to `answers`."""
 
         async def ask() -> None:
             for attempt in range(400):
@@ -329,7 +329,7 @@ class Ending:
         process.loop.run(process.loop.create_task, ask())
 
     def _is_refused_rightly(self, problem: RaftstoreError) -> bool:
-        """Whether a new session is refused because a lost gateway without a gate may serve any client."""
+        """Whether a new session is refused because a lost gateway without a gate might be serving any client."""
         is_conflict = isinstance(problem, Rejected) and problem.reason is Reason.OWNERSHIP_CONFLICT
         return is_conflict and self._former_gateway() is not None
 
@@ -348,11 +348,11 @@ class Ending:
         return have_seats and all(process.core.why_refused() is None for process in self._owning())
 
     def _waiting(self) -> dict[str, int]:
-        """How many sessions wait for a new owner at each lost node, although the others should take them over."""
+        """Count the sessions at each lost node that should have been taken over and are still waiting."""
         if self.world.plan.takeover != "auto":
             return {}
         machines = [process.core.replica.machine for process in self._owning()]
-        by_order = self.world.kernels.without_gate  # Nobody may take over from it before an operator says so.
+        by_order = self.world.kernels.without_gate  # A takeover from this node needs an operator's order.
         return {
             node_id: machine.tally.owned[node_id]
             for machine in machines
@@ -361,13 +361,13 @@ class Ending:
         }
 
     def _has_seat(self, process: Process) -> bool:
-        """Whether the directory of a node has the seat that its role deserves. The leader must see to that."""
+        """Whether the node's data directory has the seat that its role calls for. The leader must ensure this."""
         newest = self.world.maps.newest
         member = None if newest is None else newest.member(process.node_id)
         return member is not None and (not member.votes or member.store_id == process.core.store_id)
 
     def _is_equal(self) -> bool:
-        """Whether all nodes have applied the same entries, and know the same sessions and the same table."""
+        """Whether all nodes have applied the same entries and have the same sessions and table."""
         cores = [process.core for process in self._working()]
         if len({(core.raft.last_applied, core.raft.journal.last_index) for core in cores}) != 1:
             return False
@@ -376,7 +376,7 @@ class Ending:
         return all(state == states[0] for state in states)
 
     def _why_not(self) -> list[str]:
-        why = [f"sessions that wait for a new owner: {waiting}"] if (waiting := self._waiting()) else []
+        why = [f"sessions waiting for a new owner: {waiting}"] if (waiting := self._waiting()) else []
         for machine in self.world.machine_list:
             process = machine.process
             if process is None or process.core is None:
@@ -390,17 +390,17 @@ class Ending:
                 )
         return why
 
-    # --- the last checks -------------------------------------------------------------------------------------
+    # --- final checks ----------------------------------------------------------------------------------------
     def _finals(self) -> None:
         self._check_logs()
         self._check_held()
         self._check_removed()
         patience_ns = (self.world.plan.timing["op_timeout_ms"] + 1_000 + int(RELEASE_MAX_S * 1_000)) * MS
         if not self.world.scheduler.run_until(self.world.scheduler.now + patience_ns, lambda: not self.load.waiting()):
-            self.world.violation("liveness", f"callers were never told anything: {self.load.waiting()[:5]}")
+            self.world.violation("liveness", f"callers never got a result: {self.load.waiting()[:5]}")
         self.load.come_to_rest()
-        # Sessions go on to end, and each end is an event. So first all present events must be on disk soon, and later
-        # there must be a moment at which nothing is missing.
+        # Sessions keep expiring, and each expiry is an event. So we first require all current events to reach the disk
+        # promptly, and then wait for a moment when no event is missing.
         present = max((process.core.replica.machine.event_seq for process in self._working()), default=0)
         self._await_audit(present, AUDIT_MS)
         self._await_audit(None, QUIET_MS)
@@ -420,19 +420,19 @@ class Ending:
         until_ns = self.world.scheduler.now + patience_ms * MS
         if not self.world.scheduler.run_until(until_ns, lambda: self._is_audited(number)):
             late = [f"{p.node_id}: {p.runtime.audit.durable_number}" for p in self._working()]
-            self.world.violation("liveness", f"audit files are behind {patience_ms} ms after the last fault: {late}")
+            self.world.violation("liveness", f"audit files still lag {patience_ms} ms after the last fault: {late}")
 
     def _is_audited(self, number: int | None) -> bool:
         """Whether each node has written every event up to this number to its audit files.
 
-        None means the newest event of any node. A host goes on renewing its sessions, so the leader may be ahead.
+        None means the newest event on any node. A host keeps renewing its sessions, so the leader may be ahead.
         """
         processes = self._working()
         wanted = number or max((process.core.replica.machine.event_seq for process in processes), default=0)
         return all(process.runtime.audit.durable_number >= wanted for process in processes)
 
     def _audit_lines(self, process: Process) -> list[dict[str, Any]] | None:
-        """The lines of a node's audit files, or None if the verifier shows that a damaged disk has changed them."""
+        """Return the lines of a node's audit files, or None if the verifier finds them corrupted."""
         disk, directory = process.machine.disk, process.config.node(process.node_id).audit_dir
         paths = list_files(directory, disk)
         report = verify_files(paths, disk)
@@ -445,7 +445,7 @@ class Ending:
     def _check_logs(self) -> None:
         """Two nodes must hold the same entry at the same index (log matching).
 
-        A node that was removed may keep entries that were never committed, and one of a lost cluster has other ones.
+        A removed node may keep entries that were never committed, and a node of a lost cluster has a different log.
         """
         seen: dict[int, tuple[bytes, int, str]] = {}
         for process in self.world.serving():
@@ -464,7 +464,7 @@ class Ending:
                     return
 
     def _check_removed(self) -> None:
-        """A node that does not belong to the cluster must neither lead nor own anything, as soon as its lease ends."""
+        """Once its lease has expired, a node outside the cluster must not be leader or own anything."""
 
         def serving() -> list[str]:
             others = [machine.process for machine in self.world.machine_list if not self.world.is_member(machine)]
@@ -473,15 +473,15 @@ class Ending:
 
         bound_ns = self._recovery_bound_ms() * MS
         if not self.world.scheduler.run_until(self.world.scheduler.now + bound_ns, lambda: not serving()):
-            self.world.violation("removed", f"{serving()} serve, although they were removed from the cluster")
+            self.world.violation("removed", f"{serving()} still serve after their removal from the cluster")
 
     def _check_held(self) -> None:
-        """Now that all is quiet, a node must believe that it owns exactly what its replica says."""
+        """Once the cluster is idle, each node must believe that it owns exactly what its replica says."""
         for process in self._working():
             for session_id, epoch in process.runtime.owned.held():
                 record = process.core.replica.machine.sessions.get(session_id)
                 mine = (SessionState.ATTACHED, process.node_id, epoch, process.core.incarnation)
                 if record is None or (record.state, record.owner, record.epoch, record.owner_inc) != mine:
                     self.world.violation(
-                        "held", f"{process.node_id} believes to own {session_id}, epoch {epoch}: {record}"
+                        "held", f"{process.node_id} believes it owns {session_id}, epoch {epoch}: {record}"
                     )

@@ -1,11 +1,12 @@
-"""Checks what gateways conclude from their clients and from probes, against what their kernels have really heard.
+"""Checks what gateways infer from clients and probes against what their kernels actually received.
 
-- Silence is a cause for a trouble or a move only at a gateway that has heard nobody, with ten clients that it called.
-- While all clients are away, no session is handed over twice, unless somebody asks for it or the mode explains it.
-- A gateway whose probe fails is at best doubtful.
-- A probe that fails without a reason costs a gateway that hears its clients neither these nor the balancer's check.
+- Silence justifies an unhealthy state or a move only if the gateway has heard from no client, and has initiated
+  handshakes with at least ten.
+- While all clients are away, no session is handed over twice, unless that was requested or the mode justifies it.
+- A gateway whose probe fails ranks as doubtful at best.
+- A gateway that hears from its clients keeps them, and passes the balancer's check, despite a spurious probe failure.
 
-`service.py` checks that clients do leave a gateway which is deaf.
+`service.py` checks that clients do leave a gateway that receives no packets.
 """
 
 from __future__ import annotations
@@ -27,31 +28,31 @@ from raftstore.store.ownership.events import Event, event_as_dict
 
 LOOK_NS = 250 * MS
 SILENT_CLIENTS = 10
-# The next three are less than the gateways' own values, because their clocks drift and they look only now and then.
+# The next three are lower than the gateways' own values, because gateway clocks drift and gateways only poll.
 SILENT_NS = 4_000 * MS
 SILENT_IF_BALANCED_NS = 40_000 * MS
 HEARD_NS = 25_000 * MS
-NOTICED_NS = 7_000 * MS  # After so long a gateway knows of its failed probe, or of a client that it hears.
+NOTICED_NS = 7_000 * MS  # the time a gateway takes to notice a failed probe or a client's packet
 
 
 @dataclass(slots=True)
 class _Seen:
-    """What has become of one process. These are times of the world."""
+    """Observations about one process, in world time."""
 
-    silent_since: int  # since when its kernel has had many clients, and has heard none
-    hears_since: int  # since when it has always heard one within `HEARD_NS`
+    silent_since: int  # since when its kernel has had many clients and heard from none
+    hears_since: int  # since when it has heard from a client at least every `HEARD_NS`
     probe_fails_since: int
 
 
 class Evidence:
-    """The judge. It looks from its creation until the run ends."""
+    """Polls the gateways and checks the rules above until the run ends."""
 
     def __init__(self, world: World, mode: ModeWatch | None) -> None:
         self._world = world
         self._mode = mode
         self._silent_ns = SILENT_IF_BALANCED_NS if world.plan.mode == BALANCED else SILENT_NS
-        self._seen: dict[str, _Seen] = {}  # by the name of the process
-        self._moves: dict[str, int] = {}  # the epoch under which each session has left, since all clients have
+        self._seen: dict[str, _Seen] = {}  # by process name
+        self._moves: dict[str, int] = {}  # the epoch in which each session moved since all clients left
         world.on_events.append(self._judge_hand_overs)
         world.later(LOOK_NS, self._look)
 
@@ -79,7 +80,7 @@ class Evidence:
         return seen
 
     def _has_only_false_probe(self, process: Process) -> bool:
-        """Return whether nothing else has ever been wrong with that gateway, and it knows that it hears clients."""
+        """Return whether a false probe is the gateway's only fault so far, and it knows that it hears clients."""
         kernel = process.machine.kernel
         seen = self._seen.get(process.name)
         is_sound = not process.machine.disk.has_had_trouble and process.node_id not in self._world.kernels.met_silence
@@ -89,9 +90,9 @@ class Evidence:
     def _judge_probe(self, process: Process, gateway: Gateway, seen: _Seen) -> None:
         health, now = engine_of(gateway).health, self._world.scheduler.now
         if now > seen.probe_fails_since + NOTICED_NS and health.fitness() > Fitness.DOUBTFUL:
-            self._world.violation("probe", f"{process.name} offers itself as fit at {now}, but its probe fails")
+            self._world.violation("probe", f"{process.name} reports itself healthy at {now}, but its probe fails")
         if self._has_only_false_probe(process) and health.fitter.weights:
-            self._world.violation("probe", f"{process.name} turns clients away at {now}, but it hears them")
+            self._world.violation("probe", f"{process.name} turns clients away at {now}, but it hears from them")
 
     def _judge_hand_overs(self, process: Process, events: Sequence[Event]) -> None:
         world = self._world
@@ -102,7 +103,7 @@ class Evidence:
             if is_own_idea and process.node_id == event["owner"] and not self._is_explained(event):
                 session_id = event["session_id"]
                 if self._moves.setdefault(session_id, event["epoch"]) != event["epoch"]:
-                    what = f"{process.name} hands {session_id} on at {world.scheduler.now}"
+                    what = f"{process.name} hands over {session_id} at {world.scheduler.now}"
                     world.violation("back_and_forth", f"{what}, but silence has moved it before")
 
     def _is_explained(self, event: dict[str, Any]) -> bool:

@@ -1,13 +1,13 @@
-"""Begins the faults that a plan names, and holds those that wait for a critical moment.
+"""Starts the faults in a plan, and implements those that wait for a critical moment.
 
-Each fault is a method `_kind`. It draws its details from its own random source, does harm, and plans the end of that.
-The other files `faults_*` hold the faults that strike at once. The faults here wait for a moment that is critical for
-consensus. For example, a new leader falls silent before all others have heard of it, or a voter loses power right after
-its vote.
+Each fault is a method named `_<kind>`. It draws its details from its own random generator, does its damage, and
+schedules the repair. The other `faults_*` modules hold the faults that strike immediately. The faults here wait for a
+moment that is critical for consensus: for example, a new leader goes silent before all others know about it, or a voter
+loses power right after voting.
 
-No fault goes beyond what the cluster promises to survive, so a majority always remembers its promises. There are two
-exceptions. With `--beyond-drift` clocks drift further than the configuration allows. And a cluster may lose its
-majority for good, but then an operator restores it.
+No fault exceeds what the cluster is guaranteed to survive, so a majority always remembers its promises. There are two
+exceptions. With `--beyond-drift`, clocks drift more than the configuration allows. And a cluster may lose its majority
+permanently, in which case an operator restores it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from jepsen_like.sim.rivals import Rivals
 from jepsen_like.sim.virtual_time import MS
 from raftstore.store.raft.seams import LEADER
 
-CATCHES_WRITES = ("power", "power_all", "kill_all", "flap", "amnesia")  # these strike while operations are under way
+CATCHES_WRITES = ("power", "power_all", "kill_all", "flap", "amnesia")  # these strike with operations in flight
 BURST_OPS = 5
 BURST_MS = 120
 CONTESTED = (  # during these faults, others try to take over the target's sessions
@@ -35,33 +35,33 @@ CONTESTED = (  # during these faults, others try to take over the target's sessi
     *("slow_peer", "slow_disk", "slow_net", "sync_error", "flip", "hang", "fork", "rolling", "member"),
 )
 ALWAYS_CONTESTED = ("orphan", "lag", "gasp", "former")
-COUPS_MAX = 4  # how many leaders in a row fall
-COUP_OPS = 4  # operations that reach a new leader before it falls
-TURNCOATS_MAX = 3  # how many voters in a row restart right after their vote
+COUPS_MAX = 4  # the most leaders that are deposed in a row
+COUP_OPS = 4  # operations sent to a new leader before it is deposed
+TURNCOATS_MAX = 3  # the most voters in a row that restart right after voting
 GIVE_BACK_TRIES = 12
 
 
 class _Eight(NamedTuple):
-    """How far the events of figure 8 of the Raft paper have come."""
+    """Progress through the scenario in figure 8 of the Raft paper."""
 
-    first: SimMachine  # the first leader, which has entries of its first term that nobody else has
-    cut: int  # number of the fault that must end next
-    second: SimMachine | None = None  # the next leader, which has an entry of its term that nobody else has
+    first: SimMachine  # the first leader, which has unreplicated entries from its first term
+    cut: int  # the number of the fault to heal next
+    second: SimMachine | None = None  # the next leader, which has an unreplicated entry from its term
 
 
 class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, CertificateFaults, StallFaults, WorkerFaults):
-    """Everything that goes wrong in one world."""
+    """All faults of one world."""
 
     def __init__(self, rivals: Rivals) -> None:
         super().__init__(rivals)
         self._coups = 0
         self._turncoats = 0
-        self._rng = Random(0)  # the random source of the last fault that waits for its moment
+        self._rng = Random(0)  # the random generator of the latest fault that waits for its moment
         self._eight: _Eight | None = None
-        self._returning: tuple[SimMachine, int] | None = None  # who will lead again, and the fault in its way
+        self._returning: tuple[SimMachine, int] | None = None  # the old leader, and the fault that blocks it
 
     def begin(self, kind: str, salt: int) -> None:
-        """Begin one fault, now, or as soon as its target has something to lose."""
+        """Start a fault, either now or as soon as its target has something to lose."""
         rng = Random(salt)
         target = self._target(rng)
         has_rivals = rng.random() >= 0.25 or self.world.plan.is_duel
@@ -94,7 +94,7 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
                 self._contest(kind, rng, target)
 
     def _contest(self, kind: str, rng: Random, target: SimMachine) -> None:
-        """Let other nodes ask for the target's sessions, sometimes long before they may have them."""
+        """Have other nodes request the target's sessions, sometimes long before they are allowed to."""
         after_ms = rng.choice((0.0, 0.3, 0.6, 0.75, 0.9)) * self.world.plan.acting_lease_ms
         cut_off = self.world.cut_off()
         is_victim = kind == "orphan" or target.node_id in cut_off or not cut_off
@@ -109,7 +109,7 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
 
     # --- faults that wait for their moment -------------------------------------------------------------------
     def _coup(self, rng: Random, target: SimMachine) -> str | None:
-        """The next leaders fall soon after their election, one after the other. A disk may be slow meanwhile."""
+        """Depose each of the next few leaders soon after its election. One disk may be slow meanwhile."""
         if rng.random() < 0.5:
             disk = target.disk
             disk.sync_min_ns, disk.sync_max_ns = 20 * MS, rng.choice((60, 400)) * MS
@@ -118,7 +118,7 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
         return f"{self._coups} leaders; {self._overthrow(rng)}"
 
     def _turncoat(self, rng: Random, target: SimMachine) -> str | None:
-        """The next voters start anew soon after their vote, while some links are slow."""
+        """Restart the next few voters soon after they vote, while some links are slow."""
         self._turncoats, self._rng = rng.randint(1, TURNCOATS_MAX), rng
         if rng.random() < 0.5:
             self._coups = rng.randint(1, 2)
@@ -130,7 +130,7 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
         return "nobody leads" if leader is None else self._topple(leader.machine, rng)
 
     def _topple(self, target: SimMachine, rng: Random) -> str:
-        """A leader falls silent for about as long as it takes to elect another one, or several."""
+        """Silence a leader for about as long as one election, or several."""
         lasts_ms = self.world.plan.timing["election_timeout_max_ms"] * rng.uniform(0.8, 4)
         way = rng.choice(("isolate", "isolate", "isolate", "mute", "spare", "power", "pause", "unsynced", "unsynced"))
         if way == "unsynced" and target.is_up:
@@ -142,10 +142,10 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
             self._sleep(rng, "coup", target, "paused_until", lasts_ms)
         else:
             others = self._others(target)
-            if way == "spare":  # one still hears it
+            if way == "spare":  # one peer can still reach it
                 others.remove(rng.choice(others))
             pairs = self._both_ways([target.node_id], others)
-            if way == "mute":  # it hears, and nobody hears it
+            if way == "mute":  # it can receive but not send
                 pairs = [(target.node_id, other) for other in others]
             self._cut(rng, "coup", target, pairs, lasts_ms)
         self.world.note_reach()
@@ -154,9 +154,9 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
         return f"{target.node_id}: {way} for {lasts_ms:.0f} ms"
 
     def _lose_unsynced(self, target: SimMachine, rng: Random) -> None:
-        """A leader with a slow disk loses power, and its unsynced entries with it. Then another node is cut off.
+        """Power off a leader with a slow disk, so that it loses its unsynced entries. Then isolate another node.
 
-        That node may be one that has received these entries.
+        The isolated node may be one that received those entries.
         """
         target.disk.sync_min_ns, target.disk.sync_max_ns = 300 * MS, 600 * MS
         after_ms = rng.choice((20, 100, 250)) * rng.random()
@@ -175,10 +175,10 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
         self.world.later(int(after_ms * MS), fall)
 
     def _echo(self, rng: Random, target: SimMachine) -> str | None:
-        """An acknowledgement that a follower sent in one term reaches the same leader in a later term.
+        """Deliver a follower's acknowledgement from one term to the same leader in a later term.
 
-        In between, the leader is replaced, gets the entries of its successor and leads again. The follower hears
-        nothing of that. It must all happen before the silent connection to the follower is dropped.
+        In between, the leader is replaced, receives its successor's entries and is reelected. The follower sees none of
+        this. It must all happen before the idle connection to the follower times out.
         """
         leader = self.world.leader()
         if leader is None or len(self.world.node_ids) < 5:
@@ -197,7 +197,7 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
         return f"{echo} to {old.node_id}"
 
     def _give_back(self, leader: Process, old: SimMachine, tries: int) -> None:
-        """Let the new leader hand leadership back to the old one, as soon as that has all entries."""
+        """Have the new leader transfer leadership back to the old one as soon as it has caught up."""
         if tries and leader.machine.process is leader and not self.world.is_ending and leader.core.raft.role == LEADER:
             self.world.steer(leader, lambda: leader.node.transfer_leadership(old.node_id))
             self.world.later(15 * MS, self._give_back, leader, old, tries - 1)
@@ -205,10 +205,10 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
     def _figure8(self, rng: Random, target: SimMachine) -> str | None:
         """Figure 8 of the Raft paper, with three nodes: a leader must not commit entries of earlier terms by counting.
 
-        The first leader takes operations while nobody hears it. The second leader falls silent right after its
-        election. The first leads again, and copies its old entries to the third node. Then it loses power before its
-        entry of the new term is on its own disk. Now the second comes back, whose last entry has a newer term than the
-        old entries.
+        The first leader accepts operations while its messages are blocked. The second leader goes silent right after
+        its election. The first is reelected and replicates its old entries to the third node. It then loses power
+        before the entry of its new term reaches its own disk. Now the second returns, and its last entry has a higher
+        term than the old entries.
         """
         leader = self.world.leader()
         if leader is None or len(self.world.node_ids) != 3:
@@ -222,7 +222,7 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
         return f"{first.node_id} speaks to nobody"
 
     def _go_on_with_eight(self, led_by: SimMachine) -> None:
-        """There is a new leader. Continue with figure 8 if this is the leader that comes next there."""
+        """Advance the figure 8 scenario if the new leader is the one that it expects next."""
         eight, self._eight = self._eight, None
         if eight is None or self.world.is_ending:
             return
@@ -248,7 +248,7 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
         self._over(eight.cut, "figure8", second)
 
     def _founding(self, rng: Random, target: SimMachine) -> str | None:
-        """The owner of the cluster's very first session is cut off before its first lease ends."""
+        """Isolate the owner of the cluster's very first session before its first lease expires."""
         wait_ms = self.world.plan.timing["lease_ttl_ms"] * rng.uniform(0, 0.4)
 
         def owned(node_id: str) -> None:
@@ -264,9 +264,9 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
             self.world.note_reach()
             self.rivals.contest(owner.node_id, rng)
 
-    # --- the moments -----------------------------------------------------------------------------------------
+    # --- triggers --------------------------------------------------------------------------------------------
     def leads(self, process: Process) -> None:
-        """That process has just become leader."""
+        """Handle the election of this process as leader."""
         self._go_on_with_eight(process.machine)
         returning, self._returning = self._returning, None
         if returning is not None and returning[0] is not process.machine:
@@ -286,7 +286,7 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
             self._topple(process.machine, rng)
 
     def voted(self, process: Process) -> None:
-        """That process has just voted for another."""
+        """Handle a vote that this process has just granted to another node."""
         if not self._turncoats or self.world.is_ending:
             return
         self._turncoats -= 1

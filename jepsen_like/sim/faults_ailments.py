@@ -1,4 +1,4 @@
-"""What befalls the things that gateways depend on, above all at all gateways at once. These are scenes of calm runs."""
+"""Faults in what gateways depend on, mostly on all gateways at the same time. These are scenes of calm runs."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from raftstore.config.tables import FLOATING
 from raftstore.errors import RaftstoreError
 
 BRIEF_MS = (4_000, 25_000)
-BRIEF = 0.4  # The other ailments outlast the last scene by more than the bound within which clients must be served.
-LAST_SCENE_MS = 27_000  # All scenes and their repairs have begun by then.
+BRIEF = 0.4  # The remaining ailments outlast the last scene by more than the time limit for serving clients.
+LAST_SCENE_MS = 27_000  # All scenes and their repairs have started by then.
 BUSY_MS = 14_000
-TRICKLE_MS = 400  # how often a client comes while a kernel is busy
-MOVE_AFTER_MS = 1_500  # A gateway that has heard a client since their arrival takes the silent ones for gone.
-MOVE_TRIES = 5  # A gateway may renew the session just when an operator moves it.
+TRICKLE_MS = 400  # the interval between new clients while a kernel is busy
+MOVE_AFTER_MS = 1_500  # A gateway that has heard from a client since the move assumes the silent ones are gone.
+MOVE_TRIES = 5  # A gateway may renew the session just as an operator moves it.
 MOVE_AGAIN_S = 0.2
 PAUSE_BEYOND_LEASE_MS = 2_000  # enough for an election and a takeover
 
 
 class AilmentFaults(ModeFaults):
-    """Programs, checks, links, disks and the cloud fail."""
+    """Failures of programs, checks, links, disks and the cloud."""
 
     def _lasts_ms(self, rng: Random) -> float:
         if rng.random() < BRIEF:
@@ -55,21 +55,21 @@ class AilmentFaults(ModeFaults):
     def _ail_busiest(self, rng: Random, kind: str, ailment: Ailment) -> str:
         return self._ail(rng, kind, [self._busiest()[0].machine], ailment, self._lasts_ms(rng))
 
-    # --- at all gateways at once -----------------------------------------------------------------------------
+    # --- on all gateways -------------------------------------------------------------------------------------
     def _false_alarms(self, rng: Random, target: SimMachine) -> str | None:
-        """A host that all gateways ping is switched off. Each notices that at its own next check."""
+        """A host that all gateways ping is powered off. Each gateway notices on its next check."""
         return self._ail_all(rng, "false_alarms", Ailment.FALSE_ALARM)
 
     def _programs_fail(self, rng: Random, target: SimMachine) -> str | None:
-        """No gateway can change or ask its kernel, as during an upgrade of a package."""
+        """No gateway can configure or query its kernel, as during a package upgrade."""
         return self._ail_all(rng, "programs_fail", rng.choice((Ailment.FAILS, Ailment.FAILS, Ailment.HANGS)))
 
     def _links_down(self, rng: Random, target: SimMachine) -> str | None:
-        """The switch towards the clients restarts."""
+        """The client-facing switch restarts."""
         return self._ail(rng, "links_down", self.world.machine_list, Ailment.NO_LINK, rng.uniform(*BRIEF_MS))
 
     def _disks_short(self, rng: Random, target: SimMachine) -> str | None:
-        """All disks are short of space."""
+        """All disks run low on space."""
 
         def tell(free: int | None) -> None:
             for machine in self.world.machine_list:
@@ -79,28 +79,28 @@ class AilmentFaults(ModeFaults):
         return self._until(rng, "disks_short", target, lambda: tell(None), self._lasts_ms(rng))
 
     def _cloud_down(self, rng: Random, target: SimMachine) -> str | None:
-        """The cloud takes no request. The virtual IP stays where it is."""
+        """The cloud rejects all requests. The virtual IP stays where it is."""
         refused = self._floating.cloud.refused
         refused.update(self.world.node_ids)
         return self._until(rng, "cloud_down", target, refused.clear, self._lasts_ms(rng))
 
-    # --- at some of them -------------------------------------------------------------------------------------
+    # --- on some gateways ------------------------------------------------------------------------------------
     def _cut_cable(self, rng: Random, target: SimMachine) -> str | None:
         """The busiest gateway loses its link."""
         return self._ail_busiest(rng, "cut_cable", Ailment.NO_LINK)
 
     def _program_fails(self, rng: Random, target: SimMachine) -> str | None:
-        """The busiest gateway cannot change or ask its kernel."""
+        """The busiest gateway cannot configure or query its kernel."""
         return self._ail_busiest(rng, "program_fails", rng.choice((Ailment.FAILS, Ailment.HANGS)))
 
     def _busy(self, rng: Random, target: SimMachine) -> str | None:
-        """Clients keep coming, and each question to a kernel waits behind them."""
+        """Clients keep arriving, and every kernel query queues behind them."""
         for after_ms in range(0, BUSY_MS, TRICKLE_MS):
             self.world.later(after_ms * MS, self._unless_ending, self._clients.add, 1)
         return self._ail(rng, "busy", [self._busiest()[0].machine], Ailment.BUSY, BUSY_MS)
 
     def _restarts(self, rng: Random, target: SimMachine) -> str | None:
-        """The processes of all gateways but the busiest are killed, and start again at once."""
+        """All gateways except the busiest are killed and restarted immediately."""
         _, *others = self._busiest()
         for process in others:
             self.world.kill(process.machine)
@@ -108,19 +108,19 @@ class AilmentFaults(ModeFaults):
         return f"{[process.node_id for process in others]}"
 
     def _newcomers(self, rng: Random, target: SimMachine) -> str | None:
-        """New clients come."""
+        """New clients arrive."""
         self._clients.add(NEWCOMERS)
         return f"{NEWCOMERS} clients"
 
-    # --- what clients and probes show ------------------------------------------------------------------------
+    # --- detected through clients and probes -----------------------------------------------------------------
     def _deaf_holder(self, rng: Random, target: SimMachine) -> str | None:
-        """An operator moves all clients to a gateway that no packet reaches."""
+        """An operator moves all clients to a gateway that receives no packets."""
         deaf = self._busiest()[-1]
         self.world.later(MOVE_AFTER_MS * MS, self._unless_ending, self._move_all, rng, deaf)
         return self._ail(rng, "deaf_holder", [deaf.machine], Ailment.DEAF, self._lasts_ms(rng))
 
     def _clients_leave(self, rng: Random, target: SimMachine) -> str | None:
-        """All clients are switched off, and an operator moves them to one gateway."""
+        """All clients are powered off, and an operator moves them to one gateway."""
         kernels, lasts_ms = self.world.kernels, self._lasts_ms(rng)
         kernels.are_clients_away = True
         if self._mode is not None:
@@ -142,36 +142,36 @@ class AilmentFaults(ModeFaults):
         return self._ail(rng, "closed_port", [busiest], Ailment.PORT_CLOSED, self._lasts_ms(rng) + HEARD_MS)
 
     def _false_probe(self, rng: Random, target: SimMachine) -> str | None:
-        """A filter drops the probes of the busiest gateway, and none of the clients' packets."""
+        """A filter drops the probes of the busiest gateway, but no client packets."""
         return self._ail_busiest(rng, "false_probe", Ailment.FALSE_PROBE)
 
-    # --- what only the clients' traffic or a forwarding probe shows ------------------------------------------
+    # --- detected only through client traffic or a forwarding probe ------------------------------------------
     def _no_forwarding(self, rng: Random, target: SimMachine) -> str | None:
-        """The busiest gateway hears its clients and forwards nothing. Its forwarding probe shows that."""
+        """The busiest gateway receives client packets but forwards nothing. Its forwarding probe detects this."""
         return self._ail_busiest(rng, "no_forwarding", Ailment.NO_FORWARDING)
 
     def _black_hole(self, rng: Random, target: SimMachine) -> str | None:
-        """The same, but all its checks pass."""
+        """The busiest gateway forwards nothing, but all its checks pass."""
         return self._ail_busiest(rng, "black_hole", Ailment.BLACK_HOLE)
 
     def _servers_down(self, rng: Random, target: SimMachine) -> str | None:
-        """The servers behind the gateways answer nobody."""
+        """The servers behind the gateways stop responding."""
         return self._ail_all(rng, "servers_down", Ailment.BLACK_HOLE)
 
     def _dispute(self, rng: Random, target: SimMachine) -> str | None:
-        """A filter drops the probes between the busiest gateway and another one. Both work."""
+        """A filter drops the probes between the busiest gateway and another one. Both gateways work."""
         busiest, *others = (process.machine for process in self._busiest())
         return self._ail(rng, "dispute", [busiest, *others[:1]], Ailment.DISPUTED, self._lasts_ms(rng))
 
     def _broken_standbys(self, rng: Random, target: SimMachine) -> str | None:
-        """Only the holder forwards. The probes between the gateways fail, and do not show who is to blame."""
+        """Only the holder forwards. The probes between the gateways fail without showing which side is at fault."""
         lasts_ms = self._lasts_ms(rng)
         standbys = [process.machine for process in self._busiest()[1:]]
         self._ail(rng, "broken_standbys", standbys, rng.choice((Ailment.BLACK_HOLE, Ailment.RESOLVER)), lasts_ms)
         return self._ail(rng, "broken_standbys", self.world.machine_list, Ailment.DISPUTED, lasts_ms)
 
     def _holder_pauses(self, rng: Random, target: SimMachine) -> str | None:
-        """The process of the holder stands still until another gateway has taken over."""
+        """The holder's process is paused until another gateway has taken over."""
         holder = self._floating.holder
         if holder is None:
             return None

@@ -1,6 +1,6 @@
-"""Operators who revoke the certificates of people and of nodes in the cluster map, and take revocations back.
+"""Operators who revoke user and node certificates in the cluster map, and undo revocations.
 
-A node whose certificate is revoked is cut off from the others until it has a new one.
+A node whose certificate is revoked is isolated until it gets a new one.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ RENEWED_AFTER_MS = (500, 3_000, 8_000)
 
 
 class CertificateFaults(MemberFaults):
-    """What operators do to the revocations."""
+    """Operator changes to the revocations."""
 
     def _revoke(self, rng: Random, target: SimMachine) -> str | None:
-        """Revoke the certificate of a person, and those of up to two nodes. Later somebody changes the map again."""
+        """Revoke the certificates of one user and up to two nodes. Later, change the map again."""
         nodes = rng.sample(self.world.node_ids, min(rng.randint(0, 2), len(self.world.node_ids)))
         names = [rng.choice(PEOPLE), *nodes]
         before_s = (WALL_EPOCH_MS + self.world.scheduler.now // MS) // 1_000
@@ -39,7 +39,7 @@ class CertificateFaults(MemberFaults):
         return ", ".join(names)
 
     def _shut_out(self, rng: Random, machine: SimMachine, before_s: int) -> None:
-        """The others refuse that node until it has a new certificate."""
+        """Make the others reject this node until it has a new certificate."""
         if self.world.is_ending:
             return
         let_in = self.world.network.block(self._both_ways([machine.node_id], self._others(machine)))
@@ -52,7 +52,7 @@ class CertificateFaults(MemberFaults):
         self._until(rng, "revoke", machine, renew, rng.choice(RENEWED_AFTER_MS))
 
     def _take_back(self, rng: Random) -> None:
-        """Take the revocation of one person back."""
+        """Undo the revocation of one user."""
         name = rng.choice(PEOPLE)
 
         def edit(now: ClusterMap) -> ClusterMap | None:
@@ -64,7 +64,7 @@ class CertificateFaults(MemberFaults):
         self._ask(rng, edit)
 
     def _change_unaware(self, rng: Random) -> None:
-        """A program that knows nothing of revocations changes a weight, and sends a map without them."""
+        """Change a weight with a program that is unaware of revocations and sends a map without them."""
 
         def edit(now: ClusterMap) -> ClusterMap:
             member = rng.choice(now.members)

@@ -1,4 +1,4 @@
-"""The scenes of calm runs: ordinary work and small troubles, which must cost no other client its tunnel."""
+"""The scenes of calm runs: routine work and minor faults, which must not break any other client's tunnel."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ HASTY: dict[str, int | str] = {
     "timing.election_timeout_max_ms": 40,
     "timing.heartbeat_interval_ms": 5,
 }
-HASTY_MS = 2_000  # after that the operator wants the former values back
-RETURNING = 8  # how many clients come back late
-LEFT_MS = (1_500, 3_000)  # how long their sessions still live then
+HASTY_MS = 2_000  # the delay before the operator restores the previous values
+RETURNING = 8  # how many clients return late
+LEFT_MS = (1_500, 3_000)  # the remaining TTL of their sessions at that point
 KNOCK_EVERY_MS = 300
 STRANDED = 5
 DRAIN_MAX_MS = 60_000
-TWO_DRAINS = 0.7  # how often a second drain follows the first
+TWO_DRAINS = 0.7  # probability that a second drain follows the first
 UNDONE_WITHIN_MS = 500
 
 
@@ -52,7 +52,7 @@ class GatewayFaults(MemberFaults):
         return self.rivals.load.mode if isinstance(self.rivals.load, Clients) else None
 
     def _busiest(self) -> list[Process]:
-        """The running gateways, the one with the most clients first."""
+        """Return the running gateways, sorted by descending number of clients."""
         return sorted(self.world.serving(), key=lambda process: -len(process.machine.kernel.peers))
 
     def _is_one_short(self) -> bool:
@@ -66,33 +66,33 @@ class GatewayFaults(MemberFaults):
         return self._clients.remove(rng)
 
     def _outage(self, rng: Random, target: SimMachine) -> str | None:
-        """All nodes lose each other for a little longer than a lease."""
+        """All nodes are isolated from each other for slightly longer than a lease."""
         lasts_ms = self.world.plan.acting_lease_ms + rng.randint(100, 1_000)
         for process in self.world.serving() if self.world.plan.has_hooks else ():
             self.world.later(lasts_ms * MS, self._judge_outage, process, self._settled_at(process))
         return self._cut(rng, "outage", target, list(permutations(self.world.node_ids, 2)), lasts_ms)
 
     def _settled_at(self, process: Process) -> list[str]:
-        """The residents behind the gate of that process that have no reason to leave."""
+        """Return the residents behind this process's gate that have no reason to leave."""
         machine, record = process.machine, process.core.replica.machine.nodes.get(process.node_id)
         if not machine.kernel.has_gate or machine.disk.has_had_trouble or record is None or record.draining:
             return []
         return [name for name in self._residents_at(machine) if process.node.owns(name)]
 
     def _judge_outage(self, process: Process, settled: list[str]) -> None:
-        """Nobody can have taken a session during the outage, and the gate is shut. So the VPN keeps its clients."""
+        """Check that the VPN kept its clients. The gate is closed, and no takeover was possible during the outage."""
         dropped = [name for name in settled if name not in process.machine.kernel.peers]
         if dropped and process in self.world.serving():
             self.world.violation("needless_end", f"{process.name} has disconnected {dropped[:5]} in a short outage")
 
     def _short_for_good(self, rng: Random, target: SimMachine) -> str | None:
-        """One disk is short of space until the very end of the run, and new clients come."""
+        """One disk stays low on space until the end of the run, and new clients arrive."""
         target.disk.told_free = SHORT_BYTES
         self.world.later(2_000 * MS, self._clients.add, NEWCOMERS)
         return "until the end"
 
     def _stray(self, rng: Random, target: SimMachine) -> str | None:
-        """Somebody writes an entry of their own among the reports of the gateways, and new clients come."""
+        """An unrelated entry is written among the gateway reports, and new clients arrive."""
         process = self.rivals.load.any_node(rng)
         if process is None:
             return None
@@ -102,7 +102,7 @@ class GatewayFaults(MemberFaults):
         return f"at {process.node_id}"
 
     def _haste(self, rng: Random, target: SimMachine) -> str | None:
-        """An operator sets election timeouts that are shorter than a round trip, and soon wants to take that back."""
+        """An operator sets election timeouts shorter than a round trip, and soon tries to revert them."""
         usual: dict[str, int | str] = {key: self.world.plan.timing[key.removeprefix("timing.")] for key in HASTY}
 
         def taken_back(now: ClusterMap) -> ClusterMap | None:
@@ -114,12 +114,12 @@ class GatewayFaults(MemberFaults):
 
     # --- drains ----------------------------------------------------------------------------------------------
     def _drains(self, rng: Random, target: SimMachine) -> str | None:
-        """The busiest gateway is drained. Often another one is, too, just when the first clients arrive there."""
+        """Drain the busiest gateway, and often a second one just as the first clients arrive there."""
         if not self._busiest():
             return None
         first, *others = self._busiest()
         self._begin_drain(rng, first)
-        if not others or self._is_one_short() or rng.random() > TWO_DRAINS:  # A healthy gateway must be left.
+        if not others or self._is_one_short() or rng.random() > TWO_DRAINS:  # One healthy gateway must remain.
             return first.node_id
 
         def drain_next(process: Process, events: list[Event]) -> None:
@@ -131,7 +131,7 @@ class GatewayFaults(MemberFaults):
         return f"{first.node_id} and {others[0].node_id}"
 
     def _begin_drain(self, rng: Random, process: Process) -> None:
-        """Drain a gateway, and restart it a second after that."""
+        """Drain a gateway, and restart it one second later."""
         if process not in self.world.serving() or self.world.is_ending:
             return
 
@@ -141,21 +141,21 @@ class GatewayFaults(MemberFaults):
         number = self._order_drain(rng, process, restart)
 
     async def _judged_drain(self, process: Process) -> None:
-        """Drain a gateway. It must say if clients have stayed, and none may stay because releases had to queue."""
+        """Drain a gateway. It must report any remaining clients, and none may remain because releases were queued."""
         held = list(process.core.owned.held())
         report = await self.drains.drain(process)
         machine = process.core.replica.machine
         if machine.nodes[process.node_id].draining:
             stayed = machine.tally.owned.get(process.node_id, 0)
-        else:  # The drain was taken back, so others may have come since.
+        else:  # The drain was undone, so other sessions may have arrived since.
             stayed = sum(process.node.owns(session_id, epoch) for session_id, epoch in held)
         if stayed and not report["failed"] and not report["remaining"]:
-            self.world.violation("drain", f"{process.name} reports {report}, and still owns {stayed} sessions")
+            self.world.violation("drain", f"{process.name} reports {report}, but still owns {stayed} sessions")
         if report["failed"] and Reason.NOT_RELEASED in (report["last_problem"] or ""):
             self.world.violation("drain", f"{process.name} reports {report}, although no release has failed")
 
     def _undone_drain(self, rng: Random, target: SimMachine) -> str | None:
-        """The busiest gateway is drained, and the operator takes that back while the clients leave."""
+        """The busiest gateway is drained, and the operator undoes the drain while the clients are leaving."""
         for process in self._busiest()[:1]:
             number = self._order_drain(rng, process, lambda _is_done: None)
             self.world.later(rng.randint(1, UNDONE_WITHIN_MS) * MS, self._undrain, number, process)
@@ -188,14 +188,14 @@ class GatewayFaults(MemberFaults):
             number = self._order_drain(rng, process, lambda _is_done: self._undrain(number, process))
 
     def _order_drain(self, rng: Random, process: Process, then: Callable[[bool], None]) -> int:
-        """Drain a gateway, and return the number of the fault. It ends with a restart if nobody takes it back."""
+        """Drain a gateway and return the fault's number. The fault ends with a restart unless the drain is undone."""
         self._until(rng, "drains", process.machine, lambda: self._restart_drained(process.machine), DRAIN_MAX_MS)
         self.world.steer(process, lambda: self._judged_drain(process), then)
         return self._count
 
     # --- with hooks ------------------------------------------------------------------------------------------
     def _late_return(self, rng: Random, target: SimMachine) -> str | None:
-        """Some clients disconnect, and come back shortly before their sessions end."""
+        """Some clients disconnect, and return shortly before their sessions expire."""
         for process in self._busiest()[:1]:
             machine = process.core.replica.machine
             for name in self._residents_at(process.machine, RETURNING):
@@ -212,9 +212,9 @@ class GatewayFaults(MemberFaults):
             self._visitors.connect(process, name, rng)
 
     def _abandon(self, rng: Random, target: SimMachine) -> str | None:
-        """The node without a gate dies before it has released sessions that an operator has ended elsewhere.
+        """The node without a gate dies before releasing sessions that an operator has terminated elsewhere.
 
-        Their clients knock at the other gateways meanwhile, and somebody asks for the failover of another session.
+        Meanwhile their clients try the other gateways, and a caller requests the failover of another session.
         """
         lost = self.world.machines[self.world.kernels.without_gate]
         other = self.world.running(rng.choice(self._others(lost)))
@@ -236,7 +236,7 @@ class GatewayFaults(MemberFaults):
             self._visitors.operate(process, "failover", name)
 
     def _stranded(self, rng: Random, target: SimMachine) -> str | None:
-        """A machine loses its power while sessions are being moved to it. Nobody takes over by itself."""
+        """A machine loses power while sessions are being moved to it. Automatic takeover is off."""
         if len(self._busiest()) < len(self.world.machine_list):
             return None
         owner, *_, lost = self._busiest()

@@ -1,4 +1,4 @@
-"""Faults of machines. Processes die, sleep and leave copies. Disks hang, fail and change what they hold. Clocks drift.
+"""Machine faults: processes die, pause or are cloned, disks hang, fail or corrupt data, and clocks drift.
 
 None of these faults makes a majority forget what it promised.
 """
@@ -16,19 +16,19 @@ from raftstore.store.core.proposals import Request, Ticket
 
 KEEPS = (0.0, 0.3, 0.7, 1.0)  # the share of unsynced changes that survive a power loss
 DAY_MS = 86_400_000
-SMALL_BACKLOG_BYTES = 32_768  # a small limit for what may wait for a hanging disk. Two of the largest entries must fit.
-HANG_OPS_MS = 40  # between two operations while a disk hangs
-SHORT_BYTES = 1_000  # what a disk that is short of space reports as free
-SHORT_EACH_MS = 500  # between the moments at which one disk and the next become short of space
-SETTLES_MS = 2_500  # after the last of these moments, until leadership must no longer move
-RESTS_MS = 5_000  # how long leadership is watched from then on
-ELECTIONS_MAX = 3  # how many elections are allowed meanwhile, because an earlier fault may still last
-CLAIMS_MAX = 60  # how often a new process asks for a session until the lease of the former process has ended
+SMALL_BACKLOG_BYTES = 32_768  # a small backlog limit for a hanging disk; it must fit two of the largest entries
+HANG_OPS_MS = 40  # the interval between operations while a disk hangs
+SHORT_BYTES = 1_000  # the free space that a nearly full disk reports
+SHORT_EACH_MS = 500  # the delay between one disk running low on space and the next
+SETTLES_MS = 2_500  # how long leadership may keep moving after the last disk has run low
+RESTS_MS = 5_000  # how long leadership is monitored after that
+ELECTIONS_MAX = 3  # the elections allowed in that period, because an earlier fault may still be active
+CLAIMS_MAX = 60  # how many times a new process requests a session before the previous process's lease expires
 CHILD_IS_SOUND, CHILD_OWNS, CHILD_FAILED = 0, 1, 2  # exit statuses
 
 
 class MachineFaults(FaultBase):
-    """What befalls one machine, or several at once."""
+    """Faults that affect one machine, or several at the same time."""
 
     # --- processes -------------------------------------------------------------------------------------------
     def _kill(self, rng: Random, target: SimMachine) -> str | None:
@@ -58,7 +58,7 @@ class MachineFaults(FaultBase):
         return "all"
 
     def _restart(self, rng: Random, target: SimMachine) -> str | None:
-        """A graceful stop, and a new process after it."""
+        """Shut down gracefully, then start a new process."""
         process = target.process
         if process is None or process.core is None or process.is_stopping:
             return None
@@ -66,7 +66,7 @@ class MachineFaults(FaultBase):
         return "stopped"
 
     def _wipe(self, rng: Random, target: SimMachine) -> str | None:
-        """One machine loses its disk, or as many at once as the majority can do without."""
+        """Wipe one disk, or as many as the majority can spare."""
         wiped = []
         for machine in (target, *rng.sample(self.world.machine_list, rng.choice((0, 2)))):
             if self.world.may_damage(machine):
@@ -77,7 +77,7 @@ class MachineFaults(FaultBase):
         return f"{', '.join(wiped)}" if wiped else None
 
     def _amnesia(self, rng: Random, target: SimMachine) -> str | None:
-        """Some nodes lag behind. Then one of the others loses its disk, and the rest of them are cut off."""
+        """Let some nodes fall behind. Then wipe the disk of an up-to-date node and isolate the remaining ones."""
         machines = list(self.world.machine_list)
         rng.shuffle(machines)
         half = len(machines) // 2
@@ -101,7 +101,7 @@ class MachineFaults(FaultBase):
         return f"{wiped.node_id} forgets"
 
     def _flap(self, rng: Random, target: SimMachine) -> str | None:
-        """During an election all other machines lose power and come back, again and again."""
+        """Power-cycle all other machines repeatedly during an election."""
         if not target.is_up:
             return None
         target.lose_power(rng.choice(KEEPS))
@@ -118,7 +118,7 @@ class MachineFaults(FaultBase):
             self._until(rng, "flap", machine, lambda: self.world.start(machine), rng.randint(1, 40))
 
     def _orphan(self, rng: Random, target: SimMachine) -> str | None:
-        """All nodes but one start anew with other wall clocks. That one is cut off, and its lease runs on."""
+        """Restart all nodes but one with different wall clocks. That node is isolated, and its lease is still valid."""
         lasts = self._cut(rng, "orphan", target, self._both_ways([target.node_id], self._others(target)))
         lease_ms = self.world.plan.timing["lease_ttl_ms"]
         ahead_ms = rng.choice((0, lease_ms, 3 * lease_ms, 60_000, DAY_MS - 10_000))
@@ -130,7 +130,7 @@ class MachineFaults(FaultBase):
         return f"{target.node_id} is left, {lasts}, wall clocks {ahead_ms} ms ahead"
 
     def _lag(self, rng: Random, target: SimMachine) -> str | None:
-        """A node hears nothing for less than its lease. Meanwhile the others fill the log and cut its beginning."""
+        """Block a node's incoming messages for less than a lease, while the others fill and compact the log."""
         others = self._others(target)
         lasts_ms = self.world.plan.timing["lease_ttl_ms"] * rng.uniform(0.3, 0.75)
         pairs = [(other, target.node_id) for other in others]
@@ -146,7 +146,7 @@ class MachineFaults(FaultBase):
         return self._sleep(rng, "stall", target, "stalled_until", self._duration(rng))
 
     def _short_stall(self, rng: Random, target: SimMachine) -> str | None:
-        """The loop stalls for about `loop_stall_max_ms`. It often runs again before the watchdog has looked."""
+        """Stall the event loop for about `loop_stall_max_ms`. It often resumes before the watchdog notices."""
         if target.process is None:
             return None
         lasts_ms = target.process.config.timing.loop_stall_max_ms * rng.uniform(0.9, 1.2)
@@ -165,7 +165,7 @@ class MachineFaults(FaultBase):
         return self._disk_error(rng, target, "sync")
 
     def _disk_error(self, rng: Random, target: SimMachine, kind: str) -> str | None:
-        """One call fails. Most calls are for the log, so at times the fault waits for one for the audit files."""
+        """Fail one disk call. Most calls are for the log, so the fault sometimes targets the audit files."""
         disk = target.disk
         disk.fail_in[kind] = rng.randint(0, 20)
         lasts = self._until(rng, f"{kind}_error", target, disk.heal)
@@ -179,7 +179,7 @@ class MachineFaults(FaultBase):
         return self._until(rng, "full", target, target.disk.heal)
 
     def _flip(self, rng: Random, target: SimMachine) -> str | None:
-        """A bit at rest changes while the process is down."""
+        """Flip a stored bit while the process is down."""
         if not self.world.may_damage(target):
             return None
         self.world.kill(target)
@@ -189,7 +189,7 @@ class MachineFaults(FaultBase):
         return where or "nothing there"
 
     def _hang(self, rng: Random, target: SimMachine) -> str | None:
-        """No write becomes durable any more on one disk or several, while callers go on asking."""
+        """Hang all syncs on one or more disks while callers keep sending requests."""
         lasts_ms = rng.choice((500, 8_000, 15_000, 40_000)) * rng.uniform(0.6, 1.4)
         now, limit_ns = self.world.scheduler.now, self.world.plan.time_limit_ms * MS
         until = min(now + int(lasts_ms * MS), limit_ns)
@@ -207,7 +207,7 @@ class MachineFaults(FaultBase):
         return f"{', '.join(machine.node_id for machine in hanging)} for {lasts}"
 
     def _short(self, rng: Random, target: SimMachine) -> str | None:
-        """One disk after another runs short of space, until all are. Each still has room for the log itself."""
+        """Let all disks run low on space, one after another. Each still has room for the log itself."""
         machines = [machine for machine in self.world.machine_list if machine is not target]
         rng.shuffle(machines)
         all_ms = len(machines) * SHORT_EACH_MS
@@ -226,15 +226,15 @@ class MachineFaults(FaultBase):
             machine.disk.told_free = None
 
     def _watch_leadership(self, number: int, done: int) -> None:
-        """Begin to count elections. All disks are short of space now, so no other leader would be better off."""
+        """Start counting elections. All disks are now low on space, so changing the leader would not help."""
         elected, processes = len(self.world.promise.leaders), self._processes()
         self.world.later(RESTS_MS * MS, self._judge_leadership, number, done, elected, processes)
 
     def _judge_leadership(self, number: int, done: int, elected: int, processes: list[Process | None]) -> None:
         elected = len(self.world.promise.leaders) - elected
-        is_calm = self.done == done and self._processes() == processes  # No fault has begun, and no upgrade goes on.
+        is_calm = self.done == done and self._processes() == processes  # No new fault, and no upgrade in progress.
         if number in self.ends and is_calm and elected > ELECTIONS_MAX:
-            detail = f"{elected} leaders in {RESTS_MS} ms, while all disks are short of space"
+            detail = f"{elected} leaders in {RESTS_MS} ms while all disks are low on space"
             self.world.violation("restless", detail)
 
     def _processes(self) -> list[Process | None]:
@@ -242,11 +242,11 @@ class MachineFaults(FaultBase):
 
     # --- memory ----------------------------------------------------------------------------------------------
     def _rot(self, rng: Random, target: SimMachine) -> str | None:
-        """A field of one session changes in the memory of a node. Soon the nodes compare their states and stop it.
+        """Corrupt a field of one session in a node's memory. The next state comparison should stop that node.
 
-        The others are well, and none has a state that it has only copied. Otherwise nobody could tell who is wrong. It
-        is a field that does not decide who owns the session, because callers must not notice anything before the nodes
-        do.
+        The other nodes must be healthy, and none may have a state that it only copied. Otherwise it would be impossible
+        to determine which node is wrong. The field does not affect ownership, because callers must not notice anything
+        before the nodes do.
         """
         leader, cores = self.world.leader(), [process.core for process in self.world.serving()]
         if leader is None or target.process is None or self.ends or not self.world.may_damage(target):
@@ -262,11 +262,11 @@ class MachineFaults(FaultBase):
         target.disk.is_damaged = target.disk.is_wrong = True
         return f"{record.session_id} at {target.node_id}"
 
-    # --- copies of processes: none of them may own a session while anybody else does -------------------------
+    # --- cloned processes: a clone must never own a session that another process owns ------------------------
     def _former(self, rng: Random, target: SimMachine) -> str | None:
-        """A process lives on without its disk and its peers, as a copy of a virtual machine would. The next one starts.
+        """Keep a process running without its disk and peers, like a cloned VM, and start the next one.
 
-        At times the next one stops in good order. Then only the lease of the former process protects its sessions.
+        Sometimes the next process shuts down gracefully. Then only the old process's lease protects its sessions.
         """
         if target.process is None or target.process.core is None or target.process.is_stopping:
             return None
@@ -291,7 +291,7 @@ class MachineFaults(FaultBase):
             self.world.stop_gracefully(target, drain=False)
 
     def _fork(self, rng: Random, target: SimMachine) -> str | None:
-        """A process forks for real, and its child is asked what it owns."""
+        """Fork the real process and ask the child what it owns."""
         process = target.process
         if process is None or process.runtime is None:
             return None
@@ -307,7 +307,7 @@ class MachineFaults(FaultBase):
                 os._exit(status)
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         if status != CHILD_IS_SOUND:
-            what = "owns sessions of its parent" if status == CHILD_OWNS else f"ended with status {status}"
+            what = "owns sessions of its parent" if status == CHILD_OWNS else f"exited with status {status}"
             self.world.violation("fork", f"a forked child of {process.name} {what}")
         return f"{process.name} forks"
 

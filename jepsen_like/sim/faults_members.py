@@ -1,11 +1,11 @@
-"""Operators who change the cluster map while everything else goes on: its members, their disks, and shared settings.
+"""Operators who change the cluster map under load: its members, their disks, and the shared settings.
 
-They ask any node, and ask again after a refusal, like the commands of `raftstore member` and `raftstore config set`.
-Two operators may be at work at the same time. A node that was removed goes on running, or comes back later with its old
-disk. A disk that was replaced may come back, too.
+Like `raftstore member` and `raftstore config set`, they contact any node and retry after a refusal. Two operators may
+be active at the same time. A removed node either keeps running or returns later with its old disk. A replaced disk may
+also return.
 
-Operators know which disks are lost. So they never ask for members whose disks have no majority, because no cluster
-could survive that.
+Operators know which disks are lost. They never request a membership whose surviving disks are not a majority, because
+no cluster could survive that.
 """
 
 from __future__ import annotations
@@ -20,38 +20,38 @@ from jepsen_like.sim.virtual_time import MS
 from raftstore.members import LEARNER, SHORT_LEASE, VOTER, WITNESS, ClusterMap, Member
 
 MEMBERS_MAX = 7
-MACHINES_MAX = 9  # also those whose nodes were removed
-ASKS_MAX = 12  # how often an operator asks for one change
-COMES_BACK_MS = 12_000  # until then a removed node, or an old disk, may come back
-UPGRADE_MS = 15_000  # the time in which all nodes get the new release
-RAISES = 30  # how often operators try to raise the protocol level, in twice that time
-GOES_BACK = 0.3  # how often a node goes back to the old release at that moment
+MACHINES_MAX = 9  # including those of removed nodes
+ASKS_MAX = 12  # how many times an operator retries one change
+COMES_BACK_MS = 12_000  # a removed node or an old disk returns within this time
+UPGRADE_MS = 15_000  # all nodes are upgraded within this time
+RAISES = 30  # attempts to raise the protocol level, spread over twice that time
+GOES_BACK = 0.3  # probability that a node is rolled back during such an attempt
 WORK = ("add", "add", "remove", "remove", "replace", "replace", "disk", "disk", "update", "promote")
 
-Edit = Callable[[ClusterMap], ClusterMap | None]  # returns the map that is wanted, or None if nothing is left to do
+Edit = Callable[[ClusterMap], ClusterMap | None]  # returns the desired map, or None if there is nothing left to do
 
 
 def _nothing() -> None:
-    """What follows a change that nothing depends on."""
+    """The callback for a change that needs no follow-up."""
 
 
 class MemberFaults(OperatorFaults):
-    """What operators do to the cluster map."""
+    """Operator changes to the cluster map."""
 
     def _settings(self, rng: Random, target: SimMachine) -> str | None:
         """Change several shared settings at once."""
         if self.world.config.is_sticky:
-            return None  # Sticky nodes have no map in common.
+            return None  # Sticky nodes do not share a map.
         old, new = self.world.plan, other_values(self.world.plan, rng)
         settings = new.config().settings()
-        if "short_lease_ms" in new.timing:  # A file leaves it out if it is 0.
+        if "short_lease_ms" in new.timing:  # A file omits it if it is 0.
             settings[SHORT_LEASE] = new.timing["short_lease_ms"]
         self._ask(rng, lambda now: now.with_settings(settings))
         self.rivals.spread(rng, SPREAD_OPS)
         return difference(old, new)
 
     def _member(self, rng: Random, target: SimMachine) -> str | None:
-        """One or two operators change the members, or the disk of a member."""
+        """Have one or two operators change the membership or a member's disk."""
         if self.world.config.is_sticky:
             return None
         done = []
@@ -61,7 +61,7 @@ class MemberFaults(OperatorFaults):
         return ", ".join(done)
 
     def _upgrade(self, rng: Random, target: SimMachine) -> str | None:
-        """Install the new release on one node after the other. Try to raise the protocol level all the while."""
+        """Upgrade the nodes one by one, while repeatedly trying to raise the protocol level."""
         level = self.world.plan.new_release
         for machine in self.world.machine_list:
             self._upgrade_later(rng, machine, UPGRADE_MS)
@@ -69,7 +69,7 @@ class MemberFaults(OperatorFaults):
         def raised(now: ClusterMap) -> ClusterMap | None:
             if now.level == level:
                 return None
-            if rng.random() < GOES_BACK:  # The leader hears of the request at about the same time.
+            if rng.random() < GOES_BACK:  # The request reaches the leader at about the same time.
                 self.world.later(rng.randint(0, 30) * MS, self._go_back, rng, rng.choice(self.world.machine_list))
             return now._replace(version=now.version + 1, level=level)
 
@@ -78,12 +78,12 @@ class MemberFaults(OperatorFaults):
         return "all nodes"
 
     def _upgrade_later(self, rng: Random, machine: SimMachine, within_ms: int) -> None:
-        """Install the new release at some moment, or when the run ends."""
+        """Install the new release at a random time, or when the run ends."""
         release = self.world.plan.new_release
         self._until(rng, "upgrade", machine, lambda: self.install(machine, release), rng.randint(0, within_ms))
 
     def _go_back(self, rng: Random, machine: SimMachine) -> None:
-        """Somebody puts the old release back on a node for a while."""
+        """Temporarily roll a node back to the old release."""
         if not self.world.is_ending and machine.release == self.world.plan.new_release:
             self.install(machine, self.world.plan.old_release)
             self._upgrade_later(rng, machine, UPGRADE_MS // 3)
@@ -97,7 +97,7 @@ class MemberFaults(OperatorFaults):
 
     # --- one change ------------------------------------------------------------------------------------------
     def _ask(self, rng: Random, edit: Edit, then: Callable[[], None] = _nothing, tries: int = ASKS_MAX) -> None:
-        """Ask any member for a change of the map that it knows, and ask again as long as that is refused."""
+        """Ask any member to change its current map, and retry while the change is refused."""
         able = [process for process in self.world.serving() if self.world.is_member(process.machine)]
         process = rng.choice(able) if able else None
         now = None if process is None else process.core.replica.machine.cluster_map
@@ -132,7 +132,7 @@ class MemberFaults(OperatorFaults):
         self.world.steer(process, lambda: process.node.asked_by("operator").change_map(wanted), told)
 
     def _without(self, node_id: str) -> Edit:
-        """Remove a node, unless the others could not serve or nobody would be left who may lead for long."""
+        """Remove a node, unless the others could not serve or none of them could stay leader."""
 
         def edit(now: ClusterMap) -> ClusterMap | None:
             wanted = now.without_member(node_id)
@@ -151,9 +151,9 @@ class MemberFaults(OperatorFaults):
 
         return edit
 
-    # --- what operators want ---------------------------------------------------------------------------------
+    # --- operator tasks --------------------------------------------------------------------------------------
     def _add(self, rng: Random, target: SimMachine) -> str | None:
-        """Add a new node, or one that was removed. Its machine may start before or after that."""
+        """Add a new or previously removed node. Its machine may start before or after the change."""
         role = rng.choice((VOTER, VOTER, VOTER, LEARNER, WITNESS))
         newest = self.world.maps.newest
         if newest is None or (role == WITNESS and any(member.role == WITNESS for member in newest.members)):
@@ -166,7 +166,7 @@ class MemberFaults(OperatorFaults):
         return f"{machine.node_id} as {role}"
 
     def _free_machine(self, rng: Random) -> SimMachine | None:
-        """A machine whose node does not belong to the cluster."""
+        """Return a machine whose node is not a member of the cluster."""
         world = self.world
         free = [machine for machine in world.machine_list if not world.is_member(machine)]
         if free and (rng.random() < 0.5 or len(world.machine_list) >= MACHINES_MAX):
@@ -182,7 +182,7 @@ class MemberFaults(OperatorFaults):
             self.world.start(machine)
 
     def _remove(self, rng: Random, target: SimMachine) -> str | None:
-        """Remove a node that runs, is cut off or is down. Afterwards it goes on, or comes back at some moment."""
+        """Remove a node that is running, isolated or down. It then keeps running, or returns later."""
         state = rng.choice(("runs", "runs", "is cut off", "is down"))
         if state == "is cut off":
             self._cut(rng, "member", target, self._both_ways([target.node_id], self._others(target)))
@@ -193,13 +193,13 @@ class MemberFaults(OperatorFaults):
         return f"{target.node_id}, which {state}"
 
     def _retire(self, rng: Random, machine: SimMachine) -> None:
-        """The node was removed. Somebody may stop it, and may start it again by mistake."""
+        """Possibly stop a removed node, and start it again by mistake."""
         if rng.random() < 0.5 and machine.is_up and not self.world.is_member(machine):
             self.world.kill(machine)
             self._until(rng, "member", machine, lambda: self.world.start(machine), rng.randint(100, COMES_BACK_MS))
 
     def _replace(self, rng: Random, target: SimMachine) -> str | None:
-        """Put another node in the place of one that runs or is dead."""
+        """Replace a running or dead node with another one."""
         machine = self._free_machine(rng)
         if machine is None:
             return None
@@ -219,7 +219,7 @@ class MemberFaults(OperatorFaults):
         return f"{target.node_id} by {machine.node_id}"
 
     def _disk(self, rng: Random, target: SimMachine) -> str | None:
-        """Give a node an empty disk. Later its old disk may come back."""
+        """Give a node an empty disk. Its old disk may return later."""
         if not self._exchange(rng, target):
             return None
         if rng.random() < 0.7:
@@ -235,7 +235,7 @@ class MemberFaults(OperatorFaults):
         return True
 
     def _update(self, rng: Random, target: SimMachine) -> str | None:
-        """Change what is no matter of votes."""
+        """Change a member attribute that does not affect voting."""
         changed = rng.choice(({"weight": rng.randint(0, 9)}, {"address": f"127.0.0.1:{rng.randint(8_000, 9_000)}"}))
 
         def edit(now: ClusterMap) -> ClusterMap | None:
@@ -247,7 +247,7 @@ class MemberFaults(OperatorFaults):
         return f"{target.node_id} {changed}"
 
     def _promote(self, rng: Random, target: SimMachine) -> str | None:
-        """Give a vote to every learner, one after the other."""
+        """Promote the learners to voters, one at a time."""
 
         def edit(now: ClusterMap) -> ClusterMap | None:
             learner = next((member for member in now.members if member.role == LEARNER), None)

@@ -1,6 +1,6 @@
-"""What happens in front of gateways in the modes `floating` and `balanced`: to the network, and to the clients.
+"""Faults of the client-facing network and of the clients, in the `floating` and `balanced` modes.
 
-These are scenes of calm runs, and faults beside all others in the other runs.
+In calm runs these are scenes. In other runs they occur alongside all the other faults.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from jepsen_like.sim.tunnels import Client, Habit
 from jepsen_like.sim.virtual_time import MS
 from raftstore.gateway_names import ADDRESS
 
-AGAIN_MS = (300, 3_000)  # how soon the network changes once more
+AGAIN_MS = (300, 3_000)  # the delay before the network changes again
 SILENCE_MS = 9_000
-SETTLED_MS = 2_000  # A client that has been served for so long is known to the cluster with its endpoint.
+SETTLED_MS = 2_000  # Once a client has been served this long, the cluster knows its endpoint.
 OFF_MS = 6_000
-FOR_GOOD_MS = 10**8  # Such a fault ends with all others, when the run does.
+FOR_GOOD_MS = 10**8  # Such a fault lasts until the run ends.
 REFUSED_MS = 12_000
-ENDS_ADDRESS = 0.15  # how often an operator ends the session of the address, in place of moving it
+ENDS_ADDRESS = 0.15  # probability that an operator terminates the virtual IP's session instead of moving it
 FORGED_BURSTS = 20
 FORGE_EVERY_MS = 200
 SICK_MS = 13_000
@@ -31,7 +31,7 @@ STUCK_MS = 3_000
 
 
 class ModeFaults(GatewayFaults):
-    """What happens to the network in front of the gateways, and to their clients."""
+    """Faults of the network in front of the gateways, and of their clients."""
 
     @property
     def _floating(self) -> FloatingWatch:
@@ -44,7 +44,7 @@ class ModeFaults(GatewayFaults):
         return self._mode
 
     def _some_clients(self, rng: Random, share: float) -> list[Client]:
-        """Some of the clients that talk."""
+        """Return a random share of the clients that are sending."""
         assert self._mode is not None
         clients = self._mode.tunnels.clients.values()
         return [client for client in clients if client.habit is Habit.TALKS and rng.random() < share]
@@ -65,7 +65,7 @@ class ModeFaults(GatewayFaults):
 
     # --- in both modes ---------------------------------------------------------------------------------------
     def _silence(self, rng: Random, target: SimMachine) -> str | None:
-        """All clients are switched off for a while, and an operator makes them move meanwhile."""
+        """All clients are powered off for a while, and an operator moves them in the meantime."""
         clients = self._some_clients(rng, 1.0)
         self._change_habit(rng, target, clients, Habit.IS_OFF, SILENCE_MS)
         if isinstance(self._mode, FloatingWatch):
@@ -75,7 +75,7 @@ class ModeFaults(GatewayFaults):
         return f"{len(clients)} clients"
 
     def _roaming(self, rng: Random, target: SimMachine) -> str | None:
-        """Some clients get other endpoints."""
+        """Some clients change their endpoints."""
         assert self._mode is not None
         clients = self._some_clients(rng, 0.4)
         for client in clients:
@@ -83,10 +83,10 @@ class ModeFaults(GatewayFaults):
         return f"{len(clients)} clients"
 
     def _blackout(self, rng: Random, target: SimMachine) -> str | None:
-        """The busiest gateway loses its power. Some clients only listen from now on, so nothing tells where they are.
+        """The busiest gateway loses power. Some clients only listen from now on, so no packet reveals their location.
 
-        In the last scene of a run the machine stays off, if the others can take its place. If they are all drained,
-        nothing happens: the sessions would expire, and with them all knowledge of where the listeners are.
+        In the last scene of a run, the machine stays off if the others can replace it. If they are all drained, nothing
+        happens: the sessions would expire, and the listeners' endpoints would be lost with them.
         """
         if len(self._busiest()) < len(self.world.machine_list):
             return None
@@ -107,7 +107,7 @@ class ModeFaults(GatewayFaults):
 
     # --- floating --------------------------------------------------------------------------------------------
     def _moves(self, rng: Random, target: SimMachine) -> str | None:
-        """An operator moves the address, and soon moves it again."""
+        """An operator moves the virtual IP twice in quick succession."""
         self._move_address(rng)
         self.world.later(rng.randint(*AGAIN_MS) * MS, self._unless_ending, self._move_address, rng)
         return "twice"
@@ -122,7 +122,7 @@ class ModeFaults(GatewayFaults):
             self.world.steer(owner, lambda: _change_address(owner, None if is_ended else to))
 
     def _late_request(self, rng: Random, target: SimMachine) -> str | None:
-        """A request of a gateway that does not hold the address takes effect now."""
+        """A delayed request from a gateway that does not hold the virtual IP takes effect."""
         holder = self._floating.holder
         if holder is None:
             return None
@@ -131,7 +131,7 @@ class ModeFaults(GatewayFaults):
         return f"of {node_id}"
 
     def _refused_holder(self, rng: Random, target: SimMachine) -> str | None:
-        """The cloud refuses the holder's repetitions for a while. The address stays where it is."""
+        """The cloud rejects the holder's repeat announcements for a while. The virtual IP stays where it is."""
         holder, refused = self._floating.holder, self._floating.cloud.refused
         if holder is None or refused:
             return None
@@ -139,7 +139,7 @@ class ModeFaults(GatewayFaults):
         return self._until(rng, "refused_holder", self.world.machines[holder], refused.clear, REFUSED_MS)
 
     def _refused_for_good(self, rng: Random, target: SimMachine) -> str | None:
-        """The cloud refuses one gateway until the very end of the run, and an operator moves the address there."""
+        """The cloud rejects one gateway until the end of the run, and an operator moves the virtual IP there."""
         holder, refused = self._floating.holder, self._floating.cloud.refused
         if holder is None or refused:
             return None
@@ -153,14 +153,14 @@ class ModeFaults(GatewayFaults):
 
     # --- balanced --------------------------------------------------------------------------------------------
     def _rehash(self, rng: Random, target: SimMachine) -> str | None:
-        """The balancer spreads all clients anew, and soon does that again."""
+        """The balancer redistributes all clients twice in quick succession."""
         balancer = self._balanced.balancer
         balancer.rehash()
         self.world.later(rng.randint(*AGAIN_MS) * MS, self._unless_ending, balancer.rehash)
         return "twice"
 
     def _strangers(self, rng: Random, target: SimMachine) -> str | None:
-        """Strangers send forged packets and recorded handshake initiations straight to all gateways."""
+        """Attackers send forged packets and replayed handshake initiations directly to all gateways."""
         clients = self._some_clients(rng, 0.7)
         for burst in range(FORGED_BURSTS):
             self.world.later(burst * FORGE_EVERY_MS * MS, self._unless_ending, self._forge, rng, clients)
@@ -173,7 +173,7 @@ class ModeFaults(GatewayFaults):
                 rng.choice((tunnels.forge, tunnels.replay))(device, client)
 
     def _sick(self, rng: Random, target: SimMachine) -> str | None:
-        """A disk is short of space for longer than a proof lasts. New clients come before the balancer takes notice."""
+        """A disk is low on space for longer than a proof is valid. New clients arrive before the balancer notices."""
         if self._is_one_short():
             return None
         balancer, disk = self._balanced.balancer, target.disk
@@ -186,7 +186,7 @@ class ModeFaults(GatewayFaults):
 
 
 async def _change_address(process: Process, to: str | None) -> None:
-    """Move the session of the address to that node, or end it."""
+    """Move the virtual IP's session to node `to`, or terminate it if `to` is None."""
     node = process.node.asked_by("operator")
     version = (await node.get(ADDRESS)).state_version
     if to is None:

@@ -1,4 +1,4 @@
-"""How a fault lasts and ends, and the faults of the network: who hears whom, how late, and which connections die."""
+"""The lifecycle of a fault, and the network faults: partitions, delays and broken connections."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from jepsen_like.sim.virtual_time import MS
 
 
 class FaultBase:
-    """What all faults share: the world, and how a fault that lasts comes to its end."""
+    """The base of all faults. It holds the world and schedules the end of each lasting fault."""
 
     def __init__(self, rivals: Rivals) -> None:
         self.rivals = rivals
@@ -20,10 +20,10 @@ class FaultBase:
         self.done = 0
         self.ends: dict[int, Callable[[], None]] = {}
         self._count = 0
-        self._is_contested = False  # whether the fault that begins now is to outlast a lease
+        self._is_contested = False  # whether the fault being started must outlast a lease
 
     def heal(self) -> None:
-        """Every fault that lasts ends now."""
+        """End all active faults now."""
         ends, self.ends = self.ends, {}
         for end in ends.values():
             end()
@@ -31,7 +31,7 @@ class FaultBase:
     def _until(
         self, rng: Random, kind: str, target: SimMachine, end: Callable[[], None], ms: float | None = None
     ) -> str:
-        """Plan the end of a fault, after `ms` or after a random time. Every fault also ends when the run does."""
+        """Schedule the end of a fault after `ms`, or after a random time. Every fault also ends with the run."""
         self._count += 1
         number = self._count
         lasts_ms = self._duration(rng) if ms is None else ms
@@ -40,7 +40,7 @@ class FaultBase:
         return f"{lasts_ms:.0f} ms"
 
     def _over(self, number: int, kind: str, target: SimMachine) -> None:
-        """That fault ends now, if it has not ended before."""
+        """End this fault now, unless it has already ended."""
         end = self.ends.pop(number, None)
         if end is not None:
             end()
@@ -49,11 +49,11 @@ class FaultBase:
             self.world.record("nemesis", "info", "heal", value=value)
 
     def _down(self, rng: Random, kind: str, target: SimMachine) -> str:
-        """Let that machine stay down for a while."""
+        """Keep the machine down for a while."""
         return self._until(rng, kind, target, lambda: self.world.start(target))
 
     def _duration(self, rng: Random) -> float:
-        """How long a fault lasts: a moment, an election, or longer than a lease."""
+        """Choose how long a fault lasts: a moment, about an election, or longer than a lease."""
         timing = self.world.plan.timing
         if self._is_contested:
             return timing["lease_ttl_ms"] * rng.uniform(1.4, 2.5)
@@ -61,7 +61,7 @@ class FaultBase:
         return typical * rng.uniform(0.6, 1.4)
 
     def _sleep(self, rng: Random, kind: str, target: SimMachine, what: str, ms: float) -> str | None:
-        """Stop the target's process (`paused_until`) or only its event loop (`stalled_until`) for `ms`."""
+        """Pause the target's process (`paused_until`) or only its event loop (`stalled_until`) for `ms`."""
         if target.process is None:
             return None
         life, scheduler = target.process.life, self.world.scheduler
@@ -85,7 +85,7 @@ class FaultBase:
 
 
 class NetworkFaults(FaultBase):
-    """Faults of the network."""
+    """Network faults."""
 
     def _isolate(self, rng: Random, target: SimMachine) -> str | None:
         return self._cut(rng, "isolate", target, self._both_ways([target.node_id], self._others(target)))
@@ -104,14 +104,14 @@ class NetworkFaults(FaultBase):
         return self._cut(rng, "one_way", target, pairs)
 
     def _bridge(self, rng: Random, target: SimMachine) -> str | None:
-        """Two halves do not hear each other, and both hear one member between them."""
+        """Split the cluster into two halves, with one member that can reach both."""
         nodes = self._others(target)
         rng.shuffle(nodes)
         middle = len(nodes) // 2
         return self._cut(rng, "bridge", target, self._both_ways(nodes[:middle], nodes[middle:]))
 
     def _ring(self, rng: Random, target: SimMachine) -> str | None:
-        """Every node hears a majority, but no two hear the same one."""
+        """Every node can reach a majority, but no two nodes reach the same one."""
         nodes = list(self.world.node_ids)
         rng.shuffle(nodes)
         count = len(nodes)
@@ -137,7 +137,7 @@ class NetworkFaults(FaultBase):
         return self._until(rng, "slow_net", target, network.at_usual_speed)
 
     def _slow_link(self, rng: Random, target: SimMachine) -> str | None:
-        """Some links are slow in one direction, so that a message of one term arrives in another."""
+        """Slow some links in one direction, so that a message from one term arrives in another."""
         nodes, slow = self.world.node_ids, self.world.network.slow_links
         longest_ms = 4 * self.world.plan.timing["election_timeout_min_ms"]
         chosen = [(one, other) for one in nodes for other in nodes if one != other and rng.random() < 0.3]
@@ -153,7 +153,7 @@ class NetworkFaults(FaultBase):
         return self._until(rng, "slow_link", target, end)
 
     def _gasp(self, rng: Random, target: SimMachine) -> str | None:
-        """A node hears nothing, then everything at once for a moment, then nothing again. So its answers come late."""
+        """Block a node's incoming messages, deliver them in a burst, then block again. Its responses arrive late."""
         others = self._others(target)
         lease_ms = self.world.plan.timing["lease_ttl_ms"]
         deaf_ms = lease_ms * rng.uniform(0.3, 0.8)
@@ -175,7 +175,7 @@ class NetworkFaults(FaultBase):
             self.world.note_reach()
 
     def _churn(self, rng: Random, target: SimMachine) -> str | None:
-        """Connections break one after the other. What was asked over them is asked again, but may have arrived."""
+        """Break connections one after another. Requests are resent, although they may already have arrived."""
         nodes, breaks = self.world.node_ids, rng.randint(10, 40)
         for _ in range(breaks):
             self.world.later(rng.randint(0, 3_000) * MS, self._break_one, rng, nodes)
@@ -202,7 +202,7 @@ class NetworkFaults(FaultBase):
         return self._until(rng, "slow_peer", target, lambda: slow.pop(target.node_id, None))  # type: ignore[arg-type]
 
     def _late_hello(self, rng: Random, target: SimMachine) -> str | None:
-        """Connections break while the network is slow, so that old and new ones exist side by side."""
+        """Break connections while the network is slow, so that old and new ones coexist."""
         for other in self.world.node_ids:
             if other != target.node_id and rng.random() < 0.7:
                 self.world.network.break_connections(target.node_id, other)

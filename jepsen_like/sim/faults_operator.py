@@ -1,6 +1,6 @@
-"""What operators do to nodes: restart them with another cluster.conf, drain and undrain them, and move leadership.
+"""Operator actions on nodes: restarts with a different cluster.conf, drains, undrains and leadership transfers.
 
-`faults_members` has what operators do to the whole cluster.
+See `faults_members` for actions on the whole cluster.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from jepsen_like.sim.virtual_time import MS
 
 FAST_MS, SLOW_MS = (200, 300, 500), (2_000, 3_000)  # minimum election timeouts
 DRIFTS_PPM = (200, 10_000, 50_000, 100_000)
-ROLLING_MAX_MS = 40_000  # after that, the remaining nodes keep their files
-BETWEEN_MS = (500, 2_000, 2_000, 6_000)  # from one restart to the next
-SPREAD_OPS = 20  # creations after each restart, which must be seen wherever anybody reads
-FORCED = 0.3  # how often a drain is forced, in the runs that vary their drains
-UNDRAIN_AFTER_MS = (1, 20, 300, 3_000)  # at most, in four kinds of drains
+ROLLING_MAX_MS = 40_000  # after this, the remaining nodes keep their files
+BETWEEN_MS = (500, 2_000, 2_000, 6_000)  # the delay between restarts
+SPREAD_OPS = 20  # sessions created after each restart, which must be visible on every node
+FORCED = 0.3  # probability that a drain is forced, in runs with varied drains
+UNDRAIN_AFTER_MS = (1, 20, 300, 3_000)  # upper limits for four kinds of drain
 
 
 def other_values(plan: Plan, rng: Random) -> Plan:
-    """The plan with other values, which allow at least the drift that the clocks have."""
+    """Return the plan with different settings, which still allow for the actual clock drift."""
     is_slow = plan.timing["election_timeout_min_ms"] in SLOW_MS
     election = rng.choice(FAST_MS if is_slow else (*FAST_MS, *SLOW_MS, *SLOW_MS))
     timing = {
@@ -57,17 +57,17 @@ def other_values(plan: Plan, rng: Random) -> Plan:
 
 
 class OperatorFaults(FaultBase):
-    """Faults that operators cause, and orders that they give while other faults last."""
+    """Faults that operators cause, and commands that they issue while other faults are active."""
 
     def __init__(self, rivals: Rivals) -> None:
         super().__init__(rivals)
         self.drains = Drains(self.world)
-        self._drain_rng = Random(f"orders to drain:{self.world.plan.seed}")  # No other choice depends on it.
+        self._drain_rng = Random(f"orders to drain:{self.world.plan.seed}")  # Independent of all other choices.
 
     def _rolling(self, rng: Random, target: SimMachine) -> str | None:
-        """Restart one node after another, each with a `cluster.conf` that has other shared values and other nodes.
+        """Restart the nodes one by one, each with a `cluster.conf` that has different shared settings and nodes.
 
-        The cluster map counts in place of both, so this does no more harm than the restarts.
+        The cluster map overrides both, so this does no more harm than the restarts themselves.
         """
         machines = [machine for machine in self.world.machine_list if machine is not target and machine.is_up]
         rng.shuffle(machines)
@@ -76,7 +76,7 @@ class OperatorFaults(FaultBase):
         return f"{len(machines) + 1} restarts within {lasts}"
 
     def _restart_next(self, number: int, target: SimMachine, machines: list[SimMachine], rng: Random) -> None:
-        """Restart the next node with a file of its own, and go on with the others after a while."""
+        """Restart the next node with its own file, and continue with the others after a delay."""
         if number not in self.ends:
             return
         if not machines:
@@ -93,9 +93,9 @@ class OperatorFaults(FaultBase):
         self.rivals.spread(rng, SPREAD_OPS)
         self.world.later(rng.choice(BETWEEN_MS) * MS, self._restart_next, number, target, machines[1:], rng)
 
-    # --- steering --------------------------------------------------------------------------------------------
+    # --- drains and transfers --------------------------------------------------------------------------------
     def _drain(self, rng: Random, target: SimMachine) -> str | None:
-        """Drain a node, and restart it later, unless the operator has taken the drain back by then."""
+        """Drain a node and restart it later, unless the operator has undone the drain by then."""
         process = target.process
         if process is None or process.core is None:
             return None
@@ -109,7 +109,7 @@ class OperatorFaults(FaultBase):
         return lasts
 
     def _undrain(self, number: int, process: Process) -> None:
-        """Take the drain of that fault back. If that succeeds, the fault ends without a restart."""
+        """Undo the drain of this fault. If that succeeds, the fault ends without a restart."""
 
         def spare_restart(is_done: bool) -> None:
             if is_done and number in self.ends:
@@ -119,12 +119,12 @@ class OperatorFaults(FaultBase):
             self.world.steer(process, lambda: self.drains.undrain(process), spare_restart)
 
     def _restart_drained(self, target: SimMachine) -> None:
-        """Restart a node, because its next process takes sessions again."""
+        """Restart a drained node, because its next process accepts sessions again."""
         if target.is_up:
             self.world.stop_gracefully(target, drain=False)
 
     def _transfer(self, rng: Random, target: SimMachine) -> Any:
-        """Hand leadership over. At times the old leader hears nothing from that moment on."""
+        """Transfer leadership. Sometimes the old leader stops receiving messages at the same moment."""
         leader = self.world.leader()
         if leader is None:
             return None
@@ -139,7 +139,7 @@ class OperatorFaults(FaultBase):
 
 
 def difference(old: Plan, new: Plan) -> str:
-    """What one plan changes in the settings of the other."""
+    """Describe how the settings of two plans differ."""
     changed = [f"{key} {value} -> {new.timing[key]}" for key, value in old.timing.items() if new.timing[key] != value]
     if old.entry_bytes != new.entry_bytes:
         changed.append(f"entry_bytes_max {old.entry_bytes} -> {new.entry_bytes}")

@@ -1,11 +1,11 @@
-"""The majority of a cluster is lost for good, and an operator restores it with the code of the commands.
+"""A cluster loses its majority permanently, and an operator restores it using the code behind the real commands.
 
-`raftstore recover` takes the data of one survivor, which may be behind. `raftstore snapshot restore` takes a backup.
-Meanwhile a former owner may still act for its sessions, cut off from everybody. Later the nodes that have kept their
-disks meet the new cluster. An operator gives them empty disks, and the old ones may come back once more.
+`raftstore recover` uses the data of one survivor, which may be stale. `raftstore snapshot restore` uses a backup.
+Meanwhile an isolated previous owner may still act for its sessions. Later, the nodes that kept their disks connect to
+the new cluster. An operator gives them empty disks, and the old disks may return once more.
 
-Operators keep the promises that docs/maintain.md asks of them. So a majority of the former data directories never runs
-again. A node that is behind may still go by an old cluster map, so this holds for every map that was ever in a log.
+Operators follow the rules in docs/maintain.md, so a majority of the old data directories never runs again. A lagging
+node may still use an old cluster map, so this applies to every map that was ever in a log.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.ownership.records import lease_length_ms, params_of
 
 BACKUP = Path("/backup.snap")
-BACK_UPS_MAX = 20  # how often an operator tries to save the state of the cluster
+BACK_UPS_MAX = 20  # how many times an operator retries a backup
 BACK_UP_AGAIN_MS = 300
 OPS_BETWEEN_MAX = 1_000_000  # more transitions than any run makes after a restore
-SLOW_CLOCK = 1.2  # A lease can last so much longer in the time of the world.
+SLOW_CLOCK = 1.2  # A lease can last this many times longer in world time.
 
 
 class Source(NamedTuple):
-    """What an operator restores. `disk` is that of a survivor. Without one it is a backup, begun at `saved_from`."""
+    """The data to restore: a survivor's `disk`, or otherwise a backup that was started at `saved_from`."""
 
     saved: SavedState
     disk: SimDisk | None = None
@@ -52,7 +52,7 @@ def read_backup(file: bytes, began: int) -> Source:
 
 
 def read_survivor(machine: SimMachine) -> Source:
-    """Read the data of a node that is down, and complete its audit trail, as `raftstore recover` does."""
+    """Read the data of a stopped node and complete its audit trail, as `raftstore recover` does."""
     config, node_id, disk = machine.config, machine.node_id, machine.disk
     node = config.node(node_id)
     trail = AuditTrail(
@@ -69,9 +69,9 @@ def read_survivor(machine: SimMachine) -> Source:
 
 
 def begin_again(world: World, founder: SimMachine, source: Source, rng: Random, above: int = 0) -> int:
-    """Do what the two commands do on the disk of the founder, which is down, and note it in the history.
+    """Run the restore on the disk of `founder`, which must be down, and record it in the history.
 
-    Returns the number above which the new cluster begins to count.
+    Return the number above which the new cluster starts counting.
     """
     node = world.config.node(founder.node_id)
     founder.disk = disk = source.disk or founder.disk
@@ -96,14 +96,14 @@ def begin_again(world: World, founder: SimMachine, source: Source, rng: Random, 
 
 
 def use_config(world: World, members: Collection[str]) -> None:
-    """Install another `cluster.conf` on all machines. A node that it does not name adds its own table."""
+    """Install a new `cluster.conf` on all machines. A node that is not listed in it adds its own table."""
     world.config = world.plan.config(sorted(members))
     for machine in world.machine_list:
         machine.config = world.plan.config(sorted({*members, machine.node_id}))
 
 
 def away(world: World) -> list[str]:
-    """Return the nodes that have data of a lost cluster."""
+    """Return the nodes that hold data from a lost cluster."""
     return [machine.node_id for machine in world.machine_list if machine.disk.cluster_id in world.lost]
 
 
@@ -112,12 +112,12 @@ def _lease_ms(cluster_map: ClusterMap) -> int:
 
 
 class RestoreFaults(MemberFaults):
-    """Losses that no cluster survives, and what operators do then."""
+    """Losses that no cluster survives, and how operators recover from them."""
 
-    _above = 0  # a number above all epochs and versions of the clusters before
+    _above = 0  # exceeds all epochs and versions of the previous clusters
 
     def _restore(self, rng: Random, target: SimMachine) -> str | None:
-        """Soon the majority is lost. The target is the node that may go on for a while."""
+        """Schedule the loss of the majority. The target is the node that may keep running for a while."""
         newest = self.world.maps.newest
         if newest is None or newest.level > LEVEL_MAX:
             return None
@@ -128,16 +128,16 @@ class RestoreFaults(MemberFaults):
             return f"from a backup, without {target.node_id}"
         survivor = rng.choice(able)
         lost_ms, way = rng.randint(20, 3_000), rng.choice(("cut", "cut", "hangs", "knows"))
-        if way == "cut":  # It misses what happens from now on.
+        if way == "cut":  # It misses everything from now on.
             self._cut(rng, "restore", survivor, self._both_ways([survivor.node_id], self._others(survivor)))
-        elif way == "hangs":  # It hears everything, and only its audit files have it.
+        elif way == "hangs":  # It receives everything, but only its audit files persist it.
             log = survivor.config.node(survivor.node_id).data_dir / "wal"
             survivor.disk.hang(self.world.scheduler.now + lost_ms * MS, str(log))
         self.world.later(lost_ms * MS, self._lose_all_but, rng, target, survivor)
         return f"from {survivor.node_id}, without {target.node_id}"
 
     def _back_up(self, rng: Random, target: SimMachine, tries: int) -> None:
-        """Save the state of the cluster as `raftstore snapshot save` does. Some time later the majority is lost."""
+        """Take a backup as `raftstore snapshot save` does, and lose the majority some time later."""
         process, began = self.rivals.load.any_node(rng), self.world.scheduler.now
 
         async def save() -> None:
@@ -157,14 +157,14 @@ class RestoreFaults(MemberFaults):
 
     # --- the loss --------------------------------------------------------------------------------------------
     def _lose_all(self, rng: Random, target: SimMachine, file: bytes, began: int) -> None:
-        """The majority is lost, and there is a backup."""
+        """Lose the majority, with a backup available."""
         if not self.world.is_ending and self.world.maps.newest is not None:
             kept = self._choose_kept(rng, target)
             founder = rng.choice([machine for machine in self.world.machine_list if machine not in kept])
             self._lose(rng, kept, founder, read_backup(file, began))
 
     def _lose_all_but(self, rng: Random, target: SimMachine, survivor: SimMachine) -> None:
-        """The majority is lost, and an operator goes on from a survivor, unless its disk has failed before."""
+        """Lose the majority and recover from a survivor, unless its disk has already failed."""
         world, disk = self.world, survivor.disk
         is_sound = survivor.is_up and not disk.is_damaged and not disk.failures
         if world.is_ending or world.maps.newest is None or not is_sound or not world.is_member(survivor):
@@ -175,13 +175,13 @@ class RestoreFaults(MemberFaults):
             source = read_survivor(survivor)
         except StorageError as problem:
             world.violation("cannot_recover", f"{survivor.node_id}: {problem}")
-        except ProcedureError:  # It does not know the cluster yet, so nobody would choose it.
+        except ProcedureError:  # It has not joined the cluster yet, so no operator would choose it.
             self._down(rng, "restore", survivor)
         else:
             self._lose(rng, self._choose_kept(rng, target, survivor), survivor, source)
 
     def _choose_kept(self, rng: Random, target: SimMachine, survivor: SimMachine | None = None) -> list[SimMachine]:
-        """Choose the machines that do not lose their disks."""
+        """Choose the machines that keep their disks."""
         others = [machine for machine in self.world.machine_list if machine is not target]
         kept: list[SimMachine] = []
         for machine in (target, *rng.sample(others, rng.randint(0, len(others)))):
@@ -191,7 +191,7 @@ class RestoreFaults(MemberFaults):
         return kept
 
     def _lose(self, rng: Random, kept: Sequence[SimMachine], founder: SimMachine, source: Source) -> None:
-        """All machines lose their disks at this moment, except those in `kept`, which are cut off."""
+        """Destroy the disks of all machines except those in `kept`, which are isolated instead."""
         world = self.world
         longest_ms = max(map(_lease_ms, world.maps.written))
         world.lose_cluster()
@@ -200,7 +200,7 @@ class RestoreFaults(MemberFaults):
             if machine in kept:
                 continue
             if machine.is_up and rng.random() < 0.5:
-                world.kill(machine)  # Its kernel goes on.
+                world.kill(machine)  # Its kernel keeps running.
             elif machine.is_up:
                 machine.lose_power(0.0)
             machine.exchange_disk()
@@ -213,14 +213,14 @@ class RestoreFaults(MemberFaults):
             self._until(rng, "restore", machine, lambda m=machine: self._replace_disk(rng, m))  # type: ignore[misc]
         members = {founder.node_id, *source.saved.cluster_map.node_ids} & {*world.node_ids}
         use_config(world, members - {*stay} if rng.random() < 0.5 else members)
-        # The new cluster knows how long a lease was by the saved map, and how long it is by its own.
+        # The new cluster knows the lease length from the saved map and from its own map.
         known_ms = max(map(_lease_ms, (source.saved.cluster_map, world.config.first_map("", LEVEL_MIN, {}))))
         wait_ms = longest_ms * SLOW_CLOCK if longest_ms > known_ms else rng.choice((0, 20, 2_000)) * rng.random()
         self._until(rng, "restore", founder, lambda: self._begin(rng, founder, source), wait_ms)
 
     # --- the operator ----------------------------------------------------------------------------------------
     def _begin(self, rng: Random, founder: SimMachine, source: Source) -> None:
-        """Restore the cluster. Others want the sessions of the nodes that are away."""
+        """Restore the cluster, and have other nodes request the sessions of the absent ones."""
         self.world.kill(founder)
         self._above = begin_again(self.world, founder, source, rng, self._above) + OPS_BETWEEN_MAX
         self.world.start(founder)
@@ -228,7 +228,7 @@ class RestoreFaults(MemberFaults):
             self.rivals.contest(node_id, rng)
 
     def _replace_disk(self, rng: Random, machine: SimMachine) -> None:
-        """An operator gives the node an empty disk. The old one may come back for a while."""
+        """Give the node an empty disk, as an operator would. The old disk may return for a while."""
         if machine.disk.cluster_id in self.world.lost:
             self.world.kill(machine)
             machine.exchange_disk()

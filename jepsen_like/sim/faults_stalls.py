@@ -1,4 +1,4 @@
-"""Lets all disks stall at once. With a short lease that must cost no node its lease, and so no client a packet."""
+"""Stalls all disks at the same time. With a short lease, no node may lose its lease and no client a packet."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from jepsen_like.sim.virtual_time import MS
 
 STALL_MAX_MS = 3_000
 LOOK_MS = 20
-RECOVERY_MS = 500  # for the renewals that have waited
+RECOVERY_MS = 500  # time for the delayed renewals to complete
 
 
 class StallFaults(FaultBase):
-    """The fault, and the judge of what follows from it."""
+    """Injects the stall and checks its consequences."""
 
     def _stalled_disks(self, rng: Random, target: SimMachine) -> str | None:
-        """No sync ends on any machine for half a logged lease."""
+        """Block all syncs on all machines for half of a logged lease."""
         world = self.world
         lasts_ms = min(STALL_MAX_MS, world.plan.timing["lease_ttl_ms"] // 2)
         until = world.scheduler.now + lasts_ms * MS
@@ -30,23 +30,23 @@ class StallFaults(FaultBase):
         return f"for {lasts_ms} ms"
 
     def _judge_leases(self, holders: list[Process], until: int, events_seen: int | None) -> None:
-        """Look at the leases again and again, until the time is over or something else happens."""
+        """Poll the leases until the time is up or another fault interferes."""
         world = self.world
         news = () if events_seen is None else world.history[events_seen:]
         is_disturbed = any(event["process"] == "nemesis" for event in news) or not set(holders) <= set(world.serving())
-        has_one_ended = any(process.is_stopping or process.has_failed for process in holders)  # for an earlier fault
+        has_one_ended = any(process.is_stopping or process.has_failed for process in holders)  # an earlier fault
         if is_disturbed or has_one_ended or world.is_ending or world.scheduler.now > until:
             return
         for process in holders:
             if not process.has_lease and process.core.lease.why_withheld is None:
-                detail = f"{process.name} has no lease at {world.scheduler.now}, and only the disks have stalled"
+                detail = f"{process.name} has no lease at {world.scheduler.now}, but only the disks have stalled"
                 world.violation("needless_end", detail)
                 return
         world.later(LOOK_MS * MS, self._judge_leases, holders, until, len(world.history))
 
 
 def _outlasts(process: Process, ms: int) -> bool:
-    """Whether the process has a short lease with its whole reserve, and a logged one that lasts so long."""
+    """Whether the process has a short lease with its full reserve, and a logged lease that lasts `ms` longer."""
     core = process.core
     short_lease_ms = core.replica.machine.params["short_lease_ms"]
     has_reserve = 0 < short_lease_ms // 2 < core.lease.remaining_ms()

@@ -1,4 +1,4 @@
-"""What befalls a worker process. Meanwhile its clients come back at other workers, of the same node or of others."""
+"""Faults of a worker process. Meanwhile its clients reconnect to other workers, on the same node or elsewhere."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from jepsen_like.sim.worker_clients import WorkerLoad
 from jepsen_like.sim.worker_program import WorkerProgram
 
 WAYS = ("pause", "pause", "kill", "reload", "slow reader", "slow reader", "lost connection", "bad releases")
-SHORT_MS = (100, 400, 1_000, 2_500)  # at most. Deadlines last 300 or 1,000 ms.
+SHORT_MS = (100, 400, 1_000, 2_500)  # upper limits; deadlines last 300 or 1,000 ms
 LONG_MS = 8_000
 CONTESTS = ("reconnect", "reconnect", "reconnect", "login", "migrate", "terminate")
-CONTESTED = 0.6  # the share of its sessions that somebody asks for
+CONTESTED = 0.6  # the share of its sessions that are requested elsewhere
 
 
 class WorkerFaults(FaultBase):
-    """The fault `worker`, which strikes one that serves clients if there is any."""
+    """The `worker` fault, which prefers a worker that is serving clients."""
 
     def _worker(self, rng: Random, target: SimMachine) -> str | None:
         load = self.rivals.load

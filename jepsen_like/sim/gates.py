@@ -1,13 +1,13 @@
-"""Checks all the time that a gate is open while its node has a lease and its kernel is healthy.
+"""Continuously checks that a gate is open while its node has a lease and its kernel is healthy.
 
-A gateway needs a few looks and two changes of its kernel to open the gate. Beyond that, a shut gate needs a cause:
+A gateway needs a few polls and two kernel changes to open the gate. After that, a closed gate needs a cause:
 
-- The node has no lease, or its process stands still, stops, or has only just begun to serve.
-- The kernel or a program of the hook fails or hangs, or has done so since the gateway last tried again.
-- A client that had to leave when the gate shut is still there. A hook runs only so many programs at once.
-- The gateway is a warm standby that passes probes. It does not own the virtual IP, or waits for its announcement. After
-  its start it may announce only when one logged lease has passed.
-- Several callers have asked for the release of one client, and the programs for one client run one after the other.
+- The node has no lease, or its process is paused, is stopping, or has only just started serving.
+- The kernel or a hook program is failing or hanging, or has done so since the gateway last retried.
+- A client that had to leave when the gate closed is still there. A hook runs a limited number of programs at a time.
+- The gateway is a warm standby that passes probes. It does not own the virtual IP, or is waiting for its announcement.
+  After startup it must wait for one logged lease before announcing.
+- Several callers have requested the release of one client, and the programs for one client run sequentially.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from raftstore.gateway_names import ADDRESS
 from raftstore.types import SessionState
 
 LOOK_NS = 50 * MS
-GUARD_LOOKS = 4  # to notice the lease, to bind sessions again, to see that all is done, and one for slow clocks
-RETRY_NS = int(COMPARE_S * 1_100) * MS  # after so long a gateway tries again, even if its clock is slow
+GUARD_LOOKS = 4  # to notice the lease, to rebind sessions, to confirm completion, and one for slow clocks
+RETRY_NS = int(COMPARE_S * 1_100) * MS  # a gateway retries within this time, even if its clock is slow
 
 
 @dataclass
 class Shut:
-    """A gate that is shut while its node has a lease."""
+    """A gate that is closed while its node has a lease."""
 
     excused_until: int
-    leaving: list[str]  # the clients in the kernel that were not this node's when this began
+    leaving: list[str]  # the clients in the kernel that this node did not own when the gate closed
 
 
 def _stands_by(process: Process) -> bool:
@@ -49,7 +49,7 @@ def _stands_by(process: Process) -> bool:
 
 
 class Gates:
-    """The gates of all machines. It looks at them from its creation until the run is over."""
+    """Polls the gates of all machines until the run is over."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -95,5 +95,5 @@ class Gates:
             0 if kernel.troubled_at is None else kernel.troubled_at + RETRY_NS,
         )
         if now > shut.excused_until + self._patience_ns:
-            detail = f"{process.name} has a lease and a healthy kernel since {shut.excused_until}"
-            self._world.violation("gate_shut", f"{detail}, and its gate is still shut at {now}")
+            detail = f"{process.name} has had a lease and a healthy kernel since {shut.excused_until}"
+            self._world.violation("gate_shut", f"{detail}, but its gate is still closed at {now}")

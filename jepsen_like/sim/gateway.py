@@ -1,10 +1,10 @@
-"""The data path of an embedder: state outside of its process, such as WireGuard peers in the kernel of its machine.
+"""An embedder's data path: state outside its process, such as WireGuard peers in the kernel.
 
-A gateway carries a session from the moment at which it hears that the session is bound here, until it has released the
-session or hears that it must stop. It knows nothing but results and callbacks. If its process is paused or killed, the
-state stays. So a gate stops all packets when the last known lease has ended.
+A gateway carries a session from the moment it learns that the session is bound here until it releases the session or is
+told to stop. It sees only results and callbacks. The state persists if its process is paused or killed, so a gate drops
+all packets once the last known lease has expired.
 
-No two gateways may carry one session behind open gates. `DataPaths` checks that whenever one begins.
+No two gateways may carry the same session behind open gates. `DataPaths` checks this whenever one starts carrying it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from jepsen_like.sim.virtual_time import SimClock
 
 
 class Gateway:
-    """What one process has put into the data path of its machine. It stays there when the process ends."""
+    """The state that one process has installed in its machine's data path. It outlives the process."""
 
     def __init__(
         self, paths: DataPaths, name: str, clock: SimClock, owns: Callable[[str, int], bool], lease: Callable[[], int]
@@ -37,7 +37,7 @@ class Gateway:
         return self._clock.now_ns() < self._until_ns
 
     def renew(self) -> None:
-        """Tell the gate the present end of the lease. If the gate has shut, first remove what is not owned any more."""
+        """Move the gate's deadline to the end of the lease. If the gate has closed, drop lost sessions first."""
         until_ns = self._lease()
         if until_ns == self._until_ns:
             return
@@ -48,19 +48,19 @@ class Gateway:
                 self._paths.check(self, session_id)
 
     def begin(self, session_id: str, epoch: int) -> None:
-        """Carry the session from now on."""
+        """Start carrying the session."""
         self.renew()
         self.carried[session_id] = epoch
         self._paths.check(self, session_id)
 
     def end(self, session_id: str, epoch: int) -> None:
-        """Carry the session no longer, unless it was bound again under a later epoch."""
+        """Stop carrying the session, unless it was rebound in a later epoch."""
         if self.carried.get(session_id, epoch + 1) <= epoch:
             del self.carried[session_id]
 
 
 class DataPaths:
-    """The gateways of all processes that have ever run and whose machine still has their state."""
+    """The gateways of all processes, live or dead, whose state is still on their machine."""
 
     def __init__(self, violation: Callable[[str, str], None], now: Callable[[], int]) -> None:
         self.gateways: dict[str, Gateway] = {}
@@ -68,7 +68,7 @@ class DataPaths:
         self._now = now
 
     def check(self, gateway: Gateway, session_id: str) -> None:
-        """Note a violation if another gateway carries the session now, too."""
+        """Report a violation if another gateway also carries the session."""
         if not gateway.is_open:
             return
         for other in self.gateways.values():
@@ -77,6 +77,6 @@ class DataPaths:
                 self._violation("two_gateways", f"{session_id} is carried by {detail} at {self._now()}")
 
     def forget(self, node_id: str) -> None:
-        """A machine has lost its power, and with it everything that was in its data path."""
+        """Discard the data path state of a machine that has lost power."""
         for name in [name for name in self.gateways if name.partition("/")[0] == node_id]:
             del self.gateways[name]

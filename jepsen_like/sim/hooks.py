@@ -1,8 +1,8 @@
 """The production `Hook` in front of a simulated VPN, whose programs are slow, fail and hang.
 
-The clients of the VPN are the peers of the machine's `Kernel`. So `Kernels` checks that no two VPNs serve one client.
+The VPN's clients are the peers of the machine's `Kernel`, so `Kernels` checks that no two VPNs serve the same client.
 
-One thing is assumed and not checked. The programs end with the process that has started them, as under systemd.
+One assumption is not checked: the programs exit with the process that started them, as they do under systemd.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from raftstore.hook import GatedPlace, Hook
 from raftstore.store.node.node import Node
 
 QUICK_S = 0.005
-FAILS = 0.03  # how often a program fails
-SLOW_S = (1.2, 2.5, 9.0)  # The last one is killed before it ends.
-RIGHT_BEHIND_NS = 250 * MS  # a commit and a look of the hook
-NO_PID = 1 << 30  # No real process has it.
+FAILS = 0.03  # probability that a program fails
+SLOW_S = (1.2, 2.5, 9.0)  # The last one is killed before it finishes.
+RIGHT_BEHIND_NS = 250 * MS  # one commit plus one poll of the hook
+NO_PID = 1 << 30  # No real process has this PID.
 
 
 class SimHook(Hook):
-    """The production hook of one process. `attempts` has the clients that are connecting to its VPN."""
+    """The production hook of one process. `attempts` holds the clients that are connecting to its VPN."""
 
     def __init__(self, node: Node, kernel: Kernel, rng: Random, change_s: float) -> None:
         places = [GatedPlace("tun0")] if kernel.has_gate else []
@@ -39,7 +39,7 @@ class SimHook(Hook):
         self.kernel = kernel
         self.attempts: dict[str, object] = {}
         self.is_started = False
-        self.queued_at = 0  # when a release last began right behind another one for the same client
+        self.queued_at = 0  # when a release last started right after another one for the same client
         self._released_at: dict[str | None, int] = {}
         self._rng = rng
         self._change_s = change_s
@@ -57,7 +57,7 @@ class SimHook(Hook):
         return Program(asyncio.get_running_loop().create_task(self._run_program(what, session_id)))
 
     async def _run_program(self, what: str, session_id: str | None) -> int:
-        """Do what the program does, and return its exit status. One that fails may have done its work or not."""
+        """Simulate the program and return its exit status. A failing program may or may not have done its work."""
         kernel, rng = self.kernel, self._rng
         chance = rng.random() if self.is_started and kernel.may_fail else 1.0
         if chance >= FAILS + kernel.hangs:
@@ -87,7 +87,7 @@ class SimHook(Hook):
 
 
 class Program:
-    """What `Hook` uses of a child process. It is killed when nobody waits for it any more."""
+    """The part of a child process that `Hook` uses. It is killed when its waiter is cancelled."""
 
     pid = NO_PID
 
@@ -112,7 +112,7 @@ async def _start_program(_program: str, what: str, *, stdin: IO[bytes]) -> Any:
 
 @contextmanager
 def virtual_programs() -> Iterator[None]:
-    """Let hooks start and kill simulated programs for a while."""
+    """Temporarily make hooks start and kill simulated programs."""
     with (
         patched(hook_program, "start_program", lambda *words, stdin, env=None: _start_program(*words, stdin=stdin)),
         patched(os, "killpg", lambda _pid, _signal: None),

@@ -1,8 +1,8 @@
-"""The clients and operators of servers that run on `SessionHost`. `checkers/host_rules.py` judges their calls.
+"""The clients and operators of servers built on `SessionHost`. `checkers/host_rules.py` checks their calls.
 
-Clients log in and reconnect at any node. They roam while a request is on its way, the network delivers one request to
-two nodes, and a stranger replays old ones. A server may verify a client long before it reconnects it. When all faults
-have ended, each client must be served again.
+Clients log in and reconnect at any node. They roam while a request is in flight, the network delivers one request to
+two nodes, and an attacker replays old requests. A server may verify a client long before it reconnects it. Once all
+faults are healed, every client must be served again.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from raftstore import Binding, OutcomeUnknown, RaftstoreError, Reason, Session, SessionHandle, SessionState, Table
 
-WAYS = {  # with their weights
+WAYS = {  # relative weights
     "login": 1.5,
     "two logins": 0.5,
     "reconnect": 4,
@@ -38,7 +38,7 @@ WAYS = {  # with their weights
     "terminate": 0.2,
     "get": 1,
 }
-WAY_OF = {  # what a client or an operator does in place of an operation that `rivals` ask for
+WAY_OF = {  # what a client or an operator does instead of each operation that `rivals` requests
     **dict.fromkeys(("create", "revive"), "login"),
     **dict.fromkeys(("reattach", "resume", "failover"), "reconnect"),
     "renew": "save",
@@ -46,28 +46,28 @@ WAY_OF = {  # what a client or an operator does in place of an operation that `r
     "migrate": "migrate",
     "terminate": "terminate",
 }
-APART_MS = (0, 0, 3, 30, 200)  # between two requests that race
+APART_MS = (0, 0, 3, 30, 200)  # the delay between two racing requests
 VERIFY_S = (0, 0, 0, 0.005, 0.1)  # how long a server takes to verify a client
 TIMEOUTS_MS = (None, None, None, None, 30, 400)
 TTLS_MS = (None, None, None, 2_000, 15_000)
 LONG_TTL_MS = 600_000
-REMEMBERED = 4  # how many of a client's last requests a stranger has recorded
-RETRY_MS = 500  # how often a client that nobody serves asks again, after the faults
+REMEMBERED = 4  # how many of a client's recent requests an attacker has recorded
+RETRY_MS = 500  # the retry interval of an unserved client after the faults are healed
 MUST_LOG_IN = (Reason.SESSION_NOT_FOUND, Reason.SESSION_TERMINATED, Reason.TOKENS_EXHAUSTED)
 
-Then = Callable[[str, str | None], None]  # is told the outcome and the reason
+Then = Callable[[str, str | None], None]  # receives the outcome and the reason
 Call = Callable[[Server], Awaitable[object]]
 
 
 class Verified(NamedTuple):
-    """A session as a server has read it, and the cluster that has told it."""
+    """A session as read by a server, and the cluster that it was read from."""
 
     session: Session
     cluster: str
 
 
 class Request(NamedTuple):
-    """What a returning client sends. It has a counter or a token."""
+    """The request of a returning client. It carries either a counter or a token."""
 
     binding: Binding
     counter: int | None
@@ -76,16 +76,16 @@ class Request(NamedTuple):
 
 @dataclass
 class Client:
-    """One client, which keeps the id of its session through all its lives."""
+    """A client, which keeps the same session id across all lives of its session."""
 
     key: str
-    counter: int = 0  # It begins again with each login.
-    calls: int = 0  # how many of its requests are under way
-    served: list[tuple[Request, Verified]] = field(default_factory=list)  # its last requests that have succeeded
+    counter: int = 0  # Reset on each login.
+    calls: int = 0  # the number of its requests in flight
+    served: list[tuple[Request, Verified]] = field(default_factory=list)  # its most recent successful requests
 
 
 def _nothing(outcome: str, reason: str | None) -> None:
-    """Nobody waits for this outcome."""
+    """Ignore the outcome."""
 
 
 class HostLoad(SimLoad):
@@ -101,7 +101,7 @@ class HostLoad(SimLoad):
 
     def started(self, process: Process) -> None:
         super().started(process)
-        self.world.record("observer", "info", "drain", node=process.node_id)  # It may hand sessions over by itself.
+        self.world.record("observer", "info", "drain", node=process.node_id)  # It may initiate handovers.
         record_operations(self, process)
         self._start_servers(process)
 
@@ -109,14 +109,14 @@ class HostLoad(SimLoad):
         self._servers.append(HostProgram(self.world, process, self._look))
 
     def servers_at(self, process: Process) -> Sequence[Server]:
-        """The servers of that process that can take a request."""
+        """Return the servers of this process that can accept a request."""
         return [server for server in self._servers if server.process is process]
 
     def _server_at(self, process: Process, rng: Random) -> Server | None:
         return self.servers_at(process)[0]
 
     def _lingers_ms(self) -> int:
-        """For how long a node may go on with a call whose server has given it up."""
+        """Return how long a node may continue a call that its server has abandoned."""
         return 0
 
     def _look(self) -> None:
@@ -125,7 +125,7 @@ class HostLoad(SimLoad):
         self._servers = [server for server in self._servers if not server.life.is_dead]
 
     def bound(self, process: Process, session: Session) -> None:
-        """A server serves nothing without a handle."""
+        """Do nothing: a server serves only through handles."""
 
     def expiry(self, process: Process, known: Known, session: Session, rng: Random) -> None:
         if known in self.known:
@@ -154,7 +154,7 @@ class HostLoad(SimLoad):
     def begin(
         self, way: str, process: Process, client: Client, rng: Random, then: Then = _nothing, to: str | None = None
     ) -> None:
-        """Let the client or an operator do one of the `WAYS`, mostly at that process."""
+        """Have the client or an operator perform one of the `WAYS`, usually at this process."""
         rng = Random(rng.getrandbits(40))
         if way in ("login", "two logins"):
             self._send(process, client, lambda at: self._login(at, client, rng), rng, then)
@@ -179,7 +179,7 @@ class HostLoad(SimLoad):
                 self._send_soon(client, lambda at: self._come_back(at, client, second, rng), rng)
 
     def arrive(self, server: Server, client: Client, way: str, rng: Random) -> None:
-        """Let the client log in or reconnect at that very server."""
+        """Have the client log in or reconnect at this specific server."""
         if way == "login":
             self._take(server, client, lambda at: self._login(at, client, rng), rng)
         else:
@@ -196,7 +196,7 @@ class HostLoad(SimLoad):
             self.world.later(rng.choice(APART_MS) * MS, self._send, process, client, call, rng, _nothing)
 
     def _send(self, process: Process, client: Client, call: Call, rng: Random, then: Then) -> None:
-        """A request reaches a server of that process, if it runs."""
+        """Deliver a request to a server of this process, if it is running."""
         server = self._server_at(process, rng) if process in self.world.serving() else None
         if server is None:
             then("fail", None)
@@ -204,7 +204,7 @@ class HostLoad(SimLoad):
             self._take(server, client, call, rng, then)
 
     def _take(self, server: Server, client: Client, call: Call, rng: Random, then: Then = _nothing) -> None:
-        """The server takes a request, whose connection may close before the answer."""
+        """Have the server handle a request. The connection may close before the response."""
         leaves = rng.random() < self.plan.clients_leave and not self.world.is_ending
 
         async def serve() -> None:
@@ -224,14 +224,14 @@ class HostLoad(SimLoad):
             except (RaftstoreError, TimeoutError) as problem:
                 then(_outcome(problem), _reason(problem))
             except Exception:
-                if not process.life.is_dead:  # Otherwise the coroutine was closed while it waited.
+                if not process.life.is_dead:  # Otherwise the coroutine was closed while suspended.
                     self.world.violation("exception", f"{process.name}: {traceback.format_exc(limit=-3)}")
             else:
                 then("ok", None)
 
         process.loop.run(process.loop.create_task, run())
 
-    # --- the calls of a server -------------------------------------------------------------------------------
+    # --- server calls ----------------------------------------------------------------------------------------
     async def _login(self, server: Server, client: Client, rng: Random) -> None:
         binding, value, terms = self.new_binding(rng), f"key-{rng.getrandbits(48):x}", self._terms(rng)
         host, policy = server.host, rng.choice((None, None, "deny", "terminate"))
@@ -240,7 +240,7 @@ class HostLoad(SimLoad):
         client.counter = 0
 
     async def _come_back(self, server: Server, client: Client, request: Request, rng: Random) -> None:
-        """Verify the client and reconnect it. One whose session has ended logs in."""
+        """Verify the client and reconnect it. If its session has ended, log in instead."""
         process = server.process
         try:
             session = await server.host.get(client.key)
@@ -301,7 +301,7 @@ class HostLoad(SimLoad):
             self.world.reached[f"{kind} {told.get('reason', told['outcome'])}"] += 1
 
     def _use_handle(self, way: str, client: Client, rng: Random, then: Then) -> None:
-        """The server that has the client saves a value, closes the connection, or logs the client out."""
+        """Have the client's server save a value, close the connection, or log the client out."""
         for server in self._running_servers():
             if (handle := server.live_handle(client.key)) is not None:
                 value = f"saved-{rng.getrandbits(48):x}".encode()
@@ -313,7 +313,7 @@ class HostLoad(SimLoad):
         return [server for process in self.world.serving() for server in self.servers_at(process)]
 
     def _operate(self, way: str, process: Process, client: Client, to: str, then: Then) -> None:
-        """An operator ends the session at that node, or asks its owner to move it."""
+        """Have an operator terminate the session at this node, or ask its owner to move it."""
         session = self.known_as(client.key).session
         asked = None if session is None else process if way == "terminate" else self.world.running(session.owner)
         if session is None or asked is None:
@@ -332,7 +332,7 @@ class HostLoad(SimLoad):
 
     # --- after the faults ------------------------------------------------------------------------------------
     def keep_one_client(self, process: Process) -> None:
-        """From now on each client that nobody serves asks again, unless its server has to reach it."""
+        """From now on, every unserved client retries, unless it is up to its server to reach it."""
         owning = [one for one in self.world.serving() if self.world.is_member(one.machine) and not one.core.is_witness]
         for client in self.clients:
             if owning and not (client.calls or self._is_served(client) or self._will_be_reached(client, owning)):
@@ -341,7 +341,7 @@ class HostLoad(SimLoad):
             self.world.later(RETRY_MS * MS, self.keep_one_client, process)
 
     def _will_be_reached(self, client: Client, owning: list[Process]) -> bool:
-        """Whether the session is bound at a node whose `on_arrival` must get a handle for it."""
+        """Whether the session is bound at a node whose `on_arrival` must receive a handle for it."""
         if self.plan.host is not None and self.plan.host.has_on_arrival:
             for process in owning:
                 record = process.core.replica.machine.sessions.get(client.key)
@@ -354,11 +354,11 @@ class HostLoad(SimLoad):
 
     def unserved(self, table: Table) -> list[str]:
         waiting = [f"a call for {client.key} has not returned" for client in self.clients if client.calls]
-        return waiting + [f"nobody serves {client.key}" for client in self.clients if not self._is_served(client)]
+        return waiting + [f"no server has {client.key}" for client in self.clients if not self._is_served(client)]
 
 
 class _Lasting(Known):
-    """What callers know of a session whose id outlasts each of its lives."""
+    """What callers know about a session whose id is reused for each life."""
 
     __slots__ = ()
 

@@ -1,7 +1,7 @@
-"""A server with handles in one process. It records what becomes of its handles for `checkers/handles.py`.
+"""A single-process server that uses handles. It records their states for `checkers/handles.py`.
 
-It asks its handles after every event of its process. Whenever any server gets a handle, all servers ask theirs at that
-same instant, so that the history shows two live handles however briefly they overlap.
+It polls its handles after every event in its process. Whenever any server gets a handle, all servers poll theirs at the
+same instant, so the history shows two live handles however briefly they overlap.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from jepsen_like.sim.virtual_time import SimLoop
 from jepsen_like.sim.world import World
 from raftstore import SessionHandle, SessionHost, WorkerHost
 
-ENDED_KEPT = 12  # how many ended handles a server goes on asking, because they must stay false
-LOOK_MS = 1_000  # how often it looks for false handles that have not ended
+ENDED_KEPT = 12  # how many ended handles a server keeps polling, because they must stay false
+LOOK_MS = 1_000  # the interval between checks for false handles that have not ended
 RELEASE_S = (0, 0.001, 0.03)
 LAST_VALUES = 0.7  # the share of releases that return a last value
 
 
 @dataclass
 class Watched:
-    """A handle, and what its server has last seen of it."""
+    """A handle, and its state as last observed by its server."""
 
     handle: SessionHandle
     name: str
     is_live: bool = False
     has_ended: bool = False
-    false_ms: int = 0  # for how long the server has run while the handle was false and had not ended
+    false_ms: int = 0  # how long the server has run while the handle was false but had not ended
 
 
 class Server(ABC):
-    """It runs on `loop`, and its node is in `process`. `look_everywhere` lets all servers ask their handles."""
+    """A server on `loop` whose node is in `process`. `poll_everywhere` makes all servers poll their handles."""
 
     def __init__(
         self, world: World, process: Process, name: str, loop: SimLoop, look_everywhere: Callable[[], None]
@@ -45,7 +45,7 @@ class Server(ABC):
         self.name = name
         self.loop = loop
         self.life = loop.life
-        self.bad_releases = 0  # So many of its next releases go wrong. They hang and fail in turn, and the last fails.
+        self.bad_releases = 0  # how many upcoming releases go wrong; they hang and fail in turn, and the last fails
         self._world = world
         self._look_everywhere = look_everywhere
         self._rng = Random(f"host:{world.plan.seed}:{name}")
@@ -56,7 +56,7 @@ class Server(ABC):
     @property
     @abstractmethod
     def host(self) -> SessionHost | WorkerHost:
-        """What it makes its calls with."""
+        """The object through which the server makes its calls."""
 
     def _options(self) -> dict[str, Any]:
         plan = self._world.plan
@@ -75,14 +75,14 @@ class Server(ABC):
         return next((handle for handle in self.live_handles() if handle.session_id == session_id), None)
 
     def serve(self, handle: SessionHandle) -> None:
-        """Begin to serve a handle that a call has returned, or that has arrived."""
+        """Start serving a handle that a call returned or that has arrived."""
         self._watch(handle)
 
     def _released(self, handle: SessionHandle) -> None:  # noqa: B027 - only some servers have a data path
-        """Take the session out of a data path outside this process."""
+        """Remove the session from a data path outside this process."""
 
     def _opened(self, watched: Watched) -> dict[str, Any]:
-        """Return what else the history says about a new handle."""
+        """Return additional history fields for a new handle."""
         return {}
 
     def _arrived(self, handle: SessionHandle) -> None:
@@ -90,7 +90,7 @@ class Server(ABC):
         self.serve(handle)
 
     def _watch(self, handle: SessionHandle) -> Watched:
-        """`on_release` may bring a handle before the call that has opened it returns, or in place of that."""
+        """Track a handle. `on_release` may deliver it before the call that opened it returns, or instead of that."""
         if handle not in self._all:
             self._look_everywhere()
             watched = self._all[handle] = Watched(handle, f"{self.name}#{len(self._all)}", bool(handle))
@@ -109,7 +109,7 @@ class Server(ABC):
         return self._all[handle]
 
     def look(self) -> None:
-        """Ask the handles, and record each answer that has changed. Those of a dead process count as false."""
+        """Poll the handles and record each change. The handles of a dead process count as false."""
         for watched in self._asked:
             is_live = not self.life.is_dead and bool(watched.handle)
             if is_live != watched.is_live:
@@ -133,7 +133,7 @@ class Server(ABC):
         self.loop.call_later(LOOK_MS / 1_000, self._count_false_time)
 
     async def _release(self, handle: SessionHandle) -> bytes | None:
-        """Take the session out of the data path. Now and then that fails, or takes too long."""
+        """Remove the session from the data path. This occasionally fails or times out."""
         watched, rng = self._watch(handle), self._rng
         self.look()
         told = self._record("handle_release", watched, outcome=None, until=None, value=None)
@@ -160,7 +160,7 @@ class Server(ABC):
 
 
 class HostProgram(Server):
-    """A server on `SessionHost`, in the process of its node."""
+    """A server built on `SessionHost`, running in its node's process."""
 
     def __init__(self, world: World, process: Process, look_everywhere: Callable[[], None]) -> None:
         super().__init__(world, process, process.name, process.loop, look_everywhere)

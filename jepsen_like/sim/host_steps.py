@@ -1,7 +1,7 @@
-"""Records the operations of which the calls of a `SessionHost` consist, and the transitions that they make.
+"""Records the operations that make up each `SessionHost` call, and the transitions that they cause.
 
-So the general checkers judge a host's operations like those of any caller, and `checkers/host_rules.py` knows what each
-login and each reconnect has done, whatever its caller was told.
+This lets the general checkers treat a host's operations like any other caller's, and shows `checkers/host_rules.py`
+what each login and reconnect did, regardless of the result that its caller received.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ TOLD = ("event", "op", "incarnation", "state_version", "to_state", "detail", "re
 
 
 def record_operations(load: SimLoad, process: Process) -> None:
-    """Write the operations of this process's host into the history, with the versions at which they are proposed."""
+    """Record the operations of this process's host in the history, with the versions that they expect."""
     node: Any = process.node
     node.failover = partial(Node.failover, load.noted(process, process.rng))
     runtime = node._runtime
@@ -38,7 +38,7 @@ def record_operations(load: SimLoad, process: Process) -> None:
 def _detached_later(
     load: SimLoad, process: Process, detach: Callable[[SessionRecord, str], None], record: SessionRecord, reason: str
 ) -> None:
-    """A node repeats a handle's refused detach in the background. That is one more call, of which nobody hears."""
+    """Record the background retry of a handle's refused detach as one more call, with an unknown outcome."""
     asked = {"session_id": record.session_id, "expected_version": record.state_version, "reason": reason}
     _, done = load.note_call(process, load.known_as(record.session_id), "detach", asked, process.rng)
     done("info", "CALLER_LEFT", None)
@@ -71,7 +71,7 @@ class Transitions:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._last: dict[str, int] = {}  # by cluster, the number of the last audit event
+        self._last: dict[str, int] = {}  # the last audit event number, by cluster
         world.on_events.append(self._applied)
 
     def _applied(self, process: Process, events: Sequence[Event]) -> None:

@@ -1,10 +1,10 @@
-"""The production `Gateway` in front of a simulated kernel, which goes on when the process of the gateway has ended.
+"""The production `Gateway` in front of a simulated kernel, which keeps running after the gateway process exits.
 
-Clients have addresses. No two kernels may let the packets of one address pass at the same time. `Kernels` checks that
-whenever a kernel gets a client or its gate opens.
+Each client has an address, and no two kernels may pass packets for the same address at the same time. `Kernels` checks
+this whenever a kernel gets a client or its gate opens.
 
-One thing is assumed and not checked. If a node without a gate is started on another machine, the operator has stopped
-its old kernel. Nothing in the product can do that.
+One assumption is not checked: before a node without a gate is started on another machine, the operator has stopped its
+old kernel. Nothing in the product can do that.
 """
 
 from __future__ import annotations
@@ -29,39 +29,39 @@ from raftstore.gateway.modes.mode import Mode, ModeMaker
 from raftstore.store.node.node import Node
 from raftstore.types import Session
 
-FAILS = 0.02  # how often a kernel refuses a change
-HANGS = (0.0, 0.005, 0.1)  # how often a change takes long, in three kinds of kernels
-HANGS_LOOKS = (2, 15, 120)  # for how many looks it hangs, unless all kernels recover before
+FAILS = 0.02  # probability that a kernel rejects a change
+HANGS = (0.0, 0.005, 0.1)  # probability that a change hangs, in three kinds of kernel
+HANGS_LOOKS = (2, 15, 120)  # how many polls it hangs for, unless all kernels recover first
 HANG_LOOK_S = 0.25
-INSPECT_EVERY_S = (2.0, 4.5)  # how often a gateway looks whether an outside host answers. Each has its own pace.
+INSPECT_EVERY_S = (2.0, 4.5)  # the interval between checks of an external host; it differs for each gateway
 INSPECTION_S = 0.3
-TIMEOUT_LOOKS = 60  # A program that hangs is killed after so many looks.
+TIMEOUT_LOOKS = 60  # A hanging program is killed after this many polls.
 
 
 class Ailment(Enum):
-    """What can be wrong with a kernel for a while, or with what its gateway needs beside it."""
+    """A temporary fault of a kernel, or of something else that its gateway depends on."""
 
-    FALSE_ALARM = auto()  # A check fails, and packets pass.
+    FALSE_ALARM = auto()  # A check fails, but packets pass.
     NO_LINK = auto()
-    FAILS = auto()  # Each call of the data path does. The clients in the kernel go on.
-    HANGS = auto()  # the same, but only after a while
-    BUSY = auto()  # Changes are made, and questions wait behind them.
-    DEAF = auto()  # The way from the clients ends before the machine, and no check shows that.
+    FAILS = auto()  # Every data path call fails. Clients already in the kernel keep working.
+    HANGS = auto()  # the same, but each call hangs first
+    BUSY = auto()  # Changes succeed, but queries queue behind them.
+    DEAF = auto()  # Client packets never reach the machine, and no check detects it.
     PORT_CLOSED = auto()  # the same, but its probe fails
-    FALSE_PROBE = auto()  # Its probe fails, and the clients' packets pass.
-    BLACK_HOLE = auto()  # It hears clients and forwards nothing, and no check shows that.
-    NO_FORWARDING = auto()  # the same, but its forwarding probe fails, and it is clearly to blame
-    RESOLVER = auto()  # It forwards nothing, no check shows that, and a resolver on the machine still answers clients.
-    DISPUTED = auto()  # A probe between it and another gateway fails, and either of them may be the cause.
+    FALSE_PROBE = auto()  # Its probe fails, but client packets pass.
+    BLACK_HOLE = auto()  # It receives client packets but forwards nothing, and no check detects it.
+    NO_FORWARDING = auto()  # the same, but its forwarding probe fails, and it is clearly at fault
+    RESOLVER = auto()  # Like BLACK_HOLE, but a resolver on the machine still answers clients.
+    DISPUTED = auto()  # A probe between it and another gateway fails, and either could be the cause.
 
 
 STOPS_PACKETS = frozenset((Ailment.NO_LINK, Ailment.DEAF, Ailment.PORT_CLOSED))
 STOPS_FORWARDING = frozenset((Ailment.BLACK_HOLE, Ailment.NO_FORWARDING, Ailment.RESOLVER))
-KEEPS_RANK = frozenset((Ailment.BLACK_HOLE, Ailment.RESOLVER, Ailment.DISPUTED))  # These excuse no trouble.
+KEEPS_RANK = frozenset((Ailment.BLACK_HOLE, Ailment.RESOLVER, Ailment.DISPUTED))  # no excuse for a lower rank
 
 
 def address_of(entry: bytes) -> bytes:
-    """Return the address in a client's entry. The rest makes each entry differ from all former ones."""
+    """Return the address in a client's entry. The rest of the entry only makes it unique."""
     return entry.partition(b" ")[0]
 
 
@@ -70,23 +70,23 @@ class Kernel:
 
     def __init__(self, kernels: Kernels, node_id: str, clock: SimClock, rng: Random) -> None:
         self.node_id = node_id
-        self.peers: dict[str, bytes] = {}  # sessions, with the entries of their clients
-        self.warm: dict[str, bytes] = {}  # the same for the clients of a warm standby. They pass if the gate opens.
-        self.probes_until_ns = 0  # Until then probes pass a shut gate.
-        self.heard: dict[str, str] = {}  # from where each client has sent last
-        self.heard_at = 0  # when the last of them has, in the time of the world
-        self.answered_at = 0  # when a client last got data from here, likewise
-        self.unanswered: dict[str, tuple[int, int]] = {}  # when each client first and last sent data in vain
+        self.peers: dict[str, bytes] = {}  # the client's entry, by session
+        self.warm: dict[str, bytes] = {}  # the same for a warm standby's clients, which pass once the gate opens
+        self.probes_until_ns = 0  # Probes pass a closed gate until this time.
+        self.heard: dict[str, str] = {}  # the last source endpoint of each client
+        self.heard_at = 0  # when any client was last heard from, in world time
+        self.answered_at = 0  # when a client last received data from here, in world time
+        self.unanswered: dict[str, tuple[int, int]] = {}  # each client's first and last unanswered packet
         self.has_hung = False
         self.ailments: set[Ailment] = set()
         self.ever_ailed: set[Ailment] = set()
-        self.was_left_ailing = False  # whether a gateway has started here, and could not look into the kernel yet
-        self.now = kernels.now  # the time of the world
-        self._troubles = 0  # how many changes hang now
+        self.was_left_ailing = False  # whether a gateway has started here and has not been able to read the kernel yet
+        self.now = kernels.now  # world time
+        self._troubles = 0  # how many changes are currently hanging
         self._troubled_at: int | None = None
         self._kernels, self._clock, self._rng = kernels, clock, rng
         self._deadline_ns = 0
-        self.version = ctypes.c_uint64()  # what `Gate` notes beside the deadline
+        self.version = ctypes.c_uint64()  # what `Gate` stores next to the deadline
         self.hangs = rng.choice(HANGS)
         kernels.all.append(self)
 
@@ -100,17 +100,17 @@ class Kernel:
 
     @property
     def entries(self) -> list[bytes]:
-        """Those of all clients whose packets only the gate holds back."""
+        """The entries of all clients whose packets are blocked by nothing but the gate."""
         return [*self.peers.values(), *self.warm.values()]
 
     @property
     def passes(self) -> bool:
-        """Whether the packets of the clients in this kernel pass."""
+        """Whether this kernel passes its clients' packets."""
         return self.is_open and not self.ailments & STOPS_PACKETS
 
     @property
     def forwards(self) -> bool:
-        """Whether they also reach the servers behind it."""
+        """Whether client packets also reach the servers behind the gateway."""
         return self.passes and not self.ailments & STOPS_FORWARDING
 
     @property
@@ -147,7 +147,7 @@ class Kernel:
 
     @property
     def value(self) -> int:
-        """The deadline, under the name by which `Gate` reads and writes it."""
+        """The deadline, under the attribute name that `Gate` uses."""
         return self._deadline_ns
 
     @value.setter
@@ -162,12 +162,12 @@ class Kernel:
 
     @property
     def troubled_at(self) -> int | None:
-        """When a change has last failed or hung, in the time of the world."""
+        """When a change last failed or hung, in world time."""
         return self.now() if self._troubles else self._troubled_at
 
     @contextmanager
     def trouble(self) -> Iterator[None]:
-        """A change fails or hangs meanwhile."""
+        """Mark a change as failing or hanging for the duration of the block."""
         self._troubles += 1
         self._kernels.troubled.add(self.node_id)
         try:
@@ -188,17 +188,17 @@ class Kernel:
         self._kernels.check(self, [entry])
 
     def reveal_warm(self) -> None:
-        """The warm clients look like all others from now on."""
+        """Turn the warm clients into ordinary ones."""
         self.peers |= self.warm
         self.warm = {}
 
     def hear(self, session_id: str, place: str) -> None:
-        """An authentic packet of a client that is served here arrives."""
+        """Receive an authenticated packet from a client that is served here."""
         self.heard[session_id] = place
         self.heard_at = self.now()
 
     def exchange_data(self, session_id: str) -> None:
-        """A client whose tunnel ends here expects data from the inside."""
+        """Simulate a client whose tunnel ends here requesting data from the internal network."""
         now = self.now()
         if self.forwards or Ailment.RESOLVER in self.ailments:
             self.answered_at = now
@@ -213,7 +213,7 @@ class Kernel:
         self.heard.pop(session_id, None)
 
     async def work(self) -> None:
-        """Take the time that a change takes. It may fail, or hang for long."""
+        """Wait for as long as a change takes. The change may fail or hang."""
         if not self.can_change:
             await self._fail()
         chance = 1.0 if self._kernels.are_healthy else self._rng.random()
@@ -238,23 +238,23 @@ class Kernel:
 
 
 class Kernels:
-    """The kernels of all machines that have power."""
+    """The kernels of all machines that are powered on."""
 
     def __init__(self, violation: Callable[[str, str], None], now: Callable[[], int]) -> None:
         self.all: list[Kernel] = []
-        self.are_healthy = False  # whether no change fails or hangs by chance
+        self.are_healthy = False  # whether random failures and hangs are disabled
         self.may_ail = False
         self.steady_s = 0.0  # how long each change takes, or 0 if that varies
         self.troubled: set[str] = set()  # the nodes at which a change has ever failed or hung
-        self.met_silence: set[str] = set()  # those that have ever heard nobody, with many clients
-        self.are_clients_away = False  # whether all of them have left for a while
+        self.met_silence: set[str] = set()  # the nodes that have ever had many clients and heard from none
+        self.are_clients_away = False  # whether all clients have temporarily left
         self.never = "", b""  # a node whose kernel can never serve the client with this address
-        self.without_gate = ""  # a node whose kernel goes on for ever when the node is lost
+        self.without_gate = ""  # a node whose kernel keeps forwarding forever after the node is lost
         self._violation = violation
         self.now = now
 
     def check(self, kernel: Kernel, entries: Iterable[bytes]) -> None:
-        """Note a violation if another kernel lets packets of one of these clients pass now, too."""
+        """Report a violation if another kernel also passes packets for one of these clients."""
         if not kernel.is_open or kernel not in self.all:
             return
         addresses = set(map(address_of, entries))
@@ -274,7 +274,7 @@ class SimGate(gate.Gate):
         self._tunnels = set()
 
     def _attach(self, device: str, use: str, programs: dict[str, str], **values: int) -> None:
-        """There are no devices."""
+        """Do nothing: there are no devices."""
 
     def is_attached(self) -> bool:
         return True
@@ -290,7 +290,7 @@ class SimGateway(gateway.Gateway, DataPath):
         self._fails_probe = False
         self._fails_forwarding = False
         self._has_prepared = False
-        self._heard_at = 0 if kernel.heard else kernel.heard_at  # as the last poll has found it
+        self._heard_at = 0 if kernel.heard else kernel.heard_at  # as of the last poll
 
     async def start(self) -> None:
         await super().start()
@@ -351,7 +351,7 @@ class SimGateway(gateway.Gateway, DataPath):
 
 
 class LoopClock:
-    """Replaces `SystemClock` in the gateway's code. It shows the clock of the machine whose process asks."""
+    """Replaces `SystemClock` in the gateway code. It reads the clock of the calling process's machine."""
 
     @staticmethod
     def now_ns() -> int:
@@ -361,7 +361,7 @@ class LoopClock:
 
 @contextmanager
 def virtual_clock() -> Iterator[None]:
-    """Give the gateway's code the clocks of the simulated machines for a while."""
+    """Temporarily make the gateway code use the clocks of the simulated machines."""
     parts = [module for name, module in sys.modules.items() if name.startswith("raftstore.gateway.")]
     with ExitStack() as stack:
         for module in (gate, *(part for part in parts if hasattr(part, "SystemClock"))):

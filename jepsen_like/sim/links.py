@@ -1,9 +1,9 @@
-"""The peer links of one process on the simulated network. They keep the contract of `transport.links.PeerLinks`.
+"""The peer links of one process on the simulated network. They follow the contract of `transport.links.PeerLinks`.
 
-Both nodes of a pair dial, the one with the larger id only after a while without a connection. Production code judges
-each hello, and decides which of two connections stays. The other one is superseded and delivers nothing more, unless
-the plan lets it, because no node may rely on that. A peer that is silent for too long is dropped. Handlers are called
-on the loop of the process, never inside `send`, `flush`, `drop`, `follow` or `greet_again`.
+Both nodes of a pair dial, but the one with the larger id waits for a while first. Production code validates each hello
+and decides which of two connections to keep. The other is superseded and stops delivering, unless the plan says
+otherwise, because nodes must not rely on that. A peer that is silent for too long is dropped. Handlers are called on
+the process's event loop, never from within `send`, `flush`, `drop`, `follow` or `greet_again`.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ class SimLinks:
         self.local = local
         self.node_id = local.node_id
         self.handler = handler
-        self.has_stopped: Callable[[], bool] = lambda: False  # A node that fails in the middle of a step sends no more.
-        self.certificate_start: Callable[[str], float] = lambda node_id: inf  # of each node, in Unix seconds
+        self.has_stopped: Callable[[], bool] = lambda: False  # A node that fails in the middle of a step stops sending.
+        self.certificate_start: Callable[[str], float] = lambda node_id: inf  # for each node, in Unix seconds
         self.limits = limits
         self._peers = dict.fromkeys(member for member in members if member != local.node_id)
         self._founders = frozenset(self._peers)
@@ -61,16 +61,16 @@ class SimLinks:
         self._dialing: dict[str, End] = {}
         self._backoff_ms: dict[str, int] = {}
         self._dials = 0
-        self._due: dict[str, int] = {}  # when to dial each peer, unless there is a connection by then
+        self._due: dict[str, int] = {}  # when to dial each peer, unless it is connected by then
         self._is_started = False
         self._is_closed = False
-        self._is_check_due = False  # whether `_check_flushed` will run after this turn of the loop
+        self._is_check_due = False  # whether `_check_flushed` will run after this loop iteration
         self._checks = 0
         self._beat_at = 0
 
-    # --- the node's side -------------------------------------------------------------------------------------
+    # --- the node's interface --------------------------------------------------------------------------------
     def problems(self) -> list[str]:
-        """The simulated network has no MTU."""
+        """Return no problems: the simulated network has no MTU."""
         return []
 
     async def start(self) -> None:
@@ -104,13 +104,13 @@ class SimLinks:
         return True
 
     def _check_flushed(self, number: int) -> None:
-        """A node must flush what it sends before its turn on the loop ends, or the message waits for a later step."""
+        """Check that the node flushed before yielding to the loop. Otherwise the message waits for a later step."""
         if number != self._checks:
-            return  # What this check was for has left, and another one follows for what was sent since.
+            return  # Those messages were flushed, and a later check covers anything sent since.
         self._is_check_due = False
         kept = [peer_id for peer_id, end in self._current.items() if end.out and end.doomed is None]
         if kept and not self.has_stopped():
-            raise AssertionError(f"{self.node_id} sent messages to {', '.join(kept)} and did not flush its links")
+            raise AssertionError(f"{self.node_id} sent messages to {', '.join(kept)} but did not flush its links")
 
     def flush(self) -> None:
         self._is_check_due = False
@@ -126,7 +126,7 @@ class SimLinks:
             self._doom(end, LinkEvent.MALFORMED_MESSAGE)
 
     def follow(self, addresses: Mapping[str, tuple[Endpoint, ...]]) -> None:
-        """Here each node is found by its id, so only the names matter."""
+        """Update the set of peers. Simulated nodes are addressed by id, so only the keys matter."""
         former = self._peers
         self._peers = dict.fromkeys(peer_id for peer_id in sorted(addresses) if peer_id != self.node_id)
         for end in self._open_ends():
@@ -143,7 +143,7 @@ class SimLinks:
             self._dial_in(peer_id, 0)
 
     def _open_ends(self) -> list[End]:
-        """Also those that are superseded and go on delivering."""
+        """Return all open ends, including superseded ones that still deliver."""
         ends = [end for connection in self.network.connections for end in (connection.dialer, connection.acceptor)]
         return [end for end in ends if end is not None and end.links is self and end.is_open]
 
@@ -163,7 +163,7 @@ class SimLinks:
         return LinkInfo(end.peer.incarnation, peer_id, None, end.queued)
 
     def too_old(self, level: int) -> list[str]:
-        """The connected peers whose release does not speak this protocol level."""
+        """Return the connected peers whose release does not support this protocol level."""
         return [peer_id for peer_id, end in self._current.items() if end.peer and end.peer.level_max < level]
 
     def _doom(self, end: End, reason: LinkEvent) -> None:
@@ -171,9 +171,9 @@ class SimLinks:
             end.doomed = reason
             self.loop.call_soon(self.close_end, end, reason)
 
-    # --- messages of peers ------------------------------------------------------------------------------------
+    # --- incoming messages ------------------------------------------------------------------------------------
     def deliver(self, end: End, batch: list[bytes]) -> None:
-        """Messages of one peer have come, on this process's loop."""
+        """Deliver a batch of messages from one peer. Runs on this process's loop."""
         peer = end.peer
         if peer is None or not end.is_open or end.doomed is not None:
             return
@@ -189,9 +189,9 @@ class SimLinks:
         self.handler.end_of_inputs()
 
     def _delivers_late(self, peer: Hello) -> bool:
-        """Whether a replaced connection goes on delivering, if the plan wants that.
+        """Whether a superseded connection keeps delivering, which depends on the plan.
 
-        Nodes need not rely on its end, as long as the same data directory is behind both connections.
+        Nodes must not depend on its being closed, as long as both connections lead to the same data directory.
         """
         current = self._current.get(peer.node_id)
         is_same = current is not None and current.peer is not None and current.peer.store_id == peer.store_id
@@ -202,7 +202,7 @@ class SimLinks:
         self._dial_in(peer, 0 if dials_first(self.node_id, peer) else self.limits.dial_delay_ms * MS)
 
     def _dial_in(self, peer: str, delay_ns: int) -> None:
-        """Dial at that time and not when it was due before."""
+        """Schedule a dial, replacing any that was scheduled earlier."""
         scheduler, loop = self.network.scheduler, self.loop
         due = self._due[peer] = scheduler.now + delay_ns
         scheduler.at(due, loop.run, self._dial, peer, due, life=loop.life, on_loop=True)
@@ -242,7 +242,7 @@ class SimLinks:
         )
 
     def accept(self, connection: SimConnection, hello: Hello) -> None:
-        """A hello has come, on this process's loop."""
+        """Handle an incoming hello. Runs on this process's loop."""
         refusal = judge(hello, self.local, self._founders, certified=None, dialed=None)
         if self._is_closed or connection.broken or hello.node_id in self._isolated or refusal is not None:
             connection.dialer.reset(refusal)
@@ -253,7 +253,7 @@ class SimLinks:
         end = connection.acceptor = End(self, connection)
         network = self.network
         when = network.scheduler.now + network.delay_ns(self.node_id, hello.node_id)
-        end.arrival = when + 1  # Nothing overtakes the hello, because the other end would drop it.
+        end.arrival = when + 1  # Nothing may overtake the hello, because the other end would drop it.
         network.scheduler.at(when, self._answer_arrives, connection, self._hello(connection))
         self._admit(end, hello)
 
@@ -264,7 +264,7 @@ class SimLinks:
         dialer.tell(self.network.scheduler.now, dialer.links.answered, dialer, hello)
 
     def answered(self, end: End, hello: Hello) -> None:
-        """The acceptor's hello has come back, on this process's loop."""
+        """Handle the acceptor's hello. Runs on this process's loop."""
         if not end.is_open or end.doomed or self._dialing.get(hello.node_id) is not end or self._is_closed:
             return
         refusal = judge(hello, self.local, self._founders, certified=None, dialed=end.peer_id)
@@ -279,7 +279,7 @@ class SimLinks:
             self._admit(end, hello)
 
     def refused(self, end: End, refusal: Refusal) -> None:
-        """The process at the other end does not want to talk to this one."""
+        """Handle a refusal from the process at the other end."""
         if end.is_open and end.doomed is None:
             if refusal.reason is RefusalReason.REMOVED:
                 self.handler.removed_by(end.peer_id, refusal.map_version)
@@ -288,7 +288,7 @@ class SimLinks:
             self.close_end(end, LinkEvent.REFUSED_BY_PEER)
 
     def _is_better(self, connection: SimConnection, hello: Hello) -> bool:
-        """Whether a new connection takes the place of the current one with that node, if there is one."""
+        """Whether a new connection replaces the current one to that node, if any."""
         former = self._current.get(hello.node_id)
         if former is None or former.peer is None or former.doomed:
             return True
@@ -309,15 +309,15 @@ class SimLinks:
         self.counters[LinkEvent.CONNECTED] += 1
         self.handler.peer_connected(hello.node_id, hello)
 
-    # --- ends ------------------------------------------------------------------------------------------------
+    # --- closing ---------------------------------------------------------------------------------------------
     def close_end(self, end: End, reason: LinkEvent) -> None:
-        """This end of a connection is over. The other end hears of it, if it can."""
+        """Close this end of a connection. The other end is notified if it is reachable."""
         if not end.is_open:
             return
         end.is_open = self.network.superseded_deliver and reason is LinkEvent.SUPERSEDED
         self.counters[reason] += 1
         peer_id = end.peer_id
-        if reason not in (LinkEvent.PEER_CLOSED, LinkEvent.HELLO_REFUSED):  # The refusal ends the other end, too.
+        if reason not in (LinkEvent.PEER_CLOSED, LinkEvent.HELLO_REFUSED):  # A refusal closes both ends.
             end.say_goodbye()
         if self._dialing.get(peer_id) is end:
             del self._dialing[peer_id]
@@ -339,16 +339,16 @@ class SimLinks:
         self._dial_in(peer_id, int(backoff * MS * (0.5 + 0.5 * self.network.rng.random())))
 
     def abandon(self) -> None:
-        """The process has lost its connections. Its machine closes them, as an operating system does."""
+        """Close all connections, as the operating system does when a process dies."""
         for end in [*self._current.values(), *self._dialing.values()]:
             end.say_goodbye()
 
-    # --- signs of life ---------------------------------------------------------------------------------------
+    # --- keepalives ------------------------------------------------------------------------------------------
     def _beat_soon(self) -> None:
         self.loop.call_later(self.limits.ping_interval_ms / 1000, self._beat)
 
     def _beat(self) -> None:
-        """Drop a peer that was silent for too long. No pings are sent, but `_hears` tells whether one would arrive."""
+        """Drop peers that were silent for too long. No pings are sent; `_hears` decides whether one would arrive."""
         if self._is_closed:
             return
         now = self.network.scheduler.now
@@ -372,5 +372,5 @@ class SimLinks:
 
 
 def _origin(connection: SimConnection, hello: Hello) -> Origin:
-    """What tells a connection from the others with the same node. `hello` is the one of that node."""
+    """Return what distinguishes this connection from others to the same node. `hello` is that node's hello."""
     return Origin(hello.incarnation, connection.dialer.links.node_id, connection.generation)

@@ -1,8 +1,8 @@
-"""Callers at every node, and packets on the data path: what gateways would do with the cluster, on virtual time.
+"""Callers on every node and packets on the data path: the load that gateways would put on the cluster.
 
-Callers know only what they were told. So some come with an old version, some to the wrong node, and some twice at the
-same time. A node sends a packet for a session if `owns()` is true at that instant. The history notes the packet with
-its epoch.
+Callers know only the results that they have received, so some use a stale version, some contact the wrong node, and
+some send concurrent requests. A node sends a packet for a session if `owns()` is true at that instant. The history
+records the packet with its epoch.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ from raftstore.store.node.node import Node
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 
 TIMEOUTS_MS = (None, None, None, 20, 100, 400)
-ASKED_AGAIN_MS = (50, 400, 3_000)  # how long after OutcomeUnknown a caller asks what became of the operation
-SHORT_TTL_MS = 4_500  # a session with less time left may end while its callers still try
-RETURNS = 5  # how often callers ask for a session around the moment at which it ends
-NO_SLOT = -1  # of a session that the callers have nothing to do with
+ASKED_AGAIN_MS = (50, 400, 3_000)  # how long after OutcomeUnknown a caller queries the outcome
+SHORT_TTL_MS = 4_500  # a session with less time left may expire while its callers are still trying
+RETURNS = 5  # how many requests callers make for a session around its expiry
+NO_SLOT = -1  # for a session that does not belong to the callers
 
 Call = Callable[[], Awaitable[Session]]
-Taken = Callable[[OpId, int, str], None]  # the id of the operation, its deadline and its session
+Taken = Callable[[OpId, int, str], None]  # the operation's id, deadline and session
 Done = Callable[[str, str | None, Session | None], None]  # outcome, reason and session
 
 
 class Known:
-    """What the callers know of one session."""
+    """What the callers know about one session."""
 
     __slots__ = ("ended_at", "generation", "minted", "session", "slot")
 
     def __init__(self, slot: int) -> None:
         self.slot = slot
         self.generation = 0
-        self.minted: str | None = None  # the id of the session, if the node chose it
+        self.minted: str | None = None  # the session id, if the node chose it
         self.session: Session | None = None
-        self.ended_at = 0  # the version at which the session ended, if callers want to begin it again
+        self.ended_at = 0  # the version at which the session ended, if callers want to revive it
 
     @property
     def key(self) -> str:
@@ -58,7 +58,7 @@ class Known:
             self.session = session
 
     def ended(self, again_at: int = 0) -> None:
-        """The session has ended. Its callers take another id, or want it again if `again_at` names its version."""
+        """Record that the session ended. Callers switch to a new id, or revive it if `again_at` gives its version."""
         self.session, self.ended_at = None, again_at
         if not again_at:
             self.generation += 1
@@ -74,21 +74,21 @@ class SimLoad:
         self.known = [Known(slot) for slot in range(world.plan.keys)]
         self.begun = 0
         self.on_arrival: Callable[[Process, Known, Random], object] = lambda process, known, rng: None
-        self._waiting: dict[int, tuple[Process, str]] = {}  # by caller: whom it asked, and for what
+        self._waiting: dict[int, tuple[Process, str]] = {}  # the process and the request, by caller
         self._free: list[int] = []
         self._processes = 0
         self._bindings = 0
         self._values_rng = Random(f"values:{world.plan.seed}:callers")
 
-    # --- what is asked ---------------------------------------------------------------------------------------
+    # --- choosing requests -----------------------------------------------------------------------------------
     def act(self, salt: int) -> None:
-        """One caller does something."""
+        """Have one caller make a request."""
         rng = Random(salt)
         process = self.any_node(rng)
         if process is None:
             return
         known = rng.choice(self.known)
-        arrival_rng = Random(f"arrival:{salt}")  # The rest of the run does not depend on it.
+        arrival_rng = Random(f"arrival:{salt}")  # Independent of the rest of the run.
         if arrival_rng.random() < self.plan.arrivals and (known.session is not None or not self.plan.is_sticky):
             self.on_arrival(process, known, arrival_rng)
             return
@@ -122,7 +122,7 @@ class SimLoad:
         return rng.choices(list(likely), weights)[0]
 
     def _place(self, process: Process, known: Known, kind: str, rng: Random) -> None:
-        """Choose the node to ask. Mostly that is the owner, because only the owner may do most operations."""
+        """Choose the node to ask. This is usually the owner, because most operations are restricted to it."""
         session = known.session
         assert session is not None
         if kind == "failover":
@@ -140,16 +140,16 @@ class SimLoad:
             self.do(process, known, kind, rng)
 
     def _race(self, known: Known, rng: Random) -> None:
-        """Two nodes want the same at the same time."""
+        """Have two nodes request the same session at the same time."""
         for kind in rng.choice((("reattach", "failover"), ("failover", "failover"), ("reattach", "reattach"))):
             process = self.any_node(rng)
             if process is not None:
                 self.do(process, known, kind, rng)
 
     def take_over(self, process: Process, known: Known, rng: Random, tries: int, spacing_ms: int) -> None:
-        """Ask for a failover, and try again as long as it fails, for example because the owner's lease still runs.
+        """Request a failover and retry while it fails, for example because the owner's lease is still valid.
 
-        If a restored cluster has never heard of the session, create it there.
+        If a restored cluster does not know the session, create it there.
         """
         key = known.key
 
@@ -174,20 +174,20 @@ class SimLoad:
         return rng.choice(able) if able else None
 
     def keep_one_client(self, process: Process) -> None:
-        """See to it that gateways have a client in the end. Here there are no gateways."""
+        """Ensure that the gateways end up with a client. This load has no gateways."""
 
     def unserved(self, table: Table) -> list[str]:
-        """What is wrong with the clients of gateways, if this is the shared table. Here there are none."""
+        """Describe the gateway clients that are served incorrectly according to the table. This load has none."""
         return []
 
     def come_to_rest(self) -> None:
-        """Stop whatever would change sessions without end. Here nothing does."""
+        """Stop anything that would keep changing sessions forever. Nothing in this load does."""
 
     def waiting(self) -> list[str]:
-        """What callers of running processes still wait for."""
+        """Return the requests that are still pending in running processes."""
         return [what for process, what in self._waiting.values() if not process.life.is_dead]
 
-    # --- one op ----------------------------------------------------------------------------------------------
+    # --- one operation ---------------------------------------------------------------------------------------
     def do(
         self,
         process: Process,
@@ -198,7 +198,7 @@ class SimLoad:
         then: Callable[[str, str | None], None] = lambda kind, reason: None,
         to: str | None = None,
     ) -> None:
-        """Ask a node for one operation, and note in the history what was asked and what was answered."""
+        """Send one operation to a node, and record the request and the result in the history."""
         call, value = self._build(process, known, kind, rng, to)
         taken, noted = self.note_call(process, known, kind, value, rng)
 
@@ -214,7 +214,7 @@ class SimLoad:
     def note_call(
         self, process: Process, known: Known, kind: str, value: dict[str, Any], rng: Random
     ) -> tuple[Taken, Done]:
-        """Write into the history what is asked. Returns what to call when the node has taken it, and at the end."""
+        """Record a request in the history. Return the callbacks for its submission and its completion."""
         number, key = self._take_process(), value.pop("session_id", known.key)
         invoke = self.world.record(number, "invoke", kind, key=key, value=value, node=process.node_id)
         self.begun += 1
@@ -225,7 +225,7 @@ class SimLoad:
         def taken(op_id: OpId, deadline_ms: int, session_id: str) -> None:
             if kind == "create" and self.plan.is_sticky:
                 known.minted = invoke["key"] = session_id
-            if kind != "migrate":  # that is several operations, each with a deadline of its own
+            if kind != "migrate":  # a migration is several operations, each with its own deadline
                 op_ids.append(op_id)
                 value["deadline_ms"] = deadline_ms
                 value["op_id"] = op_id_text(op_ids[0])
@@ -234,7 +234,7 @@ class SimLoad:
             self._note(known, session, reason, rng)
             told = None if session is None else session_value(session)
             if told is not None and self.plan.has_values and _snapshots_installed(process) > snapshots:
-                told["from_snapshot"] = True  # It may be, at least.
+                told["from_snapshot"] = True  # possibly, at least
             result: Any = told if outcome == "ok" else {"reason": reason, "session": told}
             more = {"error": reason} if reason else {}
             self.world.record(number, outcome, kind, key=invoke["key"], value=result, node=process.node_id, **more)
@@ -250,9 +250,9 @@ class SimLoad:
         return taken, done
 
     def noted(self, process: Process, rng: Random) -> Node:
-        """Return the node of that process for a program, whose operations are then calls in the history.
+        """Return a wrapper of the process's node that records a program's operations in the history.
 
-        Of an `attach`, the history gets each step.
+        For an `attach`, each step is recorded.
         """
         node = copy(process.node)
 
@@ -270,7 +270,7 @@ class SimLoad:
         return node
 
     def bound(self, process: Process, session: Session) -> None:
-        """The program at that node was told that the session is bound there, so it serves its client."""
+        """Start serving the client, because the program has learned that the session is bound at its node."""
         process.gateway.begin(session.session_id, session.epoch)
 
     def _start(
@@ -282,7 +282,7 @@ class SimLoad:
             process.loop.call_later(leaves_after_ms / 1000, task.cancel)
 
     def _ask_again(self, process: Process, op_id: OpId, key: str) -> None:
-        """A caller who was told OutcomeUnknown asks the same process what became of the operation."""
+        """After OutcomeUnknown, ask the same process for the outcome of the operation."""
         if process not in self.world.serving():
             return
         told: dict[str, Any] = {}
@@ -307,7 +307,7 @@ class SimLoad:
         elif reason in (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED):
             known.ended()
         elif reason == Reason.SESSION_NOT_FOUND and self.world.clusters_lost:
-            known.session = None  # A restored cluster may never have heard of it, and somebody may create it again.
+            known.session = None  # A restored cluster may not know the session, so it may be created again.
 
     def _build(
         self, process: Process, known: Known, kind: str, rng: Random, to: str | None
@@ -315,7 +315,7 @@ class SimLoad:
         node, key, session = process.node, known.key, known.session
         version = known.ended_at or 1 if session is None else session.state_version
         if session is not None:
-            node = node.asked_by("alice")  # So the log has operations with a name and without one.
+            node = node.asked_by("alice")  # This way the log has both named and anonymous operations.
         if rng.random() < 0.05:
             version = max(1, version + rng.choice((-1, 1)))
         timeout = rng.choice(TIMEOUTS_MS)
@@ -360,15 +360,15 @@ class SimLoad:
         return Binding(f"t{self._bindings}", "udp", f"198.51.100.{rng.randrange(250)}:4500")
 
     def new_value(self) -> bytes | None:
-        """Return a value that no session has had, or now and then None. In most runs it is always None."""
+        """Return a unique value, or occasionally None. In most runs it is always None."""
         if not self.plan.has_values or self._values_rng.random() < 0.2:
             return None
         self.world.reached["value"] += 1
         return f"key-{self._values_rng.getrandbits(48):x}".encode()
 
-    # --- the end of a TTL ------------------------------------------------------------------------------------
+    # --- TTL expiry ------------------------------------------------------------------------------------------
     def expiry(self, process: Process, known: Known, session: Session, rng: Random) -> None:
-        """Some callers come back when their session has just ended."""
+        """Have some callers return just as their session expires."""
         if process.life.is_dead or process.core is None:
             return
         left_ms = session.expires_at_ms - process.core.cluster_clock.now_ms()
@@ -385,21 +385,21 @@ class SimLoad:
         if owner is not None:
             self.do(owner, known, rng.choice(("reattach", "renew", "detach")), rng)
 
-    # --- what nodes tell -------------------------------------------------------------------------------------
+    # --- node callbacks --------------------------------------------------------------------------------------
     def started(self, process: Process) -> None:
-        """A new process runs, and its node is about to start."""
+        """Handle a new process whose node is about to start."""
         self.plan_packet(process)
 
     def assigned(self, process: Process, session: Session) -> None:
-        """That node has named a session with `on_assigned`."""
-        if session.state is SessionState.ATTACHED:  # The node has taken it over by itself, or keeps it after all.
+        """Handle an `on_assigned` callback from this node."""
+        if session.state is SessionState.ATTACHED:  # The node took it over automatically, or is keeping it.
             value = {"epoch": session.epoch, "state_version": session.state_version}
             self.world.record("observer", "ok", "confirmed", key=session.session_id, value=value, node=process.node_id)
         self.known_as(session.session_id).learn(session)
         self.take_up(process, session)
 
     def take_up(self, process: Process, session: Session) -> None:
-        """The program serves a session that is attached. Any other one it binds in most cases."""
+        """Serve the session if it is attached. Otherwise, usually bind it."""
         known, rng, scheduler = self.known_as(session.session_id), process.rng, self.world.scheduler
         if session.state is SessionState.ATTACHED:
             self.bound(process, session)
@@ -409,12 +409,12 @@ class SimLoad:
             scheduler.at(scheduler.now + delay, self.do, process, known, kind, rng, life=process.life)
 
     def known_as(self, session_id: str) -> Known:
-        """What callers know of the session, which is nothing if it is none of theirs."""
+        """Return what callers know about the session, which is nothing unless it is one of theirs."""
         return next((known for known in self.known if known.key == session_id), Known(NO_SLOT))
 
     # --- the data path ---------------------------------------------------------------------------------------
     def send_packets(self, process: Process) -> None:
-        """Ask `owns()` once, send a packet if the answer is yes, and plan the next look."""
+        """Call `owns()` once, send a packet if it returns true, and schedule the next packet."""
         known = process.rng.choice(self.known)
         epoch = process.node.owned_epoch(known.key)
         if epoch is not None and process.node.owns(known.key, epoch):
@@ -430,13 +430,13 @@ class SimLoad:
 
 
 async def perform(process: Process, kind: str, call: Call, taken: Taken | None, done: Done) -> None:
-    """Make one call, and report how it ended."""
+    """Make one call and report its outcome."""
     with suppress(RaftstoreError, asyncio.CancelledError):
         await observe(process, kind, call, taken, done)
 
 
 async def observe(process: Process, kind: str, call: Call, taken: Taken | None, done: Done) -> Session:
-    """Do the same, and return or raise what the call does."""
+    """Like `perform`, but pass on the call's result or exception."""
     task = asyncio.current_task()
     if taken is not None:
         process.op_taken[task] = taken
@@ -466,7 +466,7 @@ async def observe(process: Process, kind: str, call: Call, taken: Taken | None, 
 
 
 def kind_of(op: ops.Operation) -> str:
-    """An operation's name as histories show it. A value is only an argument there."""
+    """Return an operation's name as shown in histories, where a value is just an argument."""
     return op.name.removesuffix("_with_value")
 
 
@@ -479,5 +479,5 @@ def _value_told(value: bytes | None) -> dict[str, str]:
 
 
 def op_id_text(op_id: OpId) -> str:
-    """An op's id as histories show it."""
+    """Return an operation's id as shown in histories."""
     return f"{op_id.node_id}:{op_id.incarnation:016x}:{op_id.seq}"

@@ -1,7 +1,7 @@
-"""Records when a session with the policy "terminate" loses its owner. `checkers/lost_owners.py` judges what follows.
+"""Records when a session with the policy "terminate" loses its owner. `checkers/lost_owners.py` checks the rest.
 
-Lease renewals leave no audit event, so only an observer of every log entry can tell that a lease had expired. This one
-reads the leases and the time of each entry, and none of the product's own conclusions about a loss.
+Lease renewals produce no audit event, so only an observer of every log entry can see that a lease expired. This
+observer reads the leases and the timestamp of each entry, and ignores the product's own conclusions about a loss.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ ENDS_A_LEASE = ("NodeLeft", "LeaseEndedEarly")
 
 
 class Holding(NamedTuple):
-    """Who owns a living session, and at which version."""
+    """The owner, epoch and version of a live session."""
 
     owner: str
     epoch: int
@@ -26,7 +26,7 @@ class Holding(NamedTuple):
 
 
 class Losses:
-    """Follows the log of one cluster, from the state after its first entry."""
+    """Follows the log of one cluster, starting from the state after its first entry."""
 
     def __init__(self, machine: StateMachine, record: Callable[..., object]) -> None:
         self._record = record
@@ -42,11 +42,11 @@ class Losses:
         self._ends_ms = {name: max(node.lease_until_ms, node.fence_until_ms) for name, node in machine.nodes.items()}
 
     def applied(self, machine: StateMachine, events: Sequence[Event]) -> None:
-        """Follow the entry that a replica has just applied, unless another replica was faster."""
+        """Process the entry that a replica has just applied, unless another replica applied it first."""
         if machine.index <= self._index:
             return
         lines = [event_as_dict(event) for event in events]
-        # After a stop of the whole cluster, each lease that was still running starts again.
+        # After a full cluster outage, every lease that was still valid restarts.
         now_ms = self._clock_ms if any(line["event"] == "ClockResumed" for line in lines) else machine.clock_ms
         for node_id, end_ms in self._ends_ms.items():
             if end_ms <= now_ms:

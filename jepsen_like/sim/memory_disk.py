@@ -1,7 +1,7 @@
-"""Files and directories in memory, which know what is durable and what a power loss may take.
+"""In-memory files and directories that track what is durable and what a power loss may destroy.
 
-Two disks build on this. The simulator's takes virtual time (`disk.py`), and that of the storage tests loses power in a
-chosen call. Each of them decides when a change fails, and when a sync is done.
+Two disks build on this module. The simulator's disk takes virtual time (`disk.py`), and the one in the storage tests
+loses power during a chosen call. Each decides when a change fails and when a sync completes.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from collections.abc import Callable
 from random import Random
 from typing import NamedTuple
 
-TORN_STEPS = (1, 7, 64, 512)  # sizes of the pieces of a torn write that survive
-ROOMY_BYTES = 1 << 40  # the size of a disk that is not running full
+TORN_STEPS = (1, 7, 64, 512)  # sizes of the surviving pieces of a torn write
+ROOMY_BYTES = 1 << 40  # the size of a disk with plenty of space
 
 
 class Change(NamedTuple):
-    """One change of a file's bytes: a write, a growth or a cut."""
+    """One change to a file's contents: a write, an extension or a truncation."""
 
     kind: str
     offset: int
@@ -27,7 +27,7 @@ class Change(NamedTuple):
 
 
 class NameChange(NamedTuple):
-    """One change of a directory. `inode` is None for a removal, and `old` is the name that a rename took away."""
+    """One change to a directory. `inode` is None for a removal, and `old` is the previous name in a rename."""
 
     path: str
     inode: Inode | None
@@ -36,7 +36,7 @@ class NameChange(NamedTuple):
 
 
 class Inode:
-    """A file: what survives for sure, what a reader sees, and the changes between the two."""
+    """A file: its durable contents, its visible contents, and the changes between the two."""
 
     __slots__ = ("current", "durable", "syncing", "unsynced")
 
@@ -44,41 +44,41 @@ class Inode:
         self.durable = bytearray(content)
         self.current = bytearray(content)
         self.unsynced: list[Change] = []
-        self.syncing: list[tuple[int, list[Change]]] = []  # (when the sync is done, what it covers)
+        self.syncing: list[tuple[int, list[Change]]] = []  # (when the sync completes, what it covers)
 
     def change(self, change: Change) -> None:
-        """Make a change that a reader sees at once, and that is not durable."""
+        """Make a change that is visible immediately but is not durable."""
         apply_change(self.current, change)
         self.unsynced.append(change)
 
     def sync(self, done_at: int) -> None:
-        """Begin to sync all changes so far."""
+        """Start syncing all changes so far."""
         self.syncing.append((done_at, self.unsynced))
         self.unsynced = []
 
     def fail_sync(self) -> None:
-        """Do what a failed fsync does: the changes can still be read, but will never be written."""
+        """Simulate a failed fsync: the changes stay readable, but will never be written."""
         self.unsynced = []
 
     def settle(self, now: int) -> None:
-        """Make durable what was synced by `now`."""
+        """Make everything durable that was synced by `now`."""
         while self.syncing and self.syncing[0][0] <= now:
             for change in self.syncing.pop(0)[1]:
                 apply_change(self.durable, change)
 
     def pending(self) -> list[Change]:
-        """The changes that a reader sees and that are not durable yet, oldest first."""
+        """Return the changes that are visible but not yet durable, oldest first."""
         return [change for _, covered in self.syncing for change in covered] + self.unsynced
 
     def flip(self, offset: int, mask: int) -> None:
-        """Damage one byte at rest."""
+        """Corrupt one stored byte."""
         self.current[offset] ^= mask
         if offset < len(self.durable):
             self.durable[offset] ^= mask
 
 
 def apply_change(content: bytearray, change: Change) -> None:
-    """Carry out one change of a file's bytes."""
+    """Apply one change to a file's contents."""
     kind, offset, data, _ = change
     if kind == "write":
         if len(content) < offset + len(data):
@@ -92,7 +92,7 @@ def apply_change(content: bytearray, change: Change) -> None:
 
 
 def apply_torn(content: bytearray, write: Change, rng: Random) -> None:
-    """Carry out what is left of a write that a power loss has torn: either its first few pieces, or any of them."""
+    """Apply what remains of a write torn by a power loss: either a prefix or a random subset of its pieces."""
     step = rng.choice(TORN_STEPS)
     starts = list(range(0, len(write.data), step))
     if rng.random() < 0.5:
@@ -104,7 +104,7 @@ def apply_torn(content: bytearray, write: Change, rng: Random) -> None:
 
 
 def apply_name(names: dict[str, Inode], change: NameChange) -> None:
-    """Carry out one change of a directory."""
+    """Apply one change to a directory."""
     if change.old is not None:
         names.pop(change.old, None)
     if change.inode is None:
@@ -148,7 +148,7 @@ class MemoryFile:
 
 
 class MemoryDisk(ABC):
-    """A disk in memory (ports.Disk). `names` has the files that a reader sees."""
+    """An in-memory disk (ports.Disk). `names` holds the visible files."""
 
     def __init__(self) -> None:
         self.cursor = 0  # the virtual time that the calling thread has reached
@@ -159,10 +159,10 @@ class MemoryDisk(ABC):
         self._durable_names: dict[str, Inode] = {}
         self._unsynced_names: dict[str, list[NameChange]] = {}  # by directory
 
-    # --- what each kind of disk decides ------------------------------------------------------------------------
+    # --- implemented by each kind of disk ----------------------------------------------------------------------
     @abstractmethod
     def change_file(self, path: str, inode: Inode, change: Change) -> None:
-        """Change the bytes of a file, or fail."""
+        """Change the contents of a file, or fail."""
 
     @abstractmethod
     def sync_file(self, path: str, inode: Inode) -> None:
@@ -174,9 +174,9 @@ class MemoryDisk(ABC):
 
     @abstractmethod
     def sync_directory(self, path: str) -> None:
-        """Sync the changes of a directory that exists, or fail."""
+        """Sync the changes of an existing directory, or fail."""
 
-    # --- room --------------------------------------------------------------------------------------------------
+    # --- space -------------------------------------------------------------------------------------------------
     def used_bytes(self) -> int:
         return sum(len(inode.current) for inode in self.names.values())
 
@@ -184,7 +184,7 @@ class MemoryDisk(ABC):
         return self.capacity_bytes - self.used_bytes()
 
     def need(self, more_bytes: int) -> None:
-        """Raise OSError if a file cannot grow by so much."""
+        """Raise OSError if a file cannot grow by this much."""
         if more_bytes > 0 and more_bytes > self.room_bytes():
             raise OSError(errno.ENOSPC, "no space left on device")
 
@@ -231,7 +231,7 @@ class MemoryDisk(ABC):
         self.locked.add(path)
         return lambda: self.locked.discard(path)
 
-    # --- inside ------------------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------------------
     def _check_file(self, path: str) -> None:
         if path not in self.names:
             raise FileNotFoundError(errno.ENOENT, "no such file", path)
@@ -241,6 +241,6 @@ class MemoryDisk(ABC):
             raise FileNotFoundError(errno.ENOENT, "no such directory", path)
 
     def _note_name(self, change: NameChange) -> None:
-        """Make a change of a directory that a reader sees at once, and that is not durable."""
+        """Make a directory change that is visible immediately but is not durable."""
         apply_name(self.names, change)
         self._unsynced_names.setdefault(posixpath.dirname(change.path), []).append(change)

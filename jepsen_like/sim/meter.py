@@ -1,4 +1,4 @@
-"""Reads from a simulated kernel whether its clients get answers, as the WireGuard gateway does from byte counters."""
+"""Measures whether a simulated kernel's clients get responses, as the WireGuard gateway does with byte counters."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from jepsen_like.sim.kernel import Kernel
 from jepsen_like.sim.virtual_time import MS
 from raftstore.gateway.traffic import Traffic
 
-ASKS_AFTER_NS = 5_000 * MS  # A client counts as asking when it has sent data for so long and got none,
-ASKS_FOR_NS = 10_000 * MS  # and until this time after its last packet.
+ASKS_AFTER_NS = 5_000 * MS  # A client counts as asking once it has sent data for this long with no response,
+ASKS_FOR_NS = 10_000 * MS  # and for this long after its last packet.
 
 
 class Meter:
@@ -17,10 +17,10 @@ class Meter:
         self._kernel = kernel
         self._answered_at = kernel.answered_at
         self.traffic = Traffic()
-        self.waiting: set[str] = set()  # the clients that have asked or were never heard, since the last answer
+        self.waiting: set[str] = set()  # clients that have asked or were never heard from since the last response
 
     def read(self, now_ns: int) -> None:
-        """Take a reading at this time of the machine's clock."""
+        """Take a reading. `now_ns` is on the machine's clock."""
         kernel, answered_ns = self._kernel, self.traffic.answered_ns
         if self._answered_at != kernel.answered_at:
             self._answered_at = kernel.answered_at

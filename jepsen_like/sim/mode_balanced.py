@@ -1,9 +1,10 @@
-"""Gateways in the mode `balanced` behind a load balancer, and the checks of that mode's rules.
+"""Gateways in the `balanced` mode behind a load balancer, and the checks for that mode.
 
-- A gateway fetches a client only with a proof: a handshake of that key which its device has told it lately, and after
-  which it has not begun to serve the client.
-- It calls a client at most once for each epoch in 15 s, and neither calls nor fetches while it is unhealthy or drained.
-- A drained gateway fails the health check. In calm runs, its drain pushes no client away whose tunnel works there.
+- A gateway fetches a client only with a proof: a handshake with that key that its device reported recently, and since
+  which it has not started serving the client.
+- It initiates a handshake with a client at most once per epoch every 15 s. It neither initiates handshakes nor fetches
+  while it is unhealthy or drained.
+- A drained gateway fails the health check. In calm runs, its drain never pushes away a client whose tunnel works there.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ from raftstore.types import Session
 
 PROOF_NS = 10_000 * MS  # or two leases, if that is longer
 CALL_PAUSE_NS = 15_000 * MS
-RECORDED_NS = 2_000 * MS  # After so long the cluster knows that a client is awake.
+RECORDED_NS = 2_000 * MS  # After this long, the cluster knows that a client is active.
 
 
 class Told(NamedTuple):
-    """When something has happened for the client with this entry, by the clock of its gateway."""
+    """When something happened to the client with this entry, on its gateway's clock."""
 
     entry: bytes
     at_ns: int
@@ -38,12 +39,12 @@ class Told(NamedTuple):
 
 
 class BalancedGateway(FetchingGateway):
-    """A gateway whose device shakes hands with all clients."""
+    """A gateway whose device accepts handshakes from all clients."""
 
     def __init__(self, watch: BalancedWatch, process: Process) -> None:
         super().__init__(watch, process, lambda context: Balanced(context, self))
         self._proofs: dict[str, Told] = {}
-        self._unused: dict[str, None] = {}  # clients that have given a proof, and have not been served here since
+        self._unused: dict[str, None] = {}  # clients that have given a proof and have not been served here since
         self._calls: dict[str, Told] = {}
         self._awake = watch.awake
 
@@ -65,9 +66,9 @@ class BalancedGateway(FetchingGateway):
         epoch = self.process.core.replica.machine.sessions.get(session_id).epoch
         call, last = Told(entry, self.process.loop.clock(), epoch), self._calls.get(session_id)
         if last is not None and (last.entry, last.epoch) == (entry, epoch) and call.at_ns < last.at_ns + CALL_PAUSE_NS:
-            self.violation("calls", f"calls {session_id} again after {(call.at_ns - last.at_ns) // MS} ms")
+            self.violation("calls", f"contacts {session_id} again after {(call.at_ns - last.at_ns) // MS} ms")
         if not self.takes_clients:
-            self.violation("unfit_fetch", f"calls {session_id}, although it is unhealthy or drained")
+            self.violation("unfit_fetch", f"initiates a handshake with {session_id} while unhealthy or drained")
         self._calls[session_id] = call
         await self._kernel.work()
         self._tunnels.call(self._device, entry, remote)
@@ -92,7 +93,7 @@ class BalancedGateway(FetchingGateway):
 
     def judge_fetch(self, session_id: str) -> None:
         if not self._has_proof(session_id):
-            self.violation("without_proof", f"fetches {session_id}, which has not just shaken hands with it")
+            self.violation("without_proof", f"fetches {session_id} without a recent handshake")
         if not self.takes_clients:
             self.violation("unfit_fetch", f"fetches {session_id}, although it is unhealthy or drained")
 
@@ -100,23 +101,23 @@ class BalancedGateway(FetchingGateway):
         self._unused.pop(session_id, None)
 
     def due_clients(self) -> Iterable[str]:
-        """A new client is not due before its wait of one lease, which begins late at a node whose disk has stalled."""
+        """Return the clients to fetch. A new client first waits one lease, starting late if the disk has stalled."""
         return filter(self.engine.table.is_settled, filter(self._has_proof, self._unused))
 
 
 class BalancedWatch(ModeWatch):
-    """The load balancer, and the judge of the gateways behind it."""
+    """Runs the load balancer and checks the gateways behind it."""
 
     def __init__(self, world: World, attaches: Attaches) -> None:
         self.balancer = Balancer(world, self._is_ready)
         super().__init__(world, attaches, self.balancer.route)
-        self.awake: dict[str, bool] = {}  # whether each client talked through its tunnel when it was last released
+        self.awake: dict[str, bool] = {}  # whether each client was using its tunnel when it was last released
 
     def make_gateway(self, process: Process) -> FetchingGateway:
         return BalancedGateway(self, process)
 
     def _is_ready(self, process: Process) -> bool:
-        """Return what `/readyz` answers there."""
+        """Return whether `/readyz` succeeds on this process."""
         gateway = process.served
         assert isinstance(gateway, BalancedGateway)
         checks: list[tuple[str, bool, str]] = []
@@ -128,7 +129,7 @@ class BalancedWatch(ModeWatch):
         process.loop.run(ask)
         is_ready = bool(checks) and all(is_passed for _, is_passed, _ in checks)
         if is_ready and gateway.is_drained:
-            gateway.violation("drain", "is drained, and still passes the health check")
+            gateway.violation("drain", "is drained but still passes the health check")
         return is_ready
 
     def choice_for(self, entry: bytes) -> tuple[str | None, Hashable]:

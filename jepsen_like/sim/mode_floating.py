@@ -1,16 +1,16 @@
-"""Gateways in the mode `floating` behind a cloud, and the checks of that mode's rules.
+"""Gateways in the `floating` mode behind a cloud, and the checks for that mode.
 
-- Only the owner of the address asks the cloud for it.
-- A gateway fetches a client, or begins to serve one, only while it holds the address and has announced it. The
-  last announcer need not wait for that. Nor need a holder that has failed twice and found nobody to pass the address
-  to, but it fetches no client from the last announcer.
+- Only the owner of the virtual IP requests it from the cloud.
+- A gateway fetches a client, or starts serving one, only while it holds the virtual IP and has announced it. The last
+  announcer does not have to wait for the announcement. Neither does a holder that has failed twice and found no gateway
+  to pass the virtual IP to, but it fetches no client from the last announcer.
 - A gateway records itself as the last announcer only after its announcement has succeeded.
-- No gateway gives a client away by itself, not even in a drain. It passes the address on after two failed attempts in a
-  row, unless one has succeeded before. `choices.py` checks its other moves of the address.
-- A warm standby passes probes no longer than its lease lasts, and has no keys of a client. It calls clients only
+- No gateway hands a client over on its own initiative, even during a drain. It passes the virtual IP on after two
+  consecutive failed attempts, unless an earlier one succeeded. `choices.py` checks its other moves of the virtual IP.
+- A warm standby passes probes only while its lease lasts, and holds no client keys. It initiates handshakes only
   through an open gate. `kernel.py` checks that its clients pass nowhere else when the gate opens.
-- In calm runs, a standby that has been undisturbed for `WARM_MAX_NS` has exactly the clients of the table.
-- In calm runs, a takeover gives each client to the owner of the address.
+- In calm runs, a standby that has been undisturbed for `WARM_MAX_NS` has exactly the clients in the table.
+- In calm runs, a takeover assigns each client to the owner of the virtual IP.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.types import Session
 
 FAILURES_TO_PASS_ON = 2
-WARM_MAX_NS = 3_000 * MS  # for a pause between two looks, and a few changes of the kernel
+WARM_MAX_NS = 3_000 * MS  # covers one poll interval and a few kernel changes
 
 
 class FloatingGateway(FetchingGateway):
-    """A gateway whose announcements are requests to the cloud. With a gate it is a warm standby."""
+    """A gateway that announces by sending requests to the cloud. If it has a gate, it is a warm standby."""
 
     def __init__(self, watch: FloatingWatch, process: Process) -> None:
         super().__init__(watch, process, self._make_mode)
@@ -51,30 +51,30 @@ class FloatingGateway(FetchingGateway):
         self._failures = watch.failures
         self._choices = watch.choices
         self._meter = Meter(self._kernel)
-        self._grounds: Grounds | None = None  # as they were when it last changed the memory of the address
+        self._grounds: Grounds | None = None  # as of its last change to the virtual IP's stored memory
         self._attempted_epoch = 0
         self._stranded_epoch = 0
         self._announced_epoch = 0
-        self._announced_ns = 0  # the first success under that epoch
-        self._announced_by: object = None  # the task that has succeeded. After an outage another one begins anew.
+        self._announced_ns = 0  # the first success in that epoch
+        self._announced_by: object = None  # the task that succeeded; after an outage a new one starts over
         self._to_call: Mapping[str, str] = {}
         self._longest_lease_ns = 0
-        self._kernel.reveal_warm()  # Nothing tells a new process that an earlier one has left them warm.
+        self._kernel.reveal_warm()  # A new process cannot know that an earlier one left these clients warm.
 
     def _make_mode(self, context: ModeContext) -> Floating:
         self._context = context
         watched = replace(context, move=self._move, set_value=self._set_value, pass_on=self._pass_on)
         return Floating(watched, self._announce)
 
-    # --- the address -----------------------------------------------------------------------------------------
+    # --- the virtual IP --------------------------------------------------------------------------------------
     async def _announce(self, epoch: int) -> None:
         self._attempted_epoch = epoch
         if not self.node.owns(ADDRESS, epoch):
-            self.violation("without_address", f"announces the address, which it does not own under epoch {epoch}")
+            self.violation("without_address", f"announces the virtual IP, which it does not own in epoch {epoch}")
         is_first = asyncio.current_task() is not self._announced_by
         try:
             await self._cloud.request(self.process.node_id)
-        except BaseException:  # It may have been cancelled, because it has taken too long.
+        except BaseException:  # It may have been cancelled after a timeout.
             self._failures[self.process.node_id, epoch] += is_first
             raise
         if self._announced_epoch != epoch:
@@ -92,16 +92,16 @@ class FloatingGateway(FetchingGateway):
         announcer = Memory.decode(value).announcer
         is_true = announcer == self.process.node_id and session.epoch == self._announced_epoch
         if announcer != Memory.decode(session.value).announcer and not is_true:
-            self.violation("without_address", f"records {announcer!r} as the last announcer of the address")
+            self.violation("without_address", f"records {announcer!r} as the last announcer of the virtual IP")
         self._grounds = self._find_grounds()
         return await self._context.set_value(session, value)
 
     async def _move(self, session: Session, to: str) -> None:
-        """A client may get an answer while the choice is being stored, so the grounds from before that count."""
+        """Check a move against the grounds from before it was stored, since a client may be answered meanwhile."""
         grounds = self._grounds or self._find_grounds()
         self._grounds = None
         if not self._choices.judge(self.process.node_id, session.epoch, to, grounds):
-            return  # The run ends now, and would leave the release's coroutine unstarted.
+            return  # The run ends now, which would leave the release coroutine unstarted.
         await self._context.move(session, to)
         if to != grounds.home:
             self._choices.note_trial(self.process.node_id, to)
@@ -121,7 +121,7 @@ class FloatingGateway(FetchingGateway):
         return Memory.decode(None if record is None else record.value)
 
     def _is_reached(self) -> bool:
-        """Whether it holds the address, and may take for granted that the network delivers here."""
+        """Whether the gateway holds the virtual IP and may assume that the network delivers to it."""
         epoch = self.node.owned_epoch(ADDRESS)
         return epoch == self._announced_epoch or (epoch is not None and self._memory().announcer == self.node.node_id)
 
@@ -142,14 +142,14 @@ class FloatingGateway(FetchingGateway):
 
     async def carry(self, session: Session, entry: bytes) -> None:
         if not self._may_serve():
-            self.violation("without_address", f"begins to serve {session.session_id} without an announced address")
+            self.violation("without_address", f"starts serving {session.session_id} without an announced virtual IP")
         await super().carry(session, entry)
 
     def judge_fetch(self, session_id: str) -> None:
         if not self._may_serve():
-            self.violation("without_address", f"fetches {session_id} without an announced address")
+            self.violation("without_address", f"fetches {session_id} without an announced virtual IP")
         elif not self._is_reached() and self.engine.store.owner_of(session_id) == self._memory().announcer:
-            self.violation("without_address", f"fetches {session_id} from the gateway that was last announced")
+            self.violation("without_address", f"fetches {session_id} from the last announcer")
 
     def due_clients(self) -> Iterable[str]:
         is_announcing = self.node.owned_epoch(ADDRESS) == self._attempted_epoch
@@ -160,7 +160,7 @@ class FloatingGateway(FetchingGateway):
         return self
 
     async def warm(self, clients: Mapping[str, WarmClient]) -> Collection[str]:
-        """The change takes effect before it returns or fails, as that of a program does."""
+        """Add warm clients. As with a real program, the change takes effect before the call returns or fails."""
         taken = [s for s, client in clients.items() if not self._kernel.refuses(address_of(client.entry))]
         for session_id in taken:
             entry = clients[session_id].entry
@@ -180,13 +180,13 @@ class FloatingGateway(FetchingGateway):
 
     def switch(self, staying: Mapping[str, str]) -> None:
         if staying and not self._may_serve():
-            self.violation("without_address", "begins to serve its warm clients without an announced address")
+            self.violation("without_address", "starts serving its warm clients without an announced virtual IP")
         self._kernel.reveal_warm()
         self._to_call = staying
 
     def call(self) -> None:
         if not self._kernel.is_open:
-            self.violation("standby", "calls its clients through a shut gate")
+            self.violation("standby", "sends handshake initiations through a closed gate")
         for session_id, remote in self._to_call.items():
             if (entry := self._kernel.peers.get(session_id)) is not None:
                 self._tunnels.carry(self._device, session_id, entry, None if remote == NOWHERE.remote else remote)
@@ -194,11 +194,11 @@ class FloatingGateway(FetchingGateway):
     def pass_probes_until(self, until_ns: int) -> None:
         self._longest_lease_ns = max(self._longest_lease_ns, self.node.lease_until_ns, self._kernel.value)
         if until_ns > self._longest_lease_ns:
-            self.violation("standby", f"passes probes until {until_ns}, which is after its lease")
+            self.violation("standby", f"passes probes until {until_ns}, after its lease expires")
         self._kernel.probes_until_ns = until_ns
 
     def wrong_warm_clients(self) -> list[str]:
-        """The clients that a standby lacks, or has by another entry than the present one."""
+        """Return the clients that a standby is missing or has with an outdated entry."""
         kernel = self._kernel
         if not kernel.has_gate or kernel.peers or self.engine.store.owner_of(ADDRESS) in (None, self.node.node_id):
             return []
@@ -208,14 +208,14 @@ class FloatingGateway(FetchingGateway):
 
 
 class FloatingWatch(ModeWatch):
-    """The cloud, and the judge of the gateways behind it."""
+    """Runs the cloud and checks the gateways behind it."""
 
     def __init__(self, world: World, attaches: Attaches) -> None:
         self.cloud = Cloud(world)
         super().__init__(world, attaches, self.cloud.route)
         self.failures: Counter[tuple[str, int]] = Counter()  # before the first success, by node and epoch
         self.choices = Choices(world)
-        self.holder: str | None = None  # the owner of the address, by the last event
+        self.holder: str | None = None  # the owner of the virtual IP as of the last event
         self._wrong_since: dict[tuple[str, str], int] = {}  # by process and client
 
     def make_gateway(self, process: Process) -> FetchingGateway:
@@ -232,7 +232,7 @@ class FloatingWatch(ModeWatch):
                 for client in gateway.wrong_warm_clients():
                     self._wrong_since[process.name, client] = since = former.get((process.name, client), now)
                     if now > since + WARM_MAX_NS:
-                        gateway.violation("standby", f"stands by, and is wrong about {client} since {since}")
+                        gateway.violation("standby", f"is a standby that has been wrong about {client} since {since}")
 
     def choice_for(self, entry: bytes) -> tuple[str | None, Hashable]:
         leader = self.world.leader()
@@ -240,7 +240,7 @@ class FloatingWatch(ModeWatch):
         return (None, object()) if record is None else (record.owner, record.epoch)
 
     def can_reach(self, node_id: str) -> bool:
-        """Only in calm runs does a cloud answer within a bound."""
+        """Whether the virtual IP can be routed to the node. The cloud's response time is bounded only in calm runs."""
         return self.world.plan.is_calm and (node_id not in self.cloud.refused or self.cloud.at == node_id)
 
     def explains_move(self, event: dict[str, Any]) -> bool:
@@ -254,8 +254,8 @@ class FloatingWatch(ModeWatch):
         if session_id == ADDRESS:
             self.holder = owner
         elif event["event"] == "Frozen" and event["reason"] == "DRAIN":
-            world.violation("drain", f"a drain pushes {what}, and does not wait until it is fetched")
+            world.violation("drain", f"a drain pushes {what} instead of waiting for a fetch")
         elif event["event"] == "Frozen" and event["asked_by"] is None:
-            world.violation("needless_move", f"a gateway gives away {what}, although nobody has fetched it")
+            world.violation("needless_move", f"a gateway gives away {what}, although it was not fetched")
         elif event["reason"] == "AUTOMATIC_FAILOVER" and world.plan.is_calm and owner != self.holder:
-            world.violation("detour", f"a takeover moves {what}, but the address belongs to {self.holder}")
+            world.violation("detour", f"a takeover moves {what}, but the virtual IP belongs to {self.holder}")

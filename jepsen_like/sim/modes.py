@@ -1,13 +1,13 @@
-"""What `floating` and `balanced` have in common: a gateway that fetches its clients, and the checks of that.
+"""What `floating` and `balanced` share: a gateway that fetches its clients, and the checks for fetching.
 
-The checks watch what a gateway asks of its node and of its data path. Each mode adds its own (`mode_*`).
+The checks observe a gateway's calls to its node and its data path. Each mode adds its own checks (`mode_*`).
 
-- A fetch counts as a call of `attach`, so one that was refused has no effect (`attaches`).
-- A gateway that the network has not chosen does not fetch one client twice, unless the network has changed since.
-- A gateway is unhealthy only if its kernel or its disk has had a trouble, or for a silence that `evidence.py` saw.
-- In calm runs, a gateway that should fetch a client does so within `FETCH_MAX_NS`, while all nodes have their leases
+- A fetch counts as an `attach` call, so a refused fetch has no effect (`attaches`).
+- A gateway that the network has not chosen does not fetch the same client twice, unless the network has changed.
+- A gateway is unhealthy only after a kernel or disk fault, or after a silence that `evidence.py` observed.
+- In calm runs, a gateway that should fetch a client does so within `FETCH_MAX_NS`, provided that all nodes have leases
   and no program has failed.
-- In calm runs, a gateway releases no client that it still owns, not even in a drain, unless a program has failed.
+- In calm runs, a gateway never releases a client that it still owns, even during a drain, unless a program has failed.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from raftstore.gateway_names import NOWHERE
 from raftstore.types import Binding, Session
 
 LOOK_NS = 250 * MS
-FETCH_MAX_NS = 2_500 * MS  # for a round of the reconciler, a release, three commits, and an election in between
+FETCH_MAX_NS = 2_500 * MS  # covers a reconciler pass, a release, three commits and an election
 
 
 class FetchingGateway(SimGateway, ABC):
-    """The production gateway in a mode that fetches, in front of a kernel that shakes hands."""
+    """The production gateway in a fetching mode, in front of a kernel that performs handshakes."""
 
     def __init__(self, watch: ModeWatch, process: Process, mode: ModeMaker) -> None:
         super().__init__(process.node, process.machine.kernel, mode)
@@ -43,7 +43,7 @@ class FetchingGateway(SimGateway, ABC):
         self._world = watch.world
         self._tunnels = watch.tunnels
         self._device = watch.tunnels.device_of(self._kernel)
-        self._fetched_astray: dict[str, Hashable] = {}  # how the network was when a client came that it sends elsewhere
+        self._fetched_astray: dict[str, Hashable] = {}  # the network state when a client routed elsewhere was fetched
         store: Any = self.engine.store
         self._fetch, store.fetch = store.fetch, self._watched_fetch
 
@@ -60,14 +60,14 @@ class FetchingGateway(SimGateway, ABC):
 
     @abstractmethod
     def judge_fetch(self, session_id: str) -> None:
-        """Note a violation if the mode does not allow this gateway to ask for that client now."""
+        """Report a violation if the mode does not allow this gateway to fetch the client now."""
 
     @abstractmethod
     def due_clients(self) -> Iterable[str]:
-        """The clients that this gateway has to fetch now, if others serve them."""
+        """Return the clients that this gateway must fetch now if another gateway serves them."""
 
     def note_fetched(self, session_id: str) -> None:
-        """Take note that a fetch has succeeded."""
+        """Record a successful fetch."""
 
     async def carry(self, session: Session, entry: bytes) -> None:
         await super().carry(session, entry)
@@ -97,47 +97,47 @@ class FetchingGateway(SimGateway, ABC):
         self.note_fetched(session_id)
         if chosen != self.process.node_id:
             if self._fetched_astray.get(session_id) == network:
-                self.violation("back_and_forth", f"has fetched {session_id} again, which belongs at {chosen}")
+                self.violation("back_and_forth", f"has fetched {session_id} again, although it belongs at {chosen}")
             self._fetched_astray[session_id] = network
 
 
 class ModeWatch(ABC):
-    """The network of one mode, and the judge of its gateways. It looks from its creation until the run ends."""
+    """Runs the network of one mode and checks its gateways until the run ends."""
 
     def __init__(self, world: World, attaches: Attaches, route: Route) -> None:
         self.world = world
         self.attaches = attaches
         self.tunnels = Tunnels(world, route)
-        self._troubled: set[str] = set()  # nodes whose disk has had a trouble
+        self._troubled: set[str] = set()  # nodes that have had a disk fault
         self._due_since: dict[tuple[str, str], int] = {}  # by process and session
         world.make_gateway = self.make_gateway
         world.later(LOOK_NS, self._look)
 
     @abstractmethod
     def make_gateway(self, process: Process) -> FetchingGateway:
-        """Return the gateway of a new process."""
+        """Return the gateway for a new process."""
 
     @abstractmethod
     def choice_for(self, entry: bytes) -> tuple[str | None, Hashable]:
-        """Return the node at which this client belongs now, and something that changes whenever that may change."""
+        """Return the node where this client currently belongs, and a token that changes whenever that may change."""
 
     @abstractmethod
     def judge(self, event: dict[str, Any]) -> None:
-        """Judge an audit event of a session by the rules of the mode."""
+        """Check a session's audit event against the rules of the mode."""
 
     def can_reach(self, node_id: str) -> bool:
-        """Whether the network brings packets to that node, or can be made to."""
+        """Whether the network delivers packets to this node, or can be made to."""
         return True
 
     def explains_move(self, event: dict[str, Any]) -> bool:
-        """Whether the mode gives a healthy gateway a cause for this hand-over, for which nobody has asked."""
+        """Whether the mode justifies this unrequested handover by a healthy gateway."""
         return False
 
     def _look(self) -> None:
         world = self.world
         running = [process for process in world.serving() if process.is_serving]
         is_steady = len(running) == len(world.machine_list) and all(process.has_lease for process in running)
-        is_steady &= not world.cut_off()  # Leases go on for a while in an outage, and no fetch can be committed.
+        is_steady &= not world.cut_off()  # Leases briefly survive an outage, but no fetch can commit.
         self._troubled.update(machine.node_id for machine in world.machine_list if machine.disk.has_had_trouble)
         former, self._due_since = self._due_since, {}
         for process in running:
@@ -152,7 +152,9 @@ class ModeWatch(ABC):
         trouble = gateway.engine.health.trouble
         troubled = self._troubled | self.world.kernels.troubled | self.world.kernels.met_silence
         if trouble is not None and gateway.process.node_id not in troubled:
-            gateway.violation("unhealthy", f'says "{trouble.why}", although neither its kernel nor its disk has failed')
+            gateway.violation(
+                "unhealthy", f'reports "{trouble.why}", although neither its kernel nor its disk has failed'
+            )
 
     def _judge_delays(self, gateway: FetchingGateway, due_since: dict[tuple[str, str], int]) -> None:
         process, now = gateway.process, self.world.scheduler.now
@@ -162,4 +164,4 @@ class ModeWatch(ABC):
                 key = process.name, session_id
                 self._due_since[key] = since = due_since.get(key, now)
                 if now > since + FETCH_MAX_NS:
-                    gateway.violation("not_fetched", f"should have fetched {session_id} since {since}")
+                    gateway.violation("not_fetched", f"has failed to fetch {session_id} since {since}")

@@ -1,7 +1,7 @@
-"""Known defects, called mutants. They are switched on one at a time, to see how soon the checks find each of them.
+"""Known defects, called mutants. They are enabled one at a time to measure how quickly the checks find them.
 
-A mutant changes only the code under test, in this process and while its context lasts. Faults, callers and checks know
-nothing of it. The mutants are defined by subject in `defects_*`. This file joins their tables.
+A mutant changes only the code under test, in this process and for the duration of its context. Faults, callers and
+checks are unaware of it. The `defects_*` modules define the mutants by subject, and this module merges their tables.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "Service and hooks": SERVICE_MUTANTS,
     "The modes `floating` and `balanced`": MODE_MUTANTS,
     "Health": HEALTH_MUTANTS,
-    "Who leads": LEADERSHIP_MUTANTS,
+    "Leader placement": LEADERSHIP_MUTANTS,
     "Changes of the cluster map": MEMBER_MUTANTS,
     "Restored clusters": RESTORE_MUTANTS,
     "Elections, replication and reads": RAFT_MUTANTS,
@@ -45,5 +45,5 @@ MUTANTS = {name: defect for table in SUBJECTS.values() for name, defect in table
 
 
 def mode_of(name: str) -> str | None:
-    """Return the mode of the gateways in which this mutant shows, or None if it needs no gateways."""
+    """Return the gateway mode that exposes this mutant, or None if it needs no gateways."""
     return SHARED if name in GATEWAY_MUTANTS or name in SERVICE_MUTANTS else (MODE_OF | MODE_OF_HEALTH).get(name)

@@ -1,7 +1,7 @@
-"""The network between the machines: who can hear whom, how long a message takes, and which connections break.
+"""The network between the machines: reachability, message delays and broken connections.
 
-A cut separates directed pairs of machines. What is sent into a cut waits, because TCP repeats it, and arrives after the
-cut has ended, unless the connection has ended before. `links` decides who connects to whom.
+A cut separates directed pairs of machines. Data sent into a cut is held, because TCP retransmits it, and arrives once
+the cut is healed, unless the connection closes first. `links` decides who connects to whom.
 """
 
 from __future__ import annotations
@@ -16,32 +16,32 @@ from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.hello import Refusal
 
 Pair = tuple[str, str]
-REPEAT_MAX_NS = 400 * MS  # TCP sends a lost segment again within this time
-BACKOFF_MAX_NS = 10_000 * MS  # after a cut, TCP sends again within this time
+REPEAT_MAX_NS = 400 * MS  # TCP retransmits a lost segment within this time
+BACKOFF_MAX_NS = 10_000 * MS  # after a cut, TCP retransmits within this time
 FRAME_OVERHEAD_BYTES = 40
-CONNECTIONS_KEPT = 64  # how many connections are remembered before the dead ones are dropped
+CONNECTIONS_KEPT = 64  # how many connections are tracked before the dead ones are dropped
 
 
 class SimNetwork:
-    """What the network does to messages between machines, and which process accepts connections at each machine."""
+    """Delays and blocks messages between machines, and tracks which process is listening on each machine."""
 
     def __init__(self, scheduler: Scheduler, rng: Random) -> None:
         self.scheduler = scheduler
         self.rng = rng
-        self.usual_ns = (200_000, 800_000)  # latency and jitter while nothing is slow
+        self.usual_ns = (200_000, 800_000)  # latency and jitter of a healthy network
         self.latency_ns, self.jitter_ns = self.usual_ns
-        self.loss = 0.0  # chance that a segment has to be repeated
-        self.bytes_per_s = 0  # 0 means that there is no limit
+        self.loss = 0.0  # probability that a segment is retransmitted
+        self.bytes_per_s = 0  # 0 means unlimited
         self.slow: dict[str, int] = {}  # additional nanoseconds to and from a machine
         self.slow_links: dict[Pair, int] = {}  # additional nanoseconds in one direction
         self.blocked: dict[Pair, int] = {}  # directed pairs of machines, and how many cuts separate them
-        self.listening: dict[str, Links] = {}  # the process that accepts at each machine
+        self.listening: dict[str, Links] = {}  # the listening process on each machine
         self.machines_off: dict[str, None] = {}
         self.connections: list[SimConnection] = []
-        self.splits = 0.0  # chance that a message arrives before the next one that was sent with it
+        self.splits = 0.0  # probability that a batch is split between two messages
         self.superseded_deliver = False  # whether a connection still delivers after a newer one has replaced it
 
-    # --- what the links ask ----------------------------------------------------------------------------------
+    # --- queries from the links ------------------------------------------------------------------------------
     def delay_ns(self, source: str, target: str) -> int:
         delay = self.latency_ns + int(self.rng.random() * self.jitter_ns)
         if self.slow:
@@ -60,7 +60,7 @@ class SimNetwork:
 
     # --- cuts ------------------------------------------------------------------------------------------------
     def block(self, pairs: Sequence[Pair]) -> Callable[[], None]:
-        """Cut these directed pairs. The returned function ends exactly this cut."""
+        """Cut these directed pairs, and return a function that heals only this cut."""
         for pair in pairs:
             self.blocked[pair] = self.blocked.get(pair, 0) + 1
 
@@ -79,7 +79,7 @@ class SimNetwork:
         self.latency_ns, self.jitter_ns = self.usual_ns
 
     def heal(self) -> None:
-        """Every cut ends, and everything is fast again."""
+        """Heal all cuts and restore normal speed."""
         self.at_usual_speed()
         self.blocked.clear()
         self.slow.clear()
@@ -89,7 +89,7 @@ class SimNetwork:
         self._repeat()
 
     def backlog_ns(self) -> int:
-        """Return how long the messages in flight still take. A delay outlasts its fault, because TCP keeps order."""
+        """Return the time until all in-flight messages arrive. TCP preserves order, so a delay outlasts its fault."""
         ends = [end for known in self.connections if known.is_alive() for end in (known.dialer, known.acceptor)]
         return max([0, *(end.arrival - self.scheduler.now for end in ends if end is not None)])
 
@@ -99,7 +99,7 @@ class SimNetwork:
             connection.repeat()
 
     def break_connections(self, one: str, other: str) -> int:
-        """Break the connections between two machines, with everything on its way. Returns how many there were."""
+        """Break all connections between two machines, dropping data in flight. Return how many there were."""
         found = 0
         for connection in list(self.connections):
             if connection.is_alive() and connection.is_between(one, other):
@@ -108,47 +108,47 @@ class SimNetwork:
         return found
 
     def forget(self, node_id: str) -> None:
-        """No process accepts at that machine any more."""
+        """Remove the listener on this machine."""
         self.listening.pop(node_id, None)
 
 
 class Links(Protocol):
-    """What the network calls in the process at one end of a connection, always on the loop of that process."""
+    """The network's callbacks into the process at one end of a connection. They always run on that process's loop."""
 
     node_id: str
     loop: SimLoop
 
     def accept(self, connection: SimConnection, hello: Hello) -> None:
-        """Another process dials, and says who it is."""
+        """Handle an incoming connection and its hello."""
 
     def answered(self, end: End, hello: Hello) -> None:
-        """The process that was dialed accepts, and says who it is."""
+        """Handle the hello with which the dialed process accepts the connection."""
 
     def refused(self, end: End, refusal: Refusal) -> None:
-        """The process at the other end has said why it does not want this connection."""
+        """Handle the other end's refusal of the connection."""
 
     def deliver(self, end: End, batch: list[bytes]) -> None:
-        """Messages have come."""
+        """Handle incoming messages."""
 
     def close_end(self, end: End, reason: LinkEvent) -> None:
-        """The connection is over."""
+        """Handle the end of the connection."""
 
 
 class End:
-    """One end of a connection. What is sent here arrives at the other end in order, or is lost with the connection."""
+    """One end of a connection. Data sent from here arrives in order, or is lost with the connection."""
 
     def __init__(self, links: Links, connection: SimConnection) -> None:
         self.links = links
         self.connection = connection
-        self.peer: Hello | None = None  # what the process at the other end said about itself
+        self.peer: Hello | None = None  # the hello of the process at the other end
         self.is_open = True
         self.doomed: LinkEvent | None = None
-        self.arrival = 0  # when what was sent last from here arrives
+        self.arrival = 0  # when the last data sent from here arrives
         self.heard = 0
-        self.out: list[bytes] = []  # what was given to the links and not flushed
-        self.queued = 0  # bytes that were not delivered yet
-        self.waiting: list[list[bytes]] = []  # messages that wait for the end of a cut
-        self.held_since = 0  # when the first of them began to wait
+        self.out: list[bytes] = []  # messages passed to the links but not yet flushed
+        self.queued = 0  # bytes not yet delivered
+        self.waiting: list[list[bytes]] = []  # messages waiting for a cut to heal
+        self.held_since = 0  # when the first of them started waiting
 
     @property
     def other(self) -> End | None:
@@ -162,12 +162,12 @@ class End:
         return connection.target if self is connection.dialer else connection.dialer.links.node_id
 
     def tell(self, when: int, callback: Callable[..., object], *args: object) -> None:
-        """Call something in the process at this end."""
+        """Schedule a callback in the process at this end."""
         loop = self.links.loop
         self.connection.network.scheduler.at(when, loop.run, callback, *args, life=loop.life, on_loop=True)
 
     def send(self, batch: list[bytes]) -> None:
-        """Send what one step wrote. It arrives together, after everything that was sent before."""
+        """Send the output of one step. It arrives as one batch, after everything sent earlier."""
         if self.links.loop.life.is_cut_off:
             return
         network = self.connection.network
@@ -189,10 +189,10 @@ class End:
         self._pass_on(batch)
 
     def repeat(self) -> None:
-        """Send again, in order, what waited for the end of a cut. After a longer cut this may take longer."""
+        """Retransmit, in order, the data that a cut held back. The longer the cut, the longer the delay may be."""
         network = self.connection.network
         now = network.scheduler.now
-        again = int(network.rng.random() * min(now - self.held_since, BACKOFF_MAX_NS))  # TCP waits ever longer
+        again = int(network.rng.random() * min(now - self.held_since, BACKOFF_MAX_NS))  # TCP backoff
         self.arrival = max(self.arrival, now + again + network.delay_ns(self.links.node_id, self.peer_id))
         network.scheduler.at(self.arrival, self._drain)
 
@@ -218,7 +218,7 @@ class End:
             other.tell(now, other.links.deliver, other, batch)
 
     def reset(self, refusal: Refusal | None = None) -> None:
-        """Nobody wants the connection at the other end, and this one is told, unless a cut stands between them."""
+        """Notify this end that the other end has rejected the connection, unless a cut separates them."""
         network = self.connection.network
         when = network.scheduler.now + network.delay_ns(self.peer_id, self.links.node_id)
         if not network.is_blocked(self.peer_id, self.links.node_id):
@@ -228,7 +228,7 @@ class End:
                 self.tell(when, self.links.close_end, self, LinkEvent.PEER_CLOSED)
 
     def say_goodbye(self) -> None:
-        """Close the connection. The other end learns of it after all that was sent, unless a cut separates them."""
+        """Close the connection. The other end sees the close after all sent data, unless a cut separates them."""
         network = self.connection.network
         when = max(self.arrival, network.scheduler.now + network.delay_ns(self.links.node_id, self.peer_id))
         network.scheduler.at(when, self._goodbye_arrives)
@@ -264,7 +264,7 @@ class SimConnection:
         return (self.dialer.links.node_id, self.target) in ((one, other), (other, one))
 
     def break_off(self) -> None:
-        """Break the connection, with everything on its way. An end may notice that only because it hears nothing."""
+        """Break the connection, dropping data in flight. An end may only notice through its idle timeout."""
         self.broken = True
         rng, scheduler = self.network.rng, self.network.scheduler
         for end in (self.dialer, self.acceptor):
@@ -273,7 +273,7 @@ class SimConnection:
                 end.tell(when, end.links.close_end, end, LinkEvent.PEER_CLOSED)
 
     def repeat(self) -> None:
-        """Send again what waited for the end of a cut."""
+        """Retransmit the data that a cut held back."""
         for end in (self.dialer, self.acceptor):
             if end is not None and end.waiting:
                 end.repeat()

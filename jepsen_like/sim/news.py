@@ -1,7 +1,7 @@
-"""Checks that `owns()` never turns false, or true again, without a callback.
+"""Checks that `owns()` never becomes false, or true again, without a callback.
 
-A program that gives a session up knows that itself, and one that binds a session hears of it from its call. Every other
-change needs `on_fenced` or `on_assigned`. `watch.Tracker` reports the changes, and `process` the callbacks.
+A program knows when it gives a session up, and learns of a binding from the call's result. Every other change requires
+`on_fenced` or `on_assigned`. `watch.Tracker` reports the changes, and `process` reports the callbacks.
 """
 
 from __future__ import annotations
@@ -10,21 +10,21 @@ from collections.abc import Container, Iterator
 
 
 class News:
-    """The callbacks that one process owes its program, each with the time since when."""
+    """The callbacks that one process owes its program, each with the time when it became due."""
 
     def __init__(self) -> None:
         self._unfenced: dict[tuple[str, int], int] = {}
         self._unassigned: dict[tuple[str, int], int] = {}
-        # Sessions whose time to live has run out. They are owed `on_fenced` once the cluster has ended or renewed them.
+        # Sessions whose TTL has expired. They are owed `on_fenced` once the cluster has terminated or renewed them.
         self.expired: dict[str, int] = {}
-        self._bindings: dict[str, int] = {}  # the epoch of each session whose present binding has been owned
+        self._bindings: dict[str, int] = {}  # the epoch of each session whose current binding has been owned
 
     def bound(self, session_id: str) -> None:
-        """The session has a new binding, so `owns()` may turn true once without a callback."""
+        """Record a new binding, which allows `owns()` to become true once without a callback."""
         self._bindings.pop(session_id, None)
 
     def turned_true(self, session_id: str, epoch: int, now: int) -> None:
-        """A new binding supersedes an expired one. `on_fenced` with the same epoch would make the program drop it."""
+        """Record that `owns()` became true. A new binding gets no `on_fenced`, which would make the program drop it."""
         has_expired = self.expired.pop(session_id, None) is not None
         if self._bindings.get(session_id) == epoch:
             self._unassigned.setdefault((session_id, epoch), now)
@@ -39,25 +39,25 @@ class News:
             self._unfenced.setdefault((session_id, epoch), now)
 
     def check_list(self, held: Container[str], giving_up: Container[str], now: int) -> None:
-        """Note the expired sessions that have left the node's list."""
+        """Record the expired sessions that have left the node's list."""
         for session_id in [one for one in self.expired if one not in held]:
             epoch = self.expired.pop(session_id)
             if session_id not in giving_up:
                 self._unfenced.setdefault((session_id, epoch), now)
 
     def fenced(self, session_id: str, epoch: int) -> None:
-        """The program has got `on_fenced`."""
+        """Record that the program received `on_fenced`."""
         self._unfenced.pop((session_id, epoch), None)
 
     def assigned(self, session_id: str, epoch: int) -> None:
-        """The program has got `on_assigned`."""
+        """Record that the program received `on_assigned`."""
         self._unassigned.pop((session_id, epoch), None)
 
     def overdue(self, before: int, *, has_on_assigned: bool) -> Iterator[str]:
-        """Describe each change before that time of which the program has not heard."""
+        """Describe each change older than `before` that has not been reported to the program."""
         for (session_id, epoch), since in self._unfenced.items():
             if since < before:
-                yield f"lost {session_id} (epoch {epoch}) at {since} and its embedder was not told"
+                yield f"lost {session_id} (epoch {epoch}) at {since} without notifying its embedder"
         for (session_id, epoch), since in self._unassigned.items():
             if since < before and has_on_assigned:
-                yield f"owns {session_id} (epoch {epoch}) again since {since} and its embedder was not told"
+                yield f"regained {session_id} (epoch {epoch}) at {since} without notifying its embedder"

@@ -1,8 +1,8 @@
-"""Operators who add clients to the shared table and remove them, often several at the same moment.
+"""Operators who add clients to the shared table and remove them, often concurrently.
 
-Each gives a client the first address that was free in the table that it had read. Only the version that it names keeps
-two operators from giving the same address to two clients. Where entries are large enough, some operators import or
-remove more guests at once than an ordinary change can hold.
+Each operator gives a client the first free address in the table that it read. Only the expected version prevents two
+operators from assigning the same address twice. If entries are large enough, some operators import or remove more
+guests at a time than an ordinary change can hold.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from raftstore.errors import OutcomeUnknown, RaftstoreError
 from raftstore.ops import BULK_ENTRY_BYTES_MIN, TABLE_CHANGES_MAX
 from raftstore.types import Table
 
-SHARE = 0.15  # how many operators there are for each operation on a session
+SHARE = 0.15  # the number of operators per session operation
 CLIENTS = 6
-IN_BULK = 0.3  # the share of changes that concern the guests, if they can
-GUESTS = (TABLE_CHANGES_MAX + 1, 100)  # how many come at once, at least and at most
-FIRST_CALLER = 1_000_000  # Smaller numbers are the callers of `SimLoad`.
-THINKS_S = 0.02  # how long an operator looks at the table, on average
+IN_BULK = 0.3  # the share of changes that affect the guests, where possible
+GUESTS = (TABLE_CHANGES_MAX + 1, 100)  # the minimum and maximum added at a time
+FIRST_CALLER = 1_000_000  # Lower numbers belong to the callers of `SimLoad`.
+THINKS_S = 0.02  # the mean delay between reading and changing the table
 
 
 class Operators:
@@ -36,7 +36,7 @@ class Operators:
         self._callers = FIRST_CALLER
 
     def act(self, salt: int) -> None:
-        """One operator may read the table and change it."""
+        """Give one operator a chance to read and change the table."""
         rng = Random(f"table:{salt}")
         process = None if self._world.config.is_sticky or rng.random() > SHARE else self._load.any_node(rng)
         if process is not None:
@@ -60,7 +60,7 @@ class Operators:
     async def _ask(
         self, process: Process, f: str, value: dict[str, Any], call: Callable[[], Awaitable[Table | int]]
     ) -> Any:
-        """Make one call, and note in the history what was asked and answered. Returns None if it did not succeed."""
+        """Make one call and record the request and the result in the history. Return None unless it succeeds."""
         self._callers += 1
         caller, node = self._callers, process.node_id
         self._world.record(caller, "invoke", f, value=value, node=node)

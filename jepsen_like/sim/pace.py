@@ -1,8 +1,8 @@
-"""Checks that cluster time never passes faster than real time, because no lease could be relied on then.
+"""Checks that cluster time never runs faster than real time, which would make every lease unreliable.
 
-The wait for the owner of an ended session counts cluster time without what resume batches add to it
-(`StateMachine.jumped_ms`). So from one entry to any later one, no more of this time may pass than between the two
-moments in which their leaders made them, plus the allowed drift.
+The wait for the owner of an ended session is measured in cluster time, excluding what resume batches add
+(`StateMachine.jumped_ms`). Between any two entries, that time must not advance by more than the real time between their
+creation, plus the allowed drift.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ ROUNDED_MS = 2  # Clocks are rounded down to milliseconds.
 
 
 class Pace:
-    """The entries of one cluster. `look` is called after each event of a process."""
+    """Tracks the entries of one cluster. `poll` is called after each event of a process."""
 
     def __init__(self, plan: Plan, scheduler: Scheduler, violation: Callable[[str, str], None]) -> None:
-        # Sticky nodes have no time in common, and some clocks are meant to be worse than allowed.
+        # Sticky nodes do not share a clock, and some runs exceed the allowed drift on purpose.
         self._is_off = plan.is_sticky or plan.beyond_drift
         self._drift_ppm = plan.drift_ppm
         self._scheduler = scheduler
         self._violation = violation
-        self._made: dict[tuple[int, int | None], int] = {}  # for an entry and its term, when its leader made it
-        self._judged = 0  # the newest entry that was looked at
-        self._least_ms: int | None = None  # by how much cluster time was ahead of real time at the slowest entry
+        self._made: dict[tuple[int, int | None], int] = {}  # when each entry was created, by index and term
+        self._judged = 0  # the newest entry checked so far
+        self._least_ms: int | None = None  # the smallest lead of cluster time over real time at any entry
 
     def look(self, core: Any) -> None:
-        """Note when a leader makes an entry, and judge its cluster time when somebody first applies it."""
+        """Record when a leader creates an entry, and check its cluster time when it is first applied."""
         raft, machine = core.raft, core.replica.machine
         if raft.role == LEADER and raft.journal.last_term == raft.term:
             self._made.setdefault((raft.journal.last_index, raft.term), self._scheduler.now)

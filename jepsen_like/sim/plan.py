@@ -1,8 +1,8 @@
-"""What one seed decides before anything runs: the cluster, its timing, the load, and the faults with their moments.
+"""Everything that a seed determines up front: the cluster, its timing, the load, and the faults and their times.
 
-Every seed switches off whole kinds of faults and operations, so that the remaining few often happen together. Each
-operation and each fault draws its details from a random source of its own. So leaving some of them out does not change
-the others, and `shrink` can look for the shortest plan that still fails.
+Every seed disables whole kinds of faults and operations, so that the remaining few often coincide. Each operation and
+each fault draws its details from its own random generator. Omitting some therefore does not change the others, which
+lets `shrink` search for the smallest plan that still fails.
 """
 
 from __future__ import annotations
@@ -34,23 +34,23 @@ CLOCK_FAULTS = ("wall", "drift")
 STEERING = ("drain", "transfer")
 MAP_CHANGES = ("settings", "member")
 FAULT_KINDS = (*NETWORK_FAULTS, *PROCESS_FAULTS, *DISK_FAULTS, *CLOCK_FAULTS, *STEERING, *MAP_CHANGES)
-RARE_FAULTS = ("rolling", "hang", "short", "former", "fork", "rot")  # in some seeds only, with or without others
+RARE_FAULTS = ("rolling", "hang", "short", "former", "fork", "rot")  # only in some seeds, alone or with others
 OF_SEVERAL = ("short", "rot")  # the rare faults that need several nodes
 RARE = 0.35  # the share of seeds that have one or two kinds of rare faults
 LEFT_BROKEN = 0.25  # the share of seeds that end with a broken minority, while the others must serve
-RESTORED = 0.12  # the share of seeds in which a cluster is lost for good and restored
-UPGRADED = 0.15  # the share of seeds in which the nodes get a new release while the cluster serves
-AUTOMATIC = 0.5  # the share of seeds with the policy "deny" in which nodes take over by themselves
-RELEASING = 0.9  # the share of seeds whose programs release sessions; the others hear of losses with `on_fenced` only
-PROMISING = 0.25  # the share of seeds without gateways in which data paths ask for promises
+RESTORED = 0.12  # the share of seeds in which a cluster is permanently lost and then restored
+UPGRADED = 0.15  # the share of seeds with a rolling upgrade
+AUTOMATIC = 0.5  # the share of seeds with the policy "deny" that use automatic takeover
+RELEASING = 0.9  # the share of seeds whose programs release sessions; the others rely on `on_fenced` alone
+PROMISING = 0.25  # the share of seeds without gateways in which data paths request promises
 IN_BULK = 0.3  # the share of seeds with large entries whose operators change the table in bulk
 REVOKING = 0.12  # the share of seeds in which operators revoke certificates
-BY_RECIPE = 0.25  # the share of seeds with releasing programs in which these are the recipe of the manual
+BY_RECIPE = 0.25  # the share of seeds with releasing programs that follow the manual's recipe
 WITH_VALUES = 0.3  # the share of seeds without gateways in which sessions have values
-REVOKE = "revoke"  # the fault that all those seeds have
-FOUNDING = "founding"  # the fault with which some seeds begin
-UPGRADE = "upgrade"  # the fault that all seeds with an upgrade have
-RESTORE = "restore"  # the fault that all seeds with a restored cluster have, once or twice
+REVOKE = "revoke"  # the fault in every seed that revokes certificates
+FOUNDING = "founding"  # the first fault of some seeds
+UPGRADE = "upgrade"  # the fault in every seed with an upgrade
+RESTORE = "restore"  # the fault that occurs once or twice in every seed with a restore
 OF_MAJORITY = ("wipe", "flip", "amnesia", "orphan", "lag", "coup", "turncoat", "echo", "figure8", "gasp", *STEERING)
 OP_KINDS = (
     *("create", "reattach", "detach", "renew", "migrate", "resume", "failover", "terminate", "get", "get-local"),
@@ -59,16 +59,16 @@ OP_KINDS = (
 LEASE_BREAKING = ("isolate", "one_way", "pause", "power", "kill", "halves")
 OPS = 200
 FAULTS = 10
-APART_MS = 300  # between two moments of a burst, on average
-PACES: dict[str, tuple[int, int]] = {  # how many of 100 seeds have it, and how many times the usual operations
+APART_MS = 300  # the mean gap between two moments of a burst
+PACES: dict[str, tuple[int, int]] = {  # the percentage of seeds, and the multiplier for the number of operations
     "usual": (70, 1),
-    "crowded": (25, 1),  # operations come at the same time, and the leader collects them
+    "crowded": (25, 1),  # operations arrive together, and the leader batches them
     "busy": (5, 8),  # the same, with many more operations
 }
-ENTRY_BYTES_MIN = 4_096  # the smallest `limits.entry_bytes_max` that files allow
-ENTRY_BYTES_MAX = 16_384  # the largest one that files allow with the small segments of the simulator
+ENTRY_BYTES_MIN = 4_096  # the smallest `limits.entry_bytes_max` that a config file allows
+ENTRY_BYTES_MAX = 16_384  # the largest that a config file allows with the simulator's small segments
 SMALL_BOUNDS = 0.25  # the share of seeds that have some small bounds
-STYLES: dict[str, tuple[int, int, tuple[str, ...]]] = {  # how many of 100 seeds, milliseconds between faults, faults
+STYLES: dict[str, tuple[int, int, tuple[str, ...]]] = {  # percentage of seeds, ms between faults, fault kinds
     "swarm": (25, 0, ()),
     "duel": (18, 4_500, (*LEASE_BREAKING, "gasp", "churn")),
     "storm": (8, 3_000, ("power_all", "power_all", "power", "flap", "slow_disk")),
@@ -89,7 +89,7 @@ STYLES: dict[str, tuple[int, int, tuple[str, ...]]] = {  # how many of 100 seeds
 
 
 class SimConfig(ClusterConfig):
-    """A configuration in which entries may be smaller or larger than files allow."""
+    """A configuration in which entries may be smaller or larger than a config file allows."""
 
     __slots__ = ()
 
@@ -99,7 +99,7 @@ class SimConfig(ClusterConfig):
 
 
 class Moment(NamedTuple):
-    """Something that happens at `at_ms`. `salt` is the seed of its own random source."""
+    """Something that happens at `at_ms`. `salt` seeds its random generator."""
 
     at_ms: int
     kind: str
@@ -112,12 +112,12 @@ class HostTerms(NamedTuple):
     ttl_ms: int | None = None
     keep_alive: bool = False
     has_on_arrival: bool = False
-    workers: int = 0  # how many worker processes each node has, in place of a server in its own process
+    workers: int = 0  # worker processes per node; with 0, the server runs in the node's process
 
 
 @dataclass(frozen=True)
 class Plan:
-    """Everything that the seed decided. Times are milliseconds of the world."""
+    """Everything that the seed determined. Times are in milliseconds of world time."""
 
     seed: int
     size: int
@@ -130,56 +130,56 @@ class Plan:
     keep_entries: int
     superseded_deliver: bool  # a connection still delivers after a newer one has replaced it
     segment_bytes: int
-    entry_bytes: int  # the most that one entry may hold, and that one message may append
+    entry_bytes: int  # the size limit for one entry, and for one append message
     drift_ppm: int  # no clock drifts more than this
     beyond_drift: bool
-    is_duel: bool  # one node after the other loses its lease, and others want what it owned
+    is_duel: bool  # the nodes lose their leases in turn, and others request their sessions
     keys: int
-    clients_leave: float  # chance that a caller gives up
+    clients_leave: float  # probability that a caller gives up
     confirm_late: float
     packets_per_s: float
-    sync_max_ms: int  # how long a sync of a healthy disk takes at most
+    sync_max_ms: int  # the longest that a sync takes on a healthy disk
     latency_us: int
     jitter_us: int
-    gather_ms: int = 0  # for how long a leader collects ops before each entry
-    splits: float = 0.0  # chance that a message arrives before the next one that was sent with it
-    bounds: dict[str, int] = field(default_factory=dict)  # bounds of the product that are smaller than usual
-    takeover: str = "manual"  # with "auto" the living nodes take over from lost ones by themselves
+    gather_ms: int = 0  # how long a leader batches operations before each entry
+    splits: float = 0.0  # probability that a batch is split between two messages
+    bounds: dict[str, int] = field(default_factory=dict)  # product limits that are smaller than usual
+    takeover: str = "manual"  # with "auto", live nodes take over from lost ones automatically
     arrivals: float = 0.15  # the share of calls in which a client arrives at a node, which calls `attach`
-    begins_again: float = 0.0  # chance that callers want the id of an ended session again
+    begins_again: float = 0.0  # probability that callers reuse the id of an ended session
     leaves_broken: bool = False  # whether a minority stays broken at first when the run ends
-    is_upgraded: bool = False  # whether the cluster begins with an old release, and a newer one exists
-    old_release: int = OLD  # the highest protocol level that the nodes speak at first
-    releases: bool = True  # whether the programs have a data path outside of their process, and release sessions
+    is_upgraded: bool = False  # whether the cluster starts on an old release and a newer one exists
+    old_release: int = OLD  # the highest protocol level that the nodes support initially
+    releases: bool = True  # whether the programs have an external data path and release sessions
     has_values: bool = False  # whether callers give their sessions values
-    follows_recipe: bool = False  # whether the programs are the recipe of the manual
-    host: HostTerms | None = None  # unless the programs use the calls of `Node`
-    has_promises: bool = False  # whether data paths in other processes ask for promises
-    has_hooks: bool = False  # whether the gateways run `Hook` in place of `Gateway`
-    mode: str = SHARED  # how the packets of clients reach the gateways
-    measures_traffic: bool = True  # whether gateways in the mode `floating` know if their clients get answers
-    is_calm: bool = False  # whether nothing fails but what `faults_gateway` does
-    has_ailments: bool = False  # whether the scenes of a calm run are those of `faults_ailments`
+    follows_recipe: bool = False  # whether the programs follow the manual's recipe
+    host: HostTerms | None = None  # None if the programs call `Node` directly
+    has_promises: bool = False  # whether data paths in other processes request promises
+    has_hooks: bool = False  # whether the gateways run `Hook` instead of `Gateway`
+    mode: str = SHARED  # how client packets reach the gateways
+    measures_traffic: bool = True  # whether `floating` gateways know if their clients get responses
+    is_calm: bool = False  # whether the only faults are those of `faults_gateway`
+    has_ailments: bool = False  # whether the scenes of a calm run come from `faults_ailments`
     keeps_votes: bool = False  # whether gateways resign as under `raftstore run`, or stop as embedded ones do
-    clients: int = 0  # how many clients a calm run begins with
-    change_ms: int = 20  # how long a healthy kernel or a program of a hook takes at most for one client
+    clients: int = 0  # the initial number of clients in a calm run
+    change_ms: int = 20  # the longest that a healthy kernel or hook program takes for one client
     op_weights: dict[str, float] = field(default_factory=dict)
     ops: tuple[Moment, ...] = ()
     faults: tuple[Moment, ...] = ()
 
     @property
     def is_sticky(self) -> bool:
-        """Whether one node decides alone and makes the ids of its sessions."""
+        """Whether a single node decides alone and generates its session ids."""
         return self.workload == "sticky"
 
     @property
     def has_gateways(self) -> bool:
-        """Whether each node is a gateway, which alone decides what becomes of its sessions."""
+        """Whether each node is a gateway, which has sole control of its sessions."""
         return self.workload == "gateway"
 
     @property
     def has_fetching(self) -> bool:
-        """Whether the packets of a client reach one gateway only, which fetches the client."""
+        """Whether a client's packets reach only one gateway, which then fetches the client."""
         return self.mode != SHARED
 
     @property
@@ -189,7 +189,7 @@ class Plan:
 
     @property
     def acting_lease_ms(self) -> int:
-        """How long a node that is cut off goes on at most."""
+        """The longest that an isolated node keeps serving."""
         return self.timing.get("short_lease_ms") or self.timing["lease_ttl_ms"]
 
     @property
@@ -197,16 +197,16 @@ class Plan:
         return sorted({fault.kind for fault in self.faults})
 
     def with_settings(self, cluster_map: ClusterMap) -> Plan:
-        """The plan with the times of a cluster map in place of its own."""
+        """Return the plan with its timing replaced by that of a cluster map."""
         found = dict(cluster_map.settings)
         timing = {key: int(found.get(f"timing.{key}", value)) for key, value in self.timing.items()}
         sessions = {key: int(found.get(f"sessions.{key}", value)) for key, value in self.sessions.items()}
         return replace(self, timing=timing, sessions=sessions)
 
     def config(self, node_ids: Sequence[str] = ()) -> ClusterConfig:
-        """The `cluster.conf` of a node, with smaller segments, entries and snapshot intervals than files allow.
+        """Return a node's `cluster.conf`, with smaller segments, entries and snapshot intervals than a file allows.
 
-        Without `node_ids` it names the nodes that begin the cluster.
+        Without `node_ids`, it lists the initial members of the cluster.
         """
         node_ids = node_ids or [f"n{i}" for i in range(1, self.size + 1)]
         data: dict[str, Any] = {
@@ -220,7 +220,7 @@ class Plan:
             "storage": {"disk_free_min_bytes": 4_096},
         }
         files = [SimConfig.from_dict({**data, "node": [_table(node_id)]}, base_dir="/sim") for node_id in node_ids]
-        config = replace(files[0], nodes=tuple(file.nodes[0] for file in files))  # files allow no even numbers
+        config = replace(files[0], nodes=tuple(file.nodes[0] for file in files))  # a file cannot list an even number
         storage = replace(
             config.storage,
             wal_segment_bytes=self.segment_bytes,
@@ -231,8 +231,8 @@ class Plan:
         return replace(config, storage=storage, limits=limits, audit=audit)
 
     def test(self) -> dict[str, Any]:
-        """The parameters of the run, for the checkers and the reports."""
-        # Nobody records what gateways ask of their nodes, and a host serves by its handles and not by `owns()`.
+        """Return the parameters of the run, for the checkers and the reports."""
+        # Gateways' calls to their nodes are not recorded, and a host serves through handles rather than `owns()`.
         acts_untold = self.has_gateways or self.host is not None
         return {
             "name": "sim",
@@ -255,7 +255,7 @@ class Plan:
 
 
 def address_of(node_id: str) -> str:
-    """Where the other nodes reach the node "n1", "n2" and so on."""
+    """Return the peer address of the node "n1", "n2" and so on."""
     return f"127.0.0.1:{7400 + int(node_id[1:])}"
 
 
@@ -266,7 +266,7 @@ def _table(node_id: str) -> dict[str, str]:
 def draw(
     seed: int, *, time_limit_s: int = 60, policy: str | None = None, workload: str = "mix", beyond_drift: bool = False
 ) -> Plan:
-    """Draw the plan of a seed."""
+    """Generate the plan for a seed."""
     rng = Random(f"plan:{seed}")
     limit = time_limit_s * 1_000
     is_sticky = workload == "sticky"
@@ -286,7 +286,7 @@ def draw(
         "loop_stall_max_ms": rng.choice((300, 1_000)),
         "clock_resume_max_ms": rng.choice((3_000, 90_000, 86_400_000)),
     }
-    again_rng = Random(f"again:{seed}")  # The rest of the plan does not depend on it.
+    again_rng = Random(f"again:{seed}")  # Independent of the rest of the plan.
     sessions = {
         "ttl_default_ms": rng.choice((20_000, 600_000)),
         "reattach_window_ms": rng.choice((1_500, 6_000, 60_000)),
@@ -302,7 +302,7 @@ def draw(
         size = rng.choice((3, 3, 5))
     _, every_ms, of_style = STYLES[style]
     is_duel = style == "duel"
-    if is_duel:  # owners lose their leases again and again, and others stand ready; little else happens
+    if is_duel:  # owners repeatedly lose their leases while others wait to take over; little else happens
         of_style = (*(kind for kind in of_style if rng.random() < 0.5), rng.choice(of_style), *kinds[:1])
         policy = policy or "deny"
         sessions |= {"ttl_default_ms": 600_000, "reattach_window_ms": 60_000}
@@ -310,14 +310,14 @@ def draw(
         faults = _one_by_one(rng, of_style, limit, every_ms)
     else:
         faults = _moments(rng, kinds, int(FAULTS * share), 2_000, limit)
-    if is_founding:  # something befalls the very first owner, and nothing else happens meanwhile
+    if is_founding:  # a fault hits the very first owner, and nothing else happens meanwhile
         founding = Moment(rng.randint(200, 600), FOUNDING, rng.getrandbits(40))
         faults = (founding, *(fault for fault in faults if fault.at_ms > 2 * timing["lease_ttl_ms"]))
     pace_rng = Random(f"pace:{seed}")
     pace = pace_rng.choices(list(PACES), [row[0] for row in PACES.values()])[0]
     gather_ms = 0 if pace == "usual" else pace_rng.randint(5, 20)
     ops = int(OPS * share * PACES[pace][1])
-    rare_rng = Random(f"rare:{seed}")  # the rest of the plan is the same with and without these
+    rare_rng = Random(f"rare:{seed}")  # Independent of the rest of the plan.
     if not is_founding and rare_rng.random() < RARE:
         able = [kind for kind in RARE_FAULTS if kind not in OF_SEVERAL or size > 1]
         some = rare_rng.sample(able, rare_rng.choice((1, 1, 2)))
@@ -370,14 +370,14 @@ def draw(
         faults=faults,
     )
     if plan.keep_entries <= 5 and "snapshot_chunk_bytes" in plan.bounds:
-        # With one tiny chunk per round trip, the leader would cut its log again before the snapshot has arrived. The
-        # follower would then need the next snapshot, and so on without an end.
+        # With one tiny chunk per round trip, the leader would compact its log again before the snapshot arrived. The
+        # follower would then need the next snapshot, and would never catch up.
         plan.bounds.pop("snapshot_window_chunks", None)
     return plan if plan.has_gateways else _with_features(plan)
 
 
 def _with_features(plan: Plan) -> Plan:
-    """Add what only some programs and operators use. The rest of the plan does not depend on it."""
+    """Add features that only some programs and operators use. The rest of the plan is unaffected."""
     rng = Random(f"features:{plan.seed}")
     plan = replace(plan, has_promises=rng.random() < PROMISING)
     plan = replace(plan, has_values=Random(f"values:{plan.seed}").random() < WITH_VALUES)
@@ -389,7 +389,7 @@ def _with_features(plan: Plan) -> Plan:
         revocations = _moments(rng, (REVOKE,), 3, 2_000, plan.time_limit_ms)
         plan = replace(plan, faults=tuple(sorted(plan.faults + revocations)))
     if Random(f"recipe:{plan.seed}").random() < BY_RECIPE and plan.releases:
-        # Beyond this bound a late binding stays, and nobody acts for it.
+        # Beyond this bound, a late binding remains in place with no node acting for it.
         bounds = {name: bound for name, bound in plan.bounds.items() if not name.endswith("LATE_BINDINGS_MAX")}
         plan = replace(plan, follows_recipe=True, bounds=bounds)
     return plan
@@ -400,20 +400,20 @@ def _weights(rng: Random) -> dict[str, float]:
 
 
 def _swarm(rng: Random, size: int) -> tuple[str, ...]:
-    """Choose the kinds of faults of this seed."""
+    """Choose the fault kinds for this seed."""
     unable = (*NETWORK_FAULTS, *OF_MAJORITY) if size == 1 else ()
     able = [kind for kind in FAULT_KINDS if kind not in unable]
     chance = rng.choice((0.15, 0.3, 0.6))
     chosen = tuple(kind for kind in able if rng.random() < chance)
     if size > 1 and rng.random() < 0.8:
-        chosen += (rng.choice(LEASE_BREAKING),) * (1 + len(chosen) // 2)  # every third fault, at least
+        chosen += (rng.choice(LEASE_BREAKING),) * (1 + len(chosen) // 2)  # at least every third fault
     return chosen or (rng.choice(able),)
 
 
 def _moments(
     rng: Random, kinds: tuple[str, ...], count: int, first_ms: int, limit_ms: int, apart_ms: int = APART_MS
 ) -> tuple[Moment, ...]:
-    """Draw `count` moments. Two in five follow another one closely."""
+    """Draw `count` moments. Two in five closely follow another one."""
     moments: list[Moment] = []
     for _ in range(count):
         if moments and rng.random() < 0.4:
@@ -425,13 +425,13 @@ def _moments(
 
 
 def _one_by_one(rng: Random, kinds: tuple[str, ...], limit_ms: int, every_ms: int) -> tuple[Moment, ...]:
-    """Draw one moment after the other, so that the cluster has time to recover in between."""
+    """Draw evenly spaced moments, so that the cluster has time to recover in between."""
     moments = range(2_500, limit_ms - 2_000, every_ms)
     return tuple(Moment(at_ms + rng.randint(0, 700), rng.choice(kinds), rng.getrandbits(40)) for at_ms in moments)
 
 
 def shrink(plan: Plan, fails: Callable[[Plan], bool]) -> Plan:
-    """Look for a smaller plan that fails, too. `plan` itself must fail."""
+    """Search for a smaller plan that still fails. `plan` itself must fail."""
     for name in plan.bounds:
         fewer = replace(plan, bounds={other: value for other, value in plan.bounds.items() if other != name})
         if fails(fewer):
@@ -445,7 +445,7 @@ def shrink(plan: Plan, fails: Callable[[Plan], bool]) -> Plan:
 
 
 def _smaller(moments: tuple[Moment, ...], fails: Callable[[tuple[Moment, ...]], bool]) -> tuple[Moment, ...]:
-    """Leave out halves, quarters, eighths and so on, as long as the rest still fails."""
+    """Drop halves, quarters, eighths and so on, as long as the rest still fails."""
     parts = 2
     while moments and parts <= 2 * len(moments):
         size = max(1, len(moments) // parts)
@@ -462,7 +462,7 @@ def _smaller(moments: tuple[Moment, ...], fails: Callable[[tuple[Moment, ...]], 
 
 
 def describe(plan: Plan) -> Sequence[str]:
-    """The plan in lines for people."""
+    """Return a human-readable description of the plan."""
     lines = [f"{plan.size} nodes, {len(plan.ops)} ops, small bounds: {plan.bounds or 'none'}, faults:"]
     if plan.has_fetching:
         lines[0] = f"mode {plan.mode}, {lines[0]}"

@@ -1,6 +1,6 @@
-"""Extras that some seeds add to their plan. The option `--with` chooses them instead.
+"""Extras that some seeds add to their plan. The `--with` option overrides the choice.
 
-Each extra draws from a random source of its own, so a seed without it runs as if it did not exist.
+Each extra has its own random generator, so a seed without it runs as if the extra did not exist.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ FIRST_FAULT_MS = 2_000
 
 
 class Extra(NamedTuple):
-    """The share of seeds that have an extra, the plans that can have it, and how it changes them."""
+    """An extra: the share of seeds that have it, the plans that support it, and how it changes them."""
 
     share: float
     fits: Callable[[Plan], bool]
@@ -43,22 +43,22 @@ def _with_short_stalls(plan: Plan, rng: Random) -> Plan:
 
 
 def _with_old_level(plan: Plan, rng: Random) -> Plan:
-    """The cluster begins at the previous protocol level, with the policy "terminate", and is upgraded to this one."""
+    """The cluster starts at the previous protocol level with the policy "terminate", and is then upgraded."""
     if not plan.is_upgraded:
         plan = _with_faults(plan, UPGRADE, 1, plan.time_limit_ms // 3, rng)
     return replace(plan, is_upgraded=True, old_release=LEVEL_MAX - 1, policy="terminate", takeover="manual")
 
 
 def _with_host(plan: Plan, rng: Random) -> Plan:
-    """The programs are servers on `SessionHost`."""
+    """The programs are servers built on `SessionHost`."""
     terms = HostTerms(rng.choice((None, 3_000, 10_000)), rng.random() < 0.5, rng.random() < 0.5)
-    # Beyond this bound a late binding stays, and nobody acts for it.
+    # Beyond this bound, a late binding remains in place with no node acting for it.
     bounds = {name: bound for name, bound in plan.bounds.items() if not name.endswith("LATE_BINDINGS_MAX")}
     return replace(plan, host=terms, releases=rng.random() < 0.8, follows_recipe=False, has_values=True, bounds=bounds)
 
 
 def _with_workers(plan: Plan, rng: Random) -> Plan:
-    """The servers are worker processes, several for each node, and have faults of their own."""
+    """The servers are worker processes, several per node, with their own faults."""
     plan = _with_host(plan, rng)
     assert plan.host is not None
     plan = replace(plan, host=plan.host._replace(workers=rng.choice((2, 2, 3))))
@@ -85,7 +85,7 @@ EXTRAS = {
 
 
 def with_extras(plan: Plan, names: Collection[str] | None) -> Plan:
-    """Add the named extras, or with None those that the seed chooses. One that does not fit the plan is left out."""
+    """Add the named extras, or the seed's choice if `names` is None. Extras that do not fit the plan are skipped."""
     for name, extra in EXTRAS.items():
         rng = Random(f"extra:{name}:{plan.seed}")
         is_drawn = rng.random() < extra.share

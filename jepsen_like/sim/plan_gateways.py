@@ -1,7 +1,7 @@
-"""What a seed decides about its gateways: their kind and mode, how many clients they have, and whether it is calm.
+"""What a seed determines about its gateways: their kind and mode, the number of clients, and whether it is calm.
 
-In a calm run no kernel, program or disk fails. There is only ordinary work, and troubles that must cost no client its
-tunnel (`faults_gateway`). Other runs have so many faults that nearly every loss of service has a cause.
+In a calm run, no kernel, program or disk fails. There is only routine work, and minor faults that must not break any
+client's tunnel (`faults_gateway`). Other runs have so many faults that almost any loss of service has a cause.
 """
 
 from __future__ import annotations
@@ -13,26 +13,26 @@ from random import Random
 from jepsen_like.sim.plan import Moment, Plan
 from raftstore.config.tables import BALANCED, FLOATING, GATEWAY_LEASE_MS, GATEWAY_TIMING, MODES, SHARED
 
-STREAM = "gateways 67"  # With this name, the seeds that once failed and that `.ci/run` repeats stay ordinary runs.
-MODE_STREAM = "mode 1017612"  # With this name, those seeds stay in the mode `shared`.
-DRAIN_STREAM = "drains 5"  # With this name, those seeds keep their plain drains.
-VARIED_DRAINS = 0.5  # the share of seeds in which operators also force drains, take them back, and do not wait
-AILMENT_STREAM = "ailments 710"  # With this name, those seeds have no ailments.
-AILING = 0.25  # the share of seeds without hooks whose troubles hit all gateways at once
-KEEPS_VOTES = 0.5  # the share of the other seeds without hooks in which gateways resign, and do not stop
-HOOKED = 0.3  # the share of seeds with all faults in which the nodes run `Hook`; half of the calm ones do, too
+STREAM = "gateways 67"  # This name keeps the regression seeds in `.ci/run` ordinary runs.
+MODE_STREAM = "mode 1017612"  # This name keeps those seeds in the `shared` mode.
+DRAIN_STREAM = "drains 5"  # This name keeps the plain drains of those seeds.
+VARIED_DRAINS = 0.5  # the share of seeds in which operators also force drains, undo them, and do not wait
+AILMENT_STREAM = "ailments 710"  # This name keeps those seeds free of ailments.
+AILING = 0.25  # the share of seeds without hooks whose faults hit all gateways at the same time
+KEEPS_VOTES = 0.5  # the share of the remaining seeds without hooks in which gateways resign instead of stopping
+HOOKED = 0.3  # the share of seeds with all faults in which the nodes run `Hook`; so do half of the calm ones
 CALM = 0.4  # the share of calm seeds
-CLIENTS = {20: 50, 200: 40, 400: 10}  # how many clients a calm run has, and in how many of 100
+CLIENTS = {20: 50, 200: 40, 400: 10}  # the number of clients in a calm run, and the percentage of such runs
 SCENES = ("removals", "outage", "drains", "short_for_good")
 SCENES_OF_TABLE = (*SCENES, "haste", "stray")
 SCENES_OF_HOOK = (*SCENES, "late_return", "abandon", "stranded")
-OF_MODE = {  # what happens in front of the gateways. These are scenes of calm runs, and further faults of the others.
+OF_MODE = {  # client-facing faults: scenes in calm runs, and additional faults in the others
     SHARED: (),
     FLOATING: ("silence", "roaming", "blackout", "moves", "late_request", "refused_holder", "refused_for_good"),
     BALANCED: ("silence", "roaming", "blackout", "rehash", "strangers", "sick"),
 }
-# The first scene of a run with ailments, and what may happen while it lasts. No gateway can know whether its programs
-# or the cloud would work for it, until it has given up its clients. So these two never fail together.
+# The first scene of a run with ailments, and what may happen during it. A gateway cannot know whether its programs or
+# the cloud would work for it until it has given up its clients, so the two never fail together.
 AT_ONE = ("cut_cable", "program_fails", "restarts")
 BESIDE = ("outage", "newcomers")
 AILMENTS = {
@@ -44,18 +44,18 @@ AILMENTS = {
     "busy": (),
     "cloud_down": ("restarts", *BESIDE),
 }
-# Such scenes about what clients and probes show. In `balanced`, the other gateways fetch too many of the clients that
-# are moved to a deaf one.
+# The same for faults that are detected through clients and probes. In `balanced`, the other gateways fetch too many of
+# the clients that are moved to a deaf one.
 OF_EVIDENCE = {
     "deaf_holder": ("newcomers",),
     "clients_leave": ("restarts", "outage"),
     "closed_port": ("restarts", *BESIDE),
     "false_probe": ("restarts", *BESIDE),
 }
-EVIDENCE_STREAM = "evidence 1"  # With this name, the pinned seeds with ailments keep their scenes.
+EVIDENCE_STREAM = "evidence 1"  # This name keeps the scenes of the pinned seeds with ailments.
 ABOUT_EVIDENCE = 0.35  # their share of the seeds with ailments
-# Such scenes about gateways that hear their clients and may not serve them. The second table needs the virtual IP to
-# follow the clients' traffic.
+# The same for gateways that receive client packets but may not serve them. The second table requires the virtual IP to
+# follow client traffic.
 OF_FORWARDING: dict[str, tuple[str, ...]] = {
     "no_forwarding": ("restarts", *BESIDE),
     "servers_down": ("restarts", *BESIDE),
@@ -67,12 +67,12 @@ OF_CHOICE: dict[str, tuple[str, ...]] = {
     "dispute": ("holder_pauses", "restarts", *BESIDE),
     "cloud_down": ("holder_pauses", "newcomers"),
 }
-FORWARDING_STREAM = "forwarding 18"  # With this name, the pinned seeds with ailments keep their scenes.
+FORWARDING_STREAM = "forwarding 18"  # This name keeps the scenes of the pinned seeds with ailments.
 ABOUT_FORWARDING = 0.4  # their share of the seeds with ailments
-MEASURED = 0.8  # the share of seeds in the mode `floating` whose gateways measure their clients' traffic
-AILMENTS_AT_MS = (16_000, 19_000, 23_000)  # By then the gateways have been healthy for long enough to get clients.
+MEASURED = 0.8  # the share of `floating` seeds whose gateways measure client traffic
+AILMENTS_AT_MS = (16_000, 19_000, 23_000)  # By then the gateways have been healthy long enough to get clients.
 AILING_CLIENTS = 20
-MODE_FAULT_EVERY_MS = (3_000, 6_000, 15_000)  # on average, in three kinds of runs with all faults
+MODE_FAULT_EVERY_MS = (3_000, 6_000, 15_000)  # mean intervals, in three kinds of run with all faults
 AS_IF_MANY = 0.5  # the share of seeds in which `Gateway` treats its few clients as it would treat thousands
 BOUNDS = {
     "raftstore.gateway.reconciler.SWEEP_CLIENTS_MIN": (1,),
@@ -82,18 +82,18 @@ BOUNDS = {
 SCENES_AT_MS = (7_000, 15_000, 23_000)
 CALM_MS = 32_000
 CALM_OPS = 40
-FAR_US = 15_000  # between data centres of one country
+FAR_US = 15_000  # between data centers in one country
 KERNEL_MS = (20, 50, 200, 200)
 PROGRAM_MS = (200, 600, 1_200)
 USUAL_PROGRAM_MS = 300  # in runs with all faults
 
 
 def with_gateways(plan: Plan, mode: str | None = None) -> Plan:
-    """The plan of a run with gateways, after the choices that only such runs have.
+    """Return the plan with the choices that apply only to runs with gateways.
 
-    `mode` takes the place of the mode that the seed chooses. `Hook` knows only `shared`, so the others exclude it.
+    `mode` overrides the seed's choice. `Hook` supports only `shared`, so any other mode rules it out.
     """
-    # Gateways take the longest time to live that they may, and a run must see renewals.
+    # Gateways use the longest TTL allowed, and a run must exercise renewals.
     plan = replace(plan, sessions=plan.sessions | {"ttl_max_ms": plan.sessions["ttl_default_ms"]})
     chosen = _with_kind(plan, mode)
     rng = Random(f"bounds of gateways:{plan.seed}")
@@ -103,13 +103,13 @@ def with_gateways(plan: Plan, mode: str | None = None) -> Plan:
 
 
 def with_gateway_timing(plan: Plan) -> Plan:
-    """The plan with the logged lease of gateways. Programs keep to the time that docs/hook.md allows."""
+    """Return the plan with the gateways' logged lease. Programs stay within the time that docs/hook.md allows."""
     change_ms = min(plan.change_ms, GATEWAY_LEASE_MS * 2 // 3)
     return replace(plan, timing={**plan.timing, **GATEWAY_TIMING}, change_ms=change_ms)
 
 
 def varies_drains(seed: int) -> bool:
-    """Whether the operators of this seed do more than to drain a node and restart it."""
+    """Whether the operators of this seed do more than drain and restart a node."""
     return Random(f"{DRAIN_STREAM}:{seed}").random() < VARIED_DRAINS
 
 
@@ -154,7 +154,7 @@ def _ailing_scenes(rng: Random, plan: Plan) -> list[str]:
 
 
 def with_ailments(plan: Plan, rng: Random, scenes: Sequence[str]) -> Plan:
-    """A calm run in place of this plan, whose scenes follow so closely that their troubles meet."""
+    """Turn the plan into a calm run whose scenes are so close together that their faults overlap."""
     plan = calm(plan, rng, (), has_hooks=False)
     moments = [
         (at_ms, scene) for at_ms, scene in zip(AILMENTS_AT_MS, scenes, strict=False) if at_ms < plan.time_limit_ms
@@ -174,7 +174,7 @@ def _with_faults_of_mode(plan: Plan) -> Plan:
 
 
 def calm(plan: Plan, rng: Random, scenes: Sequence[str], *, has_hooks: bool) -> Plan:
-    """A calm run in place of this plan, with as many of these scenes as its time allows."""
+    """Turn the plan into a calm run, with as many of these scenes as its time limit allows."""
     limit_ms = min(plan.time_limit_ms, CALM_MS)
     moments = [(at_ms, scene) for at_ms, scene in zip(SCENES_AT_MS, scenes, strict=False) if at_ms < limit_ms]
     ops_at_ms = sorted(rng.randint(limit_ms // 8, limit_ms) for _ in range(CALM_OPS if has_hooks else 0))

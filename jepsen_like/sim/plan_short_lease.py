@@ -1,4 +1,4 @@
-"""What a seed decides about the short lease, under the option `--short-lease`. The rest of its plan stays as it is."""
+"""What a seed determines about the short lease under `--short-lease`. The rest of its plan is unchanged."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from jepsen_like.sim.plan import Moment, Plan
 from raftstore.config.tables import SHORT_LEASE_TIMING
 
 SHORT_MS = (300, 400, 500)
-STALLED_DISKS = "stalled_disks"  # the fault that all those seeds have
+STALLED_DISKS = "stalled_disks"  # the fault in every such seed
 STALLS = 2
-FIRST_STALL_MS = 10_000  # Gateways serve by then, although they have waited for a logged lease at their start.
+FIRST_STALL_MS = 10_000  # Gateways are serving by then, even after waiting for a logged lease at startup.
 
 
 def with_short_lease(plan: Plan, *, has_gateway_timing: bool) -> Plan:
-    """The plan with a short lease, and with moments at which all disks stall."""
+    """Return the plan with a short lease, and with moments at which all disks stall."""
     rng = Random(f"short lease:{plan.seed}")
     lease_ms = rng.choice((plan.timing["lease_ttl_ms"], SHORT_LEASE_TIMING["lease_ttl_ms"]))
     timing = {"lease_ttl_ms": lease_ms, "short_lease_ms": min(rng.choice(SHORT_MS), lease_ms // 2)}
@@ -31,7 +31,7 @@ def with_short_lease(plan: Plan, *, has_gateway_timing: bool) -> Plan:
 
 
 def other_short_lease(timing: dict[str, int], rng: Random) -> dict[str, int]:
-    """The setting that an operator may choose beside this timing. It is empty in a run without a short lease."""
+    """Return a short lease setting that is valid with this timing. It is empty in a run without a short lease."""
     if "short_lease_ms" not in timing:
         return {}
     longest_ms = timing["lease_ttl_ms"] // 2

@@ -1,7 +1,7 @@
-"""One machine of the cluster, and the processes that run on it one after another. Each embeds the production `Node`.
+"""A machine of the cluster and its successive processes, each of which embeds the production `Node`.
 
-A machine has a disk and clocks, which survive its processes. A process has an event loop and a node. After every
-event of a process, `Process.watch` looks at what its node believes.
+A machine has a disk and clocks, which outlive its processes. A process has an event loop and a node. After every event
+of a process, `Process.watch` inspects the state of its node.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ from raftstore.store.raft.seams import LEADER
 from raftstore.store.transport.interfaces import LinkLimits
 from raftstore.types import OpId, Session
 
-BOOT_MAX_NS = 5_000 * MS  # the most that the monotonic clock shows right after a machine has started
-RELEASE_FAILS = 0.02  # how often an embedder fails to release a session, and how often it takes too long
+BOOT_MAX_NS = 5_000 * MS  # the highest monotonic clock reading right after boot
+RELEASE_FAILS = 0.02  # probability that an embedder's release fails, and also that it times out
 LATE_LOOK_S = 0.005
-FENCE_MAX_NS = 1_000 * MS  # how soon an embedder must be told that it lost a session
-LONE_ANSWER_MAX_NS = 30 * MS  # virtual disks are slow: with less, a leader would hardly ever serve a follower later
+FENCE_MAX_NS = 1_000 * MS  # how soon an embedder must be notified of a lost session
+LONE_ANSWER_MAX_NS = 30 * MS  # virtual disks are slow, so with less a leader would rarely defer a follower
 KIND_AT, SESSION_AT = FIELDS.index("event"), FIELDS.index("session_id")
 BINDING_EVENTS = (EVENT_CODES["Reattached"], EVENT_CODES["Resumed"])  # the bindings that keep the epoch
 
 
 class MachineWorld(Protocol):
-    """What machines and processes use of their world."""
+    """The part of the world that machines and processes use."""
 
     scheduler: Scheduler
     network: SimNetwork
@@ -85,22 +85,22 @@ class MachineWorld(Protocol):
 
 
 class SimMachine:
-    """A machine, with everything that survives its processes."""
+    """A machine, with everything that outlives its processes."""
 
     def __init__(self, world: MachineWorld, node_id: str, seed: str, drift_ppm: int) -> None:
         self.world = world
         self.node_id = node_id
         self.config = world.config  # the `cluster.conf` that the next process reads
-        self.release = world.plan.new_release  # the next process runs it
+        self.release = world.plan.new_release  # the release that the next process runs
         self.rng = Random(f"{seed}:{node_id}")
         self.disk = SimDisk(Random(f"{seed}:{node_id}:disk"))
         self.disk.usual_ns = (100_000, world.plan.sync_max_ms * MS)
         self.disk.at_usual_speed()
-        self.aside: SimDisk | None = None  # a disk with an older data directory, which may come back
+        self.aside: SimDisk | None = None  # a disk with an older data directory, which may return
         self.clock = SimClock(world.scheduler, self.rng.randrange(10**12), drift_ppm)
         self.kernel = self._new_kernel()
         self.process: Process | None = None
-        self.former: list[Process] = []  # those that run on without a disk and a network
+        self.former: list[Process] = []  # old processes that still run, without a disk or a network
         self.lives = 0
         self.refused: Exception | None = None  # why the last process could not start
         self.awaits_replacement = False  # its process has failed, and the supervisor will start another one
@@ -114,11 +114,11 @@ class SimMachine:
         return self.process is not None
 
     def processes(self) -> list[Process]:
-        """Everything that runs under this node's id."""
+        """Return every process that runs under this node's id."""
         return [*self.former] if self.process is None else [*self.former, self.process]
 
     def start(self) -> None:
-        """A new process on this machine."""
+        """Start a new process on this machine."""
         assert self.process is None
         self.refused = None
         self.awaits_replacement = False
@@ -128,7 +128,7 @@ class SimMachine:
         self.process.start()
 
     def kill(self) -> None:
-        """The process ends as if by SIGKILL, and the machine runs on."""
+        """Kill the process as if by SIGKILL. The machine keeps running."""
         if self.process is not None:
             process, self.process = self.process, None
             if process.links is not None:
@@ -137,13 +137,13 @@ class SimMachine:
         self.disk.kill(self.world.scheduler.now)
 
     def leave_behind(self) -> Process | None:
-        """The process runs on, but from now on its disk, its address and its peers belong to the next process."""
+        """Keep the process running, but give its disk, address and peers to the next process."""
         process = self.process
         if process is None or process.links is None:
             return None
-        self.process, self.clock = None, copy(self.clock)  # the next one may see its clock start anew
+        self.process, self.clock = None, copy(self.clock)  # the next process may see its clock reset
         if not self.kernel.has_gate:
-            # Nothing else stops its packets. So the operator must cut it off before the node starts on another machine.
+            # Nothing else stops its packets, so the operator must isolate it before the node starts on another machine.
             self.world.kernels.all.remove(self.kernel)
         self.kernel = self._new_kernel()
         process.life.is_cut_off = True
@@ -156,7 +156,7 @@ class SimMachine:
         return process
 
     def lose_power(self, keep: float) -> None:
-        """The machine stops. What was not durable may be lost, and no peer is told."""
+        """Power off the machine. Anything not durable may be lost, and no peer is notified."""
         if self.process is not None:
             process, self.process = self.process, None
             process.end()
@@ -168,12 +168,12 @@ class SimMachine:
         self.clock.reboot(self.rng.randrange(BOOT_MAX_NS))
 
     def wipe(self) -> None:
-        """A new, empty disk. The machine must be down."""
+        """Replace the disk with an empty one. The machine must be down."""
         assert self.process is None
         self.disk.wipe()
 
     def exchange_disk(self) -> None:
-        """Put the present disk aside, and the one that was put aside before in its place, or else an empty one.
+        """Swap the current disk with the one that was set aside earlier, or with an empty one if there is none.
 
         The machine must be down.
         """
@@ -186,7 +186,7 @@ class SimMachine:
 
 
 class Process:
-    """One life of one node."""
+    """One run of one node, from start to exit."""
 
     def __init__(self, machine: SimMachine) -> None:
         world = machine.world
@@ -210,16 +210,16 @@ class Process:
         self.tracker: Tracker | None = None
         self.runtime: Any = None
         self.core: Any = None
-        # By task: what is called with the next operation that the task submits.
+        # By task, the callback for the next operation that the task submits.
         self.op_taken: dict[asyncio.Task[Any] | None, Callable[[OpId, int, str], None]] = {}
         self.is_stopping = False
-        self.on_event: Callable[[], None] = lambda: None  # called after each event, once the node runs
+        self.on_event: Callable[[], None] = lambda: None  # called after each event once the node is running
         self.on_end: Callable[[], None] = lambda: None
-        self._outlived: dict[tuple[str, int], int] = {}  # what it carries without a right, and since when
+        self._outlived: dict[tuple[str, int], int] = {}  # sessions carried without ownership, and since when
         self._role = (-1, -1)
         self._vote: tuple[int, str | None] = (-1, None)
         self._applied = 0
-        self._maps: tuple[ClusterMap | None, ClusterMap | None] = (None, None)  # the newest in its log, and applied
+        self._maps: tuple[ClusterMap | None, ClusterMap | None] = (None, None)  # the newest logged and applied maps
         self.node = Node(
             machine.config,
             self.node_id,
@@ -228,12 +228,12 @@ class Process:
             clock=machine.clock,
             environment=self._environment(),
         )
-        # Without `on_release`, the program's own data path goes on until `on_fenced`, at most until the lease ends.
+        # Without `on_release`, the program's data path continues until `on_fenced`, or at most until the lease expires.
         paths = world.data_paths if world.plan.releases else DataPaths(world.violation, lambda: world.scheduler.now)
         self.gateway = Gateway(paths, self.name, machine.clock, self.node.owns, lambda: self.node.lease_until_ns)
         self.served: SimGateway | SimHook | None = None
         self.is_serving = False  # whether `served` has started
-        self.found_deadline_ns = machine.kernel.value  # what the process before this one has left in the gate
+        self.found_deadline_ns = machine.kernel.value  # what the previous process left in the gate
         if world.plan.has_hooks:
             rng = Random(f"hook:{world.plan.seed}:{self.name}")
             self.served = SimHook(self.node, machine.kernel, rng, world.plan.change_ms / 1_000)
@@ -242,14 +242,14 @@ class Process:
             engine_of(self.served).lifecycle.keeps_vote = world.plan.keeps_votes
         self.node.on_fenced(self._fenced)
         if world.plan.host is not None:
-            return  # A host has callbacks of its own.
+            return  # A host registers its own callbacks.
         if world.plan.releases and not world.plan.follows_recipe:
             self.node.on_release(self._release)
         self.node.on_assigned(self._assigned)
         if not world.plan.has_hooks and not world.plan.follows_recipe:
             self.node.on_late_commit(self._committed_late)
 
-    # --- what it stands on -----------------------------------------------------------------------------------
+    # --- environment -----------------------------------------------------------------------------------------
     def _environment(self) -> Environment:
         world, machine = self.world, self.machine
         scheduler = world.scheduler
@@ -272,7 +272,7 @@ class Process:
 
         def opened(last: int) -> None:
             if last < disk.audited and not disk.is_damaged:
-                detail = f"{self.node_id} had made audit event {disk.audited} durable, and its files end at {last}"
+                detail = f"{self.node_id} had made audit event {disk.audited} durable, but its files end at {last}"
                 self.world.violation("audit", detail)
 
         def durable(last: int) -> None:
@@ -299,7 +299,7 @@ class Process:
     def _make_watchdog(self, **options: Any) -> SimWatchdog:
         return SimWatchdog(self.world.scheduler, self.life, **options)
 
-    # --- life ------------------------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------------------
     def start(self) -> None:
         self.world.scheduler.at(self.world.scheduler.now, self.loop.run, self._begin, life=self.life, on_loop=True)
 
@@ -319,18 +319,18 @@ class Process:
                 "nemesis", "info", "refused", node=self.node_id, value={"kind": kind, "why": str(problem)}
             )
         except Exception as problem:
-            if self.life.is_dead:  # the coroutine was closed while it waited
+            if self.life.is_dead:  # the coroutine was closed while suspended
                 return
             self.machine.refused = problem
             self.world.violation("exception", f"{self.name}: while starting: {traceback.format_exc(limit=-2)}")
 
     async def stop(self, drain: bool) -> None:
-        """A graceful stop, as an operator asks for it."""
+        """Shut down gracefully, as on an operator's request."""
         self.is_stopping = True
         await (self.served or self.node).stop(drain=drain)
 
     def end(self) -> None:
-        """The process ends, and nothing of it happens any more."""
+        """End the process. None of its pending events will run."""
         if self.tracker is not None:
             self.tracker.die()
         self.forget_address()
@@ -338,7 +338,7 @@ class Process:
         self.on_end()
 
     def forget_address(self) -> None:
-        """This process accepts no connections any more."""
+        """Stop accepting connections."""
         if self.world.network.listening.get(self.node_id) is self.links:
             self.world.network.forget(self.node_id)
 
@@ -357,9 +357,9 @@ class Process:
             return True
         return self.machine.refused is not None or (self.runtime is not None and self.runtime.failed is not None)
 
-    # --- watching --------------------------------------------------------------------------------------------
+    # --- monitoring ------------------------------------------------------------------------------------------
     def watch(self) -> None:
-        """Look at what the node believes. Called after each event of this process."""
+        """Inspect the node's state. Called after each event of this process."""
         if self.tracker is None:
             if not self.node._runtime.is_open:
                 return
@@ -369,7 +369,7 @@ class Process:
         self.gateway.renew()
         self.on_event()
         if self.life.is_cut_off:
-            return  # nobody hears of its role and its votes
+            return  # its role and its votes reach no other node
         raft, disk = self.core.raft, self.machine.disk
         if raft.cluster_id != disk.cluster_id:
             disk.cluster_id = raft.cluster_id
@@ -379,7 +379,7 @@ class Process:
         if role != self._role:
             self._role_changed(role, is_lost)
         if is_lost:
-            return  # The rest is about the present cluster.
+            return  # The remaining checks concern the current cluster.
         self.world.pace.look(self.core)
         vote = (raft.term, raft.journal.voted_for)
         if vote != self._vote:
@@ -406,11 +406,11 @@ class Process:
             self.world.map_appended(newest)
 
     def _check_raised(self, cluster_map: ClusterMap) -> None:
-        """A leader may raise the protocol level only if each member has said that it speaks the new one."""
+        """Check that the leader raised the protocol level only after every member advertised support for it."""
         assert self.links is not None
         for node_id in self.links.too_old(cluster_map.level):
             if cluster_map.member(node_id) is not None:
-                detail = f"{self.node_id} raised the level to {cluster_map.level}, which {node_id} does not speak"
+                detail = f"{self.node_id} raised the level to {cluster_map.level}, which {node_id} does not support"
                 self.world.violation("level", detail)
 
     def _attach(self) -> None:
@@ -425,7 +425,7 @@ class Process:
             self.machine.clock,
             runtime.owned,
             self._owner_of,
-            has_other_threads=not self.world.plan.is_calm,  # They ask for each of hundreds of sessions at each change.
+            has_other_threads=not self.world.plan.is_calm,  # They query hundreds of sessions on each change.
         )
         submit = runtime.submit
 
@@ -437,7 +437,7 @@ class Process:
             if request.op.name == "move_in_bulk":
                 given_up = [session_id for session_id, _ in request.field("candidates")]
             for session_id in filter(runtime.owned.owns, given_up if ticket.seq else ()):
-                detail = f"{self.node_id} still owns {session_id} after it asked for a {request.op.name}"
+                detail = f"{self.node_id} still owns {session_id} after requesting a {request.op.name}"
                 self.world.violation("gives_up", detail)
             if taken is not None and ticket.seq:
                 taken(runtime.op_id(ticket.seq), ticket.deadline_ms, request.session_id)
@@ -447,13 +447,13 @@ class Process:
             self._gather(self.world.gather_ns)
 
     def _gather(self, gather_ns: int) -> None:
-        """Let the node, while it leads, collect operations for so long before each entry, as a leader under load does.
+        """Make the node, while it is leader, batch operations for this long before each entry, as it would under load.
 
-        Otherwise nearly every entry would hold the operations of one node only.
+        Otherwise almost every entry would hold operations from only one node.
         """
         core, scheduler = self.core, self.world.scheduler
         propose = core.leader.propose
-        ready_at = 0  # when the entry that is being collected may be proposed; 0 while nothing waits
+        ready_at = 0  # when the current batch may be proposed; 0 while nothing is waiting
 
         def propose_later() -> bool:
             nonlocal ready_at
@@ -470,12 +470,12 @@ class Process:
         core.leader.propose = propose_later
 
     def _owner_of(self, session_id: str) -> str | None:
-        """Who owns the session, as far as this process has applied the log."""
+        """Return the session's owner according to this process's replica."""
         record = self.core.replica.machine.sessions.get(session_id)
         return None if record is None else str(record.owner)
 
     async def _release(self, session: Session) -> None:
-        """The embedder takes the session out of its data path. Now and then that fails, or takes too long."""
+        """Remove the session from the embedder's data path. This occasionally fails or times out."""
         if self.world.plan.is_calm:
             self.gateway.end(session.session_id, session.epoch)
             return
@@ -495,7 +495,7 @@ class Process:
         return wanted
 
     def _begin_late(self, session: Session) -> None:
-        """Carry a session that was bound late, if the node acts for it by now."""
+        """Carry a session that was bound late, if the node owns it by now."""
         if self.node.owns(session.session_id, session.epoch):
             self.gateway.begin(session.session_id, session.epoch)
 
@@ -518,7 +518,7 @@ class Process:
                 self.tracker.news.bound(event[SESSION_AT])
 
     def check_fences(self) -> None:
-        """An embedder that has lost or regained a session must be told soon, unless its process stands still."""
+        """Check that an embedder is promptly notified of lost and regained sessions, unless its process is paused."""
         now = self.world.scheduler.now
         if self.tracker is None or max(self.life.paused_until, self.life.stalled_until) > now - FENCE_MAX_NS:
             return
@@ -528,13 +528,13 @@ class Process:
             outlived = self.gateway.carried.items() - set(self.runtime.owned.carried())
             self._outlived = {pair: self._outlived.get(pair, now) for pair in outlived}
             if any(now - since > FENCE_MAX_NS for since in self._outlived.values()):
-                self.world.violation("fenced", f"{self.node_id} was not told that it has lost {self._outlived}")
+                self.world.violation("fenced", f"{self.node_id} was not notified that it lost {self._outlived}")
 
     def _role_changed(self, role: tuple[int, int], is_lost: bool) -> None:
         self._role = role
         term, number = role
         if number == LEADER and is_lost:
-            self.world.violation("lost", f"{self.node_id} leads a cluster whose majority was lost for good")
+            self.world.violation("lost", f"{self.node_id} leads a cluster whose majority was permanently lost")
         elif number == LEADER:
             self.world.promise.lead(term, self.node_id)
             self.world.on_leader(self)
@@ -543,7 +543,7 @@ class Process:
 
 
 class SimWatchdog(Watchdog):
-    """The production watchdog. Events of the process's life take the place of its thread."""
+    """The production watchdog, with scheduler events in place of its thread."""
 
     def __init__(self, scheduler: Scheduler, life: Life, **options: Any) -> None:
         super().__init__(**options)

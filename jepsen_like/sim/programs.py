@@ -1,11 +1,11 @@
-"""Runs the manual's recipe as the program of every node, and compares the peers of its data path with `owns()`.
+"""Runs the manual's recipe as the program on every node, and compares the peers in its data path with `owns()`.
 
-A peer counts as served until it is removed or `on_fenced` comes, and only while the node's lease lasts, as the manual
-demands of a kernel. `gateway` checks that no two nodes serve one session so. While the program is idle, it must have
-a peer for each session that its node owns, and none for a session that its node has lost.
+A peer counts as served until it is removed or `on_fenced` is called, and only while the node's lease lasts, as the
+manual requires of a kernel. `gateway` checks that no two nodes serve the same session in this sense. While the program
+is idle, it must have a peer for each session that its node owns, and none for a session that its node has lost.
 
-Each node also has a resident, a client that never asks for anything again. So only the recipe can bring it back after
-an outage. In the end each session that is bound at a member must be served there, and nothing else may be.
+Each node also has a resident: a client that never sends another request, so only the recipe can bring it back after an
+outage. At the end, every session bound at a member must be served there, and no other session may be served.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ class Program:
         self._world = load.world
         self._rng = Random(f"recipe:{load.plan.seed}:{process.name}")
         self.peers: dict[str, str] = {}  # the remote address of each session
-        self._adding: set[str] = set()  # the sessions whose peers are being added, unless `on_fenced` has come since
-        self._wrong_since: dict[str, int] = {}  # the sessions whose peers are wrong, while nothing is done about it
+        self._adding: set[str] = set()  # sessions whose peers are being added, unless fenced since
+        self._wrong_since: dict[str, int] = {}  # sessions with wrong peers and no change in progress
         process.node.on_fenced(lambda session_id, epoch, reason: self._adding.discard(session_id))
         self.carry = follow_recipe(load.noted(process, self._rng), self._add_peer, self._remove_peer)
 
     async def _add_peer(self, session_id: str, remote: str) -> None:
         epoch = self._process.node.owned_epoch(session_id)
         if epoch is None:
-            self._world.violation("recipe", f"{self._process.name} adds a peer for {session_id}, and does not own it")
+            self._world.violation("recipe", f"{self._process.name} adds a peer for {session_id} without owning it")
             return
         self._adding.add(session_id)
         await self._change(session_id)
@@ -65,7 +65,7 @@ class Program:
         await asyncio.sleep(self._rng.choice(CHANGES_S))
 
     def look(self) -> None:
-        """Note a violation if a peer has been missing or left over for a while, in which the process has run."""
+        """Report a violation if a peer stays missing or left over for too long while the process is running."""
         process, now = self._process, self._world.scheduler.now
         if process.runtime is None or max(process.life.paused_until, process.life.stalled_until) > now - LOOK_NS:
             self._wrong_since.clear()
@@ -76,11 +76,11 @@ class Program:
         self._wrong_since = {one: self._wrong_since.get(one, now) for one in missing + left_over}
         for session_id, since in self._wrong_since.items():
             if now - since > FENCE_MAX_NS:
-                what = "owns it and has no peer" if session_id in missing else "has lost it and still has a peer"
+                what = "owns it but has no peer" if session_id in missing else "has lost it but still has a peer"
                 self._world.violation("recipe", f"{session_id}: since {since}, {process.name} {what}")
 
     def unserved(self) -> Iterator[str]:
-        """What is wrong with the peers, if all is calm."""
+        """Describe the peers that are wrong, assuming that the cluster is idle."""
         process = self._process
         may_own = self._world.is_member(process.machine) and not process.core.is_witness
         records = process.core.replica.machine.sessions.values() if may_own else ()
@@ -93,7 +93,7 @@ class Program:
 
 
 class RecipeLoad(SimLoad):
-    """The usual callers, at nodes whose programs follow the recipe."""
+    """The usual callers, on nodes whose programs follow the recipe."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -121,7 +121,7 @@ class RecipeLoad(SimLoad):
         process.loop.create_task(self._programs[process].carry(session))
 
     def take_up(self, process: Process, session: Session) -> None:
-        """The recipe does that."""
+        """Leave the session to the recipe."""
         self.world.reached["recipe"] += 1
 
     def _look(self) -> None:

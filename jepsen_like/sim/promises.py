@@ -1,7 +1,8 @@
-"""Data paths in other processes. They cannot ask `owns()` for each packet, so they ask their node for a `promise`.
+"""Data paths in other processes. They cannot call `owns()` per packet, so they ask their node for a `promise`.
 
-Such a data path acts for the session until the promised time is over, whatever becomes of the node. It counts from
-before it has asked. `watch` checks that no other process owns the session in that time, by the clock of the world.
+Such a data path acts for the session until the promised time has elapsed, whatever happens to the node. It measures
+that time from before its request. `watch` checks that no other process owns the session during that interval of world
+time.
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.watch import Interval
 
-ASKS_EVERY_MS = 400  # on average, at each node
+ASKS_EVERY_MS = 400  # the mean interval, per node
 WANTED_MS = (50, 250, 1_000)
 
 
 class RemoteDataPaths:
-    """The data paths beside all nodes. They ask from their creation until the run ends."""
+    """The data paths next to all nodes. They keep requesting promises until the run ends."""
 
     def __init__(self, load: SimLoad) -> None:
         self._load = load

@@ -1,6 +1,6 @@
-"""The recipe of docs/low-level.md, "Release a session before it leaves", as the simulator runs it.
+"""The recipe from docs/low-level.md, "Release a session before it leaves", as the simulator runs it.
 
-A test checks that the page shows the body of `follow_recipe`, line by line. So change both together.
+A test checks that the page matches the body of `follow_recipe` line by line, so change both together.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raftstore import Node, OutcomeUnknown, Rejected, Session, SessionState, Una
 def follow_recipe(
     node: Node, add_peer: Callable[[str, str], Awaitable[None]], remove_peer: Callable[[str], Awaitable[None]]
 ) -> Callable[[Session], Awaitable[None]]:
-    """Let this data path follow the node. Returns what the program calls after each `attach`."""
+    """Keep this data path in sync with the node. Return the function to call after each `attach`."""
     locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # because adding a peer can take a while
 
     async def carry(session: Session) -> None:  # after each `attach`, too

@@ -1,6 +1,6 @@
-"""A release that speaks one protocol level more than the present one. Its heartbeats look different from that level on.
+"""A release that supports one more protocol level than the current one, with a different heartbeat at that level.
 
-Nobody has written that release. It stands for the next one, so that tests can upgrade a cluster node by node.
+This release does not exist. It stands in for the next one, so that tests can run a rolling upgrade.
 """
 
 from __future__ import annotations
@@ -12,22 +12,22 @@ from raftstore.members import LEVEL_MAX
 from raftstore.store.codec import MessageCodec
 from raftstore.store.raft import messages
 
-OLD, NEW = LEVEL_MAX, LEVEL_MAX + 1  # the highest level that a release speaks
-NEW_HEARTBEAT = 31  # the last number that Raft's messages can have
+OLD, NEW = LEVEL_MAX, LEVEL_MAX + 1  # the highest level that each release supports
+NEW_HEARTBEAT = 31  # the highest message number available to Raft
 
 
 def two_releases() -> AbstractContextManager[None]:
-    """Let heartbeats have another number, and their fields in another order, from the level `NEW` on."""
+    """Give heartbeats a different number and field order, starting at level `NEW`."""
     _, fields = messages.SCHEMAS["heartbeat"]
     changed = {**messages.SCHEMAS, ("heartbeat", NEW): (NEW_HEARTBEAT, " ".join(reversed(fields.split())))}
     return patched(messages, "PROTOCOL", MessageCodec(changed, messages.CHECKS))
 
 
 def is_new_heartbeat(payload: bytes) -> bool:
-    """Whether this message is one that the old release does not know."""
+    """Whether this is a message that the old release does not know."""
     return payload[1:2] == bytes([NEW_HEARTBEAT])
 
 
 def as_read_by(release: int, payload: bytes) -> bytes:
-    """Return a message as a node with that release reads it. What the old one does not know is no message to it."""
+    """Return a message as a node with this release sees it. To the old release, a new heartbeat is malformed."""
     return b"" if release == OLD and is_new_heartbeat(payload) else payload

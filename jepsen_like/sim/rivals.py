@@ -1,9 +1,9 @@
-"""Callers who want what another node owns, and come at the worst moment.
+"""Callers that request another node's sessions at the worst possible moment.
 
-Such a moment is when a lease ends, when there are two leaders, or when a node hears nothing while the log is cut.
+Examples are when a lease expires, when there are two leaders, or when a node is isolated while the log is compacted.
 
-These callers choose their moment by looking into the nodes, which no real caller could do. But they ask only for what
-any caller may ask, and the history notes the answers like all others.
+These callers pick their moment by inspecting the nodes, which no real caller could do. But they make only ordinary
+requests, and the history records the results like any others.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ from jepsen_like.sim.virtual_time import MS
 from raftstore.store.raft.seams import LEADER
 from raftstore.types import SessionState
 
-TRIES_MAX = 90  # how often others try to take over one session
-CLOSE_TRIES_MAX = 30  # how often, when they begin only shortly before the lease ends
-LOOKS_MAX = 80  # looks at a lease, until it is about to end
+TRIES_MAX = 90  # attempts to take over one session
+CLOSE_TRIES_MAX = 30  # the same, when starting shortly before the lease expires
+LOOKS_MAX = 80  # polls of a lease while waiting for its expiry
 LOOK_AGAIN_MS = 40
-EARLY_READS = 4  # of a new leader
-OLD_LEADER_OPS_MAX = 12  # writes under a new leader while an old one still believes that it leads
-FILLER_SLOT = 1_000  # sessions that only fill the log have slots from here on
+EARLY_READS = 4  # under a new leader
+OLD_LEADER_OPS_MAX = 12  # writes under a new leader while an old one still considers itself leader
+FILLER_SLOT = 1_000  # the first slot for sessions that only fill the log
 FILLERS = 32
 LATE_OPS = 5
-FOUND_TRIES_MAX = 100  # for the first session of a cluster
+FOUND_TRIES_MAX = 100  # attempts to create the first session of a cluster
 FOUND_AGAIN_MS = 30
 
 
 class Rivals:
-    """Makes the callers of `load` ask at moments of its choice."""
+    """Makes the callers of `load` send requests at chosen moments."""
 
     def __init__(self, load: SimLoad) -> None:
         self.load = load
@@ -41,7 +41,7 @@ class Rivals:
 
     # --- something to lose -----------------------------------------------------------------------------------
     def let_own(self, node_id: str, rng: Random) -> None:
-        """Let that node own a session, so that it has something to lose."""
+        """Give this node a session, so that it has something to lose."""
         process = self.world.running(node_id)
         able = [known for known in self.load.known if known.session is None or known.session.owner == node_id]
         if process is None:
@@ -61,7 +61,7 @@ class Rivals:
             self.load.do(process, known, "resume" if frozen else "reattach", rng)
 
     def found(self, rng: Random, then: Callable[[str], None], tries: int = FOUND_TRIES_MAX) -> None:
-        """Create the very first session of the cluster, trying until it works. `then` is told who owns it."""
+        """Create the cluster's very first session, retrying on failure. `then` receives its owner."""
         process = self.load.any_node(rng)
 
         def told(kind: str, reason: str | None) -> None:
@@ -80,14 +80,14 @@ class Rivals:
 
     # --- failovers -------------------------------------------------------------------------------------------
     def contest(self, node_id: str, rng: Random) -> None:
-        """Something has happened to that node. Others want one of its sessions, and ask until they get it."""
+        """After a fault on this node, have others request one of its sessions until they get it."""
         mine = self._owned_by(node_id)
         if not mine:
             return
         if self.plan.begins_again and rng.random() < 0.3:
             self._begin_again(node_id, rng.choice(mine), rng, TRIES_MAX)
             return
-        if rng.random() < 0.6 and not self.plan.timing.get("short_lease_ms"):  # Nobody can foresee an early end.
+        if rng.random() < 0.6 and not self.plan.timing.get("short_lease_ms"):  # An early end is unpredictable.
             self._await_lapse(node_id, rng.choice(mine), rng, LOOKS_MAX)
             return
         spacing_ms = rng.choice((15, 30, 60))
@@ -97,7 +97,7 @@ class Rivals:
             self.load.take_over(rng.choice(others), rng.choice(mine), rng, tries, spacing_ms)
 
     def _begin_again(self, node_id: str, known: Known, rng: Random, tries: int) -> None:
-        """An operator ends the session elsewhere, and others want its id at once. They ask until they get it."""
+        """Terminate the session on another node, then have others request its id until they get it."""
         others = self._others(node_id)
         if tries == 0 or self.world.is_ending or not others:
             return
@@ -113,7 +113,7 @@ class Rivals:
         return [process for process in self.world.serving() if process.node_id != node_id]
 
     def _await_lapse(self, node_id: str, known: Known, rng: Random, looks: int) -> None:
-        """Wait until the others' leader is about to consider the lease ended, and then ask every few milliseconds."""
+        """Wait until the others' leader is about to consider the lease expired, then retry every few milliseconds."""
         if looks == 0 or self.world.is_ending or known.session is None or known.session.owner != node_id:
             return
         others = self._others(node_id)
@@ -129,7 +129,7 @@ class Rivals:
         self.world.later(wait_ms * MS, self._await_lapse, node_id, known, rng, looks - 1)
 
     def claim(self, node_id: str, rng: Random, tries: int, spacing_ms: float) -> None:
-        """A new process of that node wants a session that belonged to the former one, and asks until it gets it."""
+        """Have the node's new process request a session of its previous process until it succeeds."""
         process, mine = self.world.running(node_id), self._owned_by(node_id)
 
         def told(kind: str, reason: str | None) -> None:
@@ -143,10 +143,11 @@ class Rivals:
 
     # --- two leaders -----------------------------------------------------------------------------------------
     def test_leader(self, leader: Process, rng: Random) -> None:
-        """There is a new leader. Read at once from nodes that follow it.
+        """Read from the followers of a new leader immediately after its election.
 
-        Such a read must see everything that was acknowledged before, although the new leader does not know yet what is
-        committed. If an old leader still believes that it leads, write under the new leader and read under the old one.
+        Such a read must see every write acknowledged earlier, although the new leader does not yet know what is
+        committed. If an old leader still considers itself leader, write through the new one and read through the old
+        one.
         """
         for _ in range(EARLY_READS):
             self.world.later(int(rng.uniform(0, 30) * MS), self._read_early, leader, rng.choice(self.load.known), rng)
@@ -160,13 +161,13 @@ class Rivals:
             self._contend(leader, owner, known, rng, OLD_LEADER_OPS_MAX)
 
     def _read_early(self, leader: Process, known: Known, rng: Random) -> None:
-        """Read at a follower, because a follower asks the leader how far it must have applied the log."""
+        """Read from a follower, because a follower has to ask the leader for its read index."""
         following = [p for p in self.world.serving() if p.core.raft.leader_id == leader.node_id]
         if following and not self.world.is_ending:
             self.load.do(rng.choice(following), known, "get", rng)
 
     def spread(self, rng: Random, tries: int) -> None:
-        """Create a session wherever that works, and read it at once at every node."""
+        """Create a session on any node that can, and immediately read it on every node."""
         process, known = self.load.any_node(rng), self._filler()
 
         def told(kind: str, reason: str | None) -> None:
@@ -198,15 +199,15 @@ class Rivals:
         self.load.do(owner, known, "renew", rng, then=written)
 
     def _read_under(self, old: list[Process], known: Known, rng: Random) -> None:
-        """Read at every node that still follows an old leader."""
+        """Read from every node that still follows an old leader."""
         leading = {process.node_id for process in old}
         for process in self.world.serving():
             if process.core.raft.leader_id in leading:
                 self.load.do(process, known, "get", rng)
 
-    # --- a log that goes on without somebody -----------------------------------------------------------------
+    # --- a node that falls behind the log --------------------------------------------------------------------
     def overtake(self, node_id: str, for_ms: float, rng: Random) -> None:
-        """That node will soon hear nothing more. It asks until then and a little longer, while others fill the log."""
+        """Have a node send requests just before and after it is cut off, while the others fill the log."""
         for _ in range(LATE_OPS):
             at_ms = rng.uniform(-1, 0.6) * self.world.plan.timing["election_timeout_min_ms"]
             self.world.later(int(max(0.0, at_ms) * MS), self.ask_at, node_id, rng)
@@ -215,7 +216,7 @@ class Rivals:
         self.world.later(int(rng.uniform(0, 0.5) * for_ms * MS), self._end_one_of, node_id, rng)
 
     def ask_at(self, node_id: str, rng: Random) -> None:
-        """Ask for one operation at that node, on a session that it owns if there is one."""
+        """Send one operation to this node, preferably for a session that it owns."""
         process = self.world.running(node_id)
         if process is None or self.world.is_ending:
             return
@@ -235,7 +236,7 @@ class Rivals:
         return Known(FILLER_SLOT + self._fillers)
 
     def _end_one_of(self, node_id: str, rng: Random) -> None:
-        """An operator terminates a session of the node that hears nothing."""
+        """Have an operator terminate a session of the node that is cut off."""
         others, mine = self._others(node_id), self._owned_by(node_id)
         if others and mine and not self.world.is_ending:
             self.load.do(rng.choice(others), rng.choice(mine), "terminate", rng)

@@ -1,8 +1,8 @@
-"""Runs and judges one seed, or many seeds in several processes. Can keep the files of a run.
+"""Runs and checks one seed, or many seeds in parallel processes. Optionally saves the files of a run.
 
-Every run is judged twice. While it runs, the simulator looks into the nodes, for two owners of one session, queues
-beyond their bounds, logs that differ, and a cluster that does not recover. Afterwards `jepsen_like.checkers` judge the
-history of the run. They know nothing of the code.
+Every run is checked twice. While it runs, the simulator inspects the nodes for two owners of one session, queues that
+exceed their bounds, diverging logs, and a cluster that does not recover. Afterwards, `jepsen_like.checkers` check the
+history, with no knowledge of the code.
 """
 
 from __future__ import annotations
@@ -60,14 +60,14 @@ from raftstore.errors import CorruptionError
 from raftstore.hook import HookError
 
 SUPERVISE_EVERY_NS = 250 * MS
-EVENT_MAX_S = 10.0  # An event counts as endless if it goes on for so many seconds of processor time.
+EVENT_MAX_S = 10.0  # An event is considered stuck after this many seconds of CPU time.
 
 Script = Callable[["Simulation"], None]
 WATCHES: dict[str, Callable[[World, Attaches], ModeWatch]] = {FLOATING: FloatingWatch, BALANCED: BalancedWatch}
 
 
 def _watched_clients(world: World) -> SimLoad:
-    """Make the clients of gateways, and begin the checks of their service."""
+    """Create the gateway clients and start the checks of their service."""
     attaches = Attaches(world.violation)
     mode = WATCHES[world.plan.mode](world, attaches) if world.plan.has_fetching else None
     world.on_events.append(Causes(world, attaches, mode).applied)
@@ -80,14 +80,14 @@ def _watched_clients(world: World) -> SimLoad:
 
 
 def _callers(world: World) -> SimLoad:
-    """Make the callers of a run without gateways."""
+    """Create the callers of a run without gateways."""
     if world.plan.host is not None:
         return WorkerLoad(world) if world.plan.host.workers else HostLoad(world)
     return RecipeLoad(world) if world.plan.follows_recipe else SimLoad(world)
 
 
 class Simulation:
-    """Callers and faults at work on one world, and a supervisor who restarts what has failed. Use once."""
+    """The callers and faults of one world, and a supervisor that restarts failed nodes. Single use."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -107,14 +107,14 @@ class Simulation:
         self.rivals.test_leader(process, process.rng)
 
     def run(self, script: Script | None = None) -> None:
-        """Run the world from its first start to its last check. `world.violations` tells what was wrong.
+        """Run the world from the first start to the last check. Any failures end up in `world.violations`.
 
-        A script decides what happens, and for how long. Without a script the plan does.
+        If a script is given, it decides what happens and for how long. Otherwise the plan does.
         """
         world = self.world
         logger = logging.getLogger("raftstore")
         level = logger.level
-        logger.setLevel(logging.CRITICAL + 1)  # during faults, nodes log so much that it would fill the screen
+        logger.setLevel(logging.CRITICAL + 1)  # during faults, the nodes' logs would flood the screen
         try:
             with _watchdog(world):
                 self._run(script)
@@ -147,7 +147,7 @@ class Simulation:
 
     # --- the supervisor --------------------------------------------------------------------------------------
     def _supervise(self) -> None:
-        """Restart failed nodes and check what must always hold. Repeats itself until the run is over."""
+        """Restart failed nodes and check the invariants. Reschedules itself until the run is over."""
         world = self.world
         for machine in world.machine_list:
             process = machine.process
@@ -165,7 +165,7 @@ class Simulation:
             world.later(SUPERVISE_EVERY_NS, self._supervise)
 
     def _bootstrap(self) -> None:
-        """Begin the cluster as soon as that is possible, as an operator does, once in its life."""
+        """Bootstrap the cluster once, as soon as possible, as an operator would."""
         process = self.world.machine_list[-1].process
         if process is None or process.core is None or self.world.config.is_sticky:
             return
@@ -177,18 +177,18 @@ class Simulation:
             scheduler.at(scheduler.now, process.loop.run, work, "an operator", life=process.life, on_loop=True)
 
     def _judge_failure(self, machine: SimMachine, process: Process) -> None:
-        """A node may stop because its disk fails or it was removed, and refuse to start with damaged files."""
+        """Check why a node failed. It may stop after a disk failure or removal, or refuse to start on corrupt files."""
         if process.served is not None and process.served.has_given_up:
             if not machine.kernel.has_hung:
-                self.world.violation("node_failed", f"{machine.node_id}: its gateway has given up without a reason")
+                self.world.violation("node_failed", f"{machine.node_id}: its gateway gave up for no reason")
             elif self.world.plan.keeps_votes and machine.kernel.has_gate:
-                self.world.violation("node_failed", f"{machine.node_id}: a trouble of its gateway has cost its vote")
+                self.world.violation("node_failed", f"{machine.node_id}: a gateway fault cost the node its vote")
             return
         failed = None if process.runtime is None else process.runtime.failed
         disk_failed = bool(machine.disk.failures)
         if failed is not None:
             own = process.core.journal.map
-            is_forgotten = machine.node_id not in process.core.replica.machine.nodes  # It was added again since.
+            is_forgotten = machine.node_id not in process.core.replica.machine.nodes  # It has since been re-added.
             is_allowed = {
                 "STORAGE_FAILED": disk_failed,
                 "STATE_DIVERGENCE": machine.disk.is_wrong,
@@ -203,7 +203,7 @@ class Simulation:
             if not is_allowed.get(failed[0], False):
                 self.world.violation("node_failed", f"{machine.node_id}: {failed[0]}: {failed[1]}")
             return
-        # A pause during a hook's first `reset` uses up the program's time. `raftstore run` then asks for a restart.
+        # A pause during a hook's first `reset` makes the program time out. `raftstore run` then asks for a restart.
         was_paused = max(process.life.paused_until, process.life.stalled_until) > 0
         if isinstance(machine.refused, HookError) and was_paused:
             return
@@ -213,14 +213,14 @@ class Simulation:
             self.world.violation("cannot_start", f"{machine.node_id}: {machine.refused}")
 
     def _replace(self, machine: SimMachine, process: Process) -> None:
-        """Start the next process, with an empty directory if the error message advises that."""
+        """Start the next process, with an empty data directory if the error message recommends one."""
         machine.awaits_replacement = False
         if machine.process is not process:
             return
         self.world.kill(machine)
         has_diverged = machine.disk.is_wrong and process.runtime is not None and process.runtime.failed is not None
         if has_diverged or (isinstance(machine.refused, CorruptionError) and machine.disk.is_damaged):
-            machine.wipe()  # the others send everything again
+            machine.wipe()  # the other nodes resend everything
         self.world.start(machine)
 
     def _check_counted(self) -> None:
@@ -234,9 +234,9 @@ class Simulation:
             if process is None or process.core is None or not held.votes or not held.match:
                 continue
             if leader.core.exchange._peers.get(peer, (-1, 0))[0] != process.core.incarnation:
-                continue  # the leader has not heard of that process yet
+                continue  # the leader has not seen this process yet
             if process.core.raft.term > leader.core.raft.term:
-                continue  # A newer leader, which has stopped since, may have replaced entries that were not committed.
+                continue  # A newer leader, now stopped, may have overwritten uncommitted entries.
             theirs, ours = process.core.journal.term_at(held.match), leader.core.journal.term_at(held.match)
             if held.match > process.core.journal.last_index or (None not in (theirs, ours) and theirs != ours):
                 detail = f"{leader.node_id} counts entry {held.match} of term {ours} at {peer}, which has {theirs}"
@@ -256,23 +256,23 @@ class Simulation:
 
 
 class Options(NamedTuple):
-    """How all seeds are to be run."""
+    """The options that apply to every seed."""
 
     time_limit_s: int = 60
     policy: str | None = None
     workload: str = "mix"
     mutant: str | None = None
     beyond_drift: bool = False
-    mode: str | None = None  # of gateways, in place of the one that the seed chooses
-    has_gateway_timing: bool = False  # whether GATEWAY_TIMING takes the place of what the seed chooses
+    mode: str | None = None  # overrides the seed's gateway mode
+    has_gateway_timing: bool = False  # whether GATEWAY_TIMING overrides the seed's timing
     has_short_lease: bool = False
-    extras: tuple[str, ...] | None = None  # names from `plan_extras`, in place of those that the seed chooses
+    extras: tuple[str, ...] | None = None  # names from `plan_extras` that override the seed's choice
     store: str | None = None
-    replay: str = ""  # the command that repeats the run, for its report
+    replay: str = ""  # the command that reproduces the run, for its report
 
 
 class Result(NamedTuple):
-    """What became of one seed. `found` holds each finding, as the check that made it and what it says."""
+    """The result of one seed. `found` holds each finding as a pair of check name and message."""
 
     seed: int
     valid: bool | str
@@ -281,7 +281,7 @@ class Result(NamedTuple):
     stats: dict[str, Any]
 
     def line(self) -> str:
-        """One line for people."""
+        """Return a one-line summary."""
         if self.valid is True:
             return f"seed {self.seed}: passed, digest {self.digest[:16]}"
         checker, detail = self.found[0] if self.found else ("?", "")
@@ -289,7 +289,7 @@ class Result(NamedTuple):
 
 
 def plan_of(seed: int, options: Options) -> Plan:
-    """The plan of a seed under these options."""
+    """Return the plan for a seed under these options."""
     plan = draw(
         seed,
         time_limit_s=options.time_limit_s,
@@ -299,7 +299,7 @@ def plan_of(seed: int, options: Options) -> Plan:
     )
     plan = with_extras(plan, options.extras)
     if options.policy is not None and not plan.has_gateways:
-        plan = replace(plan, policy=options.policy)  # An extra may have chosen another one.
+        plan = replace(plan, policy=options.policy)  # An extra may have changed the policy.
     if plan.has_gateways:
         plan = with_gateways(plan, options.mode)
     if options.has_gateway_timing:
@@ -308,7 +308,7 @@ def plan_of(seed: int, options: Options) -> Plan:
 
 
 def run_plan(plan: Plan, options: Options = Options(), script: Script | None = None) -> Result:  # noqa: B008 - immutable
-    """Run and judge one plan, which a script may direct."""
+    """Run and check one plan, optionally driven by a script."""
     began = time.process_time()
     broken: AbstractContextManager[None] = MUTANTS[options.mutant]() if options.mutant else nullcontext()
     time_source = virtual_clock() if plan.has_gateways else nullcontext()
@@ -326,7 +326,7 @@ def run_plan(plan: Plan, options: Options = Options(), script: Script | None = N
         valid = worst(verdict.valid for verdict in verdicts.values())
         found += [(name, error) for name, verdict in verdicts.items() for error in verdict.errors]
         if valid is not True and not found:
-            found.append(("checkers", "a checker failed, but named no error"))
+            found.append(("checkers", "a checker failed, but reported no error"))
     stats = {
         "size": plan.size,
         "events": world.scheduler.events_done,
@@ -345,15 +345,15 @@ def run_plan(plan: Plan, options: Options = Options(), script: Script | None = N
 
 @contextmanager
 def _watchdog(world: World) -> Iterator[None]:
-    """Interrupt an event that never ends, such as a coroutine that repeats something without ever waiting."""
+    """Interrupt an event that never ends, such as a coroutine that loops without ever yielding."""
     events_done = -1
 
     def look(_number: int, frame: FrameType | None) -> None:
         nonlocal events_done
         if events_done == world.scheduler.events_done:
             calls = ", ".join(call.name for call in traceback.extract_stack(frame, limit=6))
-            problem = f"an event at instant {world.scheduler.now} does not end; the last calls are {calls}"
-            world.violation("spins", problem)  # The code that spins may catch the exception.
+            problem = f"an event at instant {world.scheduler.now} never finishes; the last calls are {calls}"
+            world.violation("spins", problem)  # The spinning code may catch the exception.
             raise Spinning(problem)
         events_done = world.scheduler.events_done
 
@@ -367,12 +367,12 @@ def _watchdog(world: World) -> Iterator[None]:
 
 
 def run_seed(seed: int, options: Options = Options()) -> Result:  # noqa: B008 - immutable
-    """Run and judge one seed."""
+    """Run and check one seed."""
     return run_plan(plan_of(seed, options), options)
 
 
 def run_seeds(seeds: Iterable[int], options: Options, jobs: int = 1) -> Iterator[Result]:
-    """Run many seeds. The results come in the order of the seeds."""
+    """Run many seeds, and yield the results in seed order."""
     if jobs <= 1:
         for seed in seeds:
             yield run_seed(seed, options)
@@ -382,7 +382,7 @@ def run_seeds(seeds: Iterable[int], options: Options, jobs: int = 1) -> Iterator
 
 
 class _Work:
-    """Runs one seed. Unlike a closure, it can be sent to another process."""
+    """Runs one seed. Unlike a closure, it can be pickled for another process."""
 
     def __init__(self, options: Options) -> None:
         self._options = options
@@ -392,7 +392,7 @@ class _Work:
 
 
 def save(directory: Path, world: World, result: Result, replay: str) -> None:
-    """Write the same files as a run on real nodes: the history, parameters, last states and the verdict."""
+    """Write the same files as a run on real nodes: the history, the parameters, the final states and the verdict."""
     (directory / "final").mkdir(parents=True, exist_ok=True)
     history.write(directory / "history.jsonl", world.history)
     store.write_json(directory / "test.json", {**world.test(), "replay": replay})

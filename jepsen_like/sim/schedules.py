@@ -1,8 +1,8 @@
-"""Hand-written schedules, for planted defects that random seeds do not find.
+"""Scripted schedules for planted defects that random seeds do not find.
 
-A schedule is a plan in which nothing happens by itself, and a function that makes everything happen, step by step. The
-cluster and the checks are the same as for random seeds. A schedule must fail with its defect and pass without it. To
-add one, write a function that takes a `ScriptedRun` and makes everything happen, and name it in `SCHEDULES`.
+A schedule consists of a plan with no load or faults, and a function that drives the run step by step. The cluster and
+the checks are the same as for random seeds. A schedule must fail with its defect and pass without it. To add one, write
+a function that takes a `ScriptedRun`, and register it in `SCHEDULES`.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ from raftstore.errors import RaftstoreError
 from raftstore.gateway.api import Gateway, engine_of
 from raftstore.routing import Placement
 
-MOVES_MAX = 5  # how often an operator tries to move a client
-REVIVALS_MAX = 600  # how often somebody wants to begin an ended session again
-CHANGES_MAX = 20  # how often an operator tries to change the clients
+MOVES_MAX = 5  # attempts to move a client
+REVIVALS_MAX = 600  # attempts to revive an ended session
+CHANGES_MAX = 20  # attempts to change the clients
 
 
 def failover_and_renewal_in_one_entry(run: ScriptedRun) -> None:
-    """One entry first takes a session from its owner, and then renews the owner's lease.
+    """A single entry first takes a session from its owner, and then renews the owner's lease.
 
-    The owner's last binding was committed, but its caller still waits, because the owner was cut off before it heard of
-    the commit. When the owner returns, it first applies that binding, without a lease. Then it applies the entry that
-    takes the session and renews the lease.
+    The owner's last binding was committed, but its caller is still waiting, because the owner was isolated before it
+    learned of the commit. When the owner returns, it first applies that binding, without a lease. It then applies the
+    entry that takes the session and renews the lease.
     """
     run.until_ready()
     taker = run.leader
@@ -60,7 +60,7 @@ def failover_and_renewal_in_one_entry(run: ScriptedRun) -> None:
     )
     run.do(taker, "get")
     heal()
-    run.until("the owner hears of the leader", lambda: _hears_leader_at_tick(owner))
+    run.until("the owner learns of the leader", lambda: _hears_leader_at_tick(owner))
     waiting = taker.core.leader.forwarded
     run.until("the owner's renewal reaches the leader", lambda: any(owner.node_id in group for group in waiting))
     failover = run.ask(taker, "failover")
@@ -69,9 +69,10 @@ def failover_and_renewal_in_one_entry(run: ScriptedRun) -> None:
 
 
 def _hears_leader_at_tick(process: Process) -> bool:
-    """Whether the node knows a leader. Its tick comes due in the very step in which it hears of the leader.
+    """Whether the node knows a leader. Forces a tick in the same step in which it learns of the leader.
 
-    So it asks for its lease before it applies anything. A later tick would find a session without a lease and fence it.
+    The node then requests its lease before applying anything. A later tick would find a session without a lease and
+    fence it.
     """
     core = process.core
     if not core.raft.has_quorum:
@@ -80,7 +81,7 @@ def _hears_leader_at_tick(process: Process) -> bool:
 
 
 def old_entry_beyond_a_lowered_bound(run: ScriptedRun) -> None:
-    """A follower lacks an entry that is larger than `limits.entry_bytes_max` allows since the last restart."""
+    """A follower is missing an entry that exceeds `limits.entry_bytes_max` as lowered in the last restart."""
     run.until_ready()
     leader = run.leader
     run.do(leader, "create")
@@ -92,7 +93,7 @@ def old_entry_beyond_a_lowered_bound(run: ScriptedRun) -> None:
 
 
 def wrong_leader(run: ScriptedRun) -> None:
-    """The state of the leader is wrong. The other nodes go on, and it is replaced."""
+    """The leader's state is corrupt. The other nodes keep running, and the leader is replaced."""
     run.until_ready()
     owner = run.others(run.leader)[0]
     run.do(owner, "create")
@@ -103,18 +104,18 @@ def wrong_leader(run: ScriptedRun) -> None:
 
 
 def voter_with_an_older_clock(run: ScriptedRun) -> None:
-    """An operator ends a session while its owner is cut off, and others begin it again as soon as they may.
+    """An operator terminates a session while its owner is isolated, and others revive it as early as possible.
 
-    The leader of that time was paused when the last entry of the leader before it came. So its cluster time is behind
-    by the length of that pause. Then it restarts, and wins with the vote of a node that was apart and has received that
-    entry at once. That voter tells the new leader a cluster time that is further on.
+    The leader at that time was paused when its predecessor's last entry arrived, so its cluster time lags by the length
+    of the pause. It then restarts and wins with the vote of a node that was partitioned away and had received that
+    entry immediately. This voter reports a later cluster time to the new leader.
     """
     run.until_ready()
     apart = run.others(run.leader)[0]
     former = run.leader
     for process in run.others(apart, former):
         process.life.paused_until = run.world.scheduler.now + 200 * MS
-    run.create_at_once(apart, 80)  # So large an entry goes to all at once, and only the caller's node applies it.
+    run.create_at_once(apart, 80)  # Such a large entry goes to all nodes, but only the caller's node applies it.
     heal_apart = run.cut(apart)
     run.world.kill(former.machine)
     others = run.others(apart)
@@ -134,7 +135,7 @@ def voter_with_an_older_clock(run: ScriptedRun) -> None:
         run.world.start(process.machine)
     for _ in range(REVIVALS_MAX):
         revived = run.ask(apart, "revive")
-        run.until("that is answered", lambda revived=revived: revived.outcome is not None)  # type: ignore[misc]
+        run.until("the revive is answered", lambda revived=revived: revived.outcome is not None)  # type: ignore[misc]
         if revived.outcome == "ok":
             break
         run.wait(10)
@@ -142,20 +143,20 @@ def voter_with_an_older_clock(run: ScriptedRun) -> None:
 
 
 def _serve_one(run: ScriptedRun, without_gate: str = "") -> Kernel:
-    """Add a client, and return the kernel that serves it. No kernel refuses or hangs unless the schedule says so."""
+    """Add a client and return the kernel that serves it. No kernel refuses or hangs unless the schedule makes it."""
     run.world.kernels.never, run.world.kernels.without_gate = ("", b""), without_gate
     for kernel in run.world.kernels.all:
         kernel.hangs = 0.0
     run.until_ready()
     _change_clients(run, run.leader, {NAMES[0]: ADDRESSES[0]})
     kernels = run.world.kernels.all
-    run.until("somebody serves the client", lambda: any(kernel.peers for kernel in kernels))
+    run.until("a gateway serves the client", lambda: any(kernel.peers for kernel in kernels))
     return next(kernel for kernel in kernels if kernel.peers)
 
 
 def _change_clients(run: ScriptedRun, process: Process, changes: dict[str, bytes | None]) -> None:
     async def change() -> None:
-        for _ in range(CHANGES_MAX):  # Gateways change the table too, so somebody may be faster.
+        for _ in range(CHANGES_MAX):  # Gateways also change the table, so this may lose a race.
             with suppress(RaftstoreError):
                 await process.node.change_table(process.node.table().version, changes)
                 return
@@ -164,7 +165,7 @@ def _change_clients(run: ScriptedRun, process: Process, changes: dict[str, bytes
 
 
 def client_that_changes_while_its_gateway_restarts(run: ScriptedRun) -> None:
-    """A gateway dies, and its kernel goes on. Before the next process runs, another client gets the address."""
+    """A gateway dies while its kernel keeps running. Before it restarts, another client gets the address."""
     owner = _serve_one(run)
     run.wait(5_000)
     machine, other = run.world.machines[owner.node_id], run.others(run.process(owner.node_id))[0]
@@ -176,10 +177,10 @@ def client_that_changes_while_its_gateway_restarts(run: ScriptedRun) -> None:
 
 
 def address_of_a_former_process(run: ScriptedRun) -> None:
-    """A gateway runs anew on another machine, while its former process serves a client until its lease ends.
+    """A gateway restarts on another machine, while its old process serves a client until its lease expires.
 
-    The address of that client goes to another one. As soon as all other leases have ended, which were renewed earlier,
-    this other client is moved to the new process.
+    That client's address is given to a second client. As soon as all other leases, which were renewed earlier, have
+    expired, the second client is moved to the new process.
     """
     home, other_name = _serve_one(run), NAMES[3]
     _change_clients(run, run.leader, {other_name: ADDRESSES[1]})
@@ -188,7 +189,7 @@ def address_of_a_former_process(run: ScriptedRun) -> None:
     machine = run.world.machines[next(kernel for kernel in kernels if kernel.peers).node_id]
     run.wait(5_000)
     lease = run.process(machine.node_id).core.lease
-    lease._renew_due_ns = due_ns = lease._renew_due_ns + 600 * MS  # All nodes renew their leases at nearly one time.
+    lease._renew_due_ns = due_ns = lease._renew_due_ns + 600 * MS  # All nodes renew at nearly the same time.
     run.until("the lease is renewed", lambda: lease._renew_due_ns > due_ns)
     run.wait(10)
     machine.leave_behind()
@@ -206,7 +207,7 @@ def address_of_a_former_process(run: ScriptedRun) -> None:
 
 
 def client_that_leaves_while_it_arrives(run: ScriptedRun) -> None:
-    """An operator moves a client away while the kernel of its new gateway still works to let it in."""
+    """An operator moves a client away while the kernel of its new gateway is still installing it."""
     first = _serve_one(run)
     second = next(kernel for kernel in run.world.kernels.all if kernel is not first)
     gateway = run.process(second.node_id).served
@@ -214,7 +215,7 @@ def client_that_leaves_while_it_arrives(run: ScriptedRun) -> None:
     _move(run, first.node_id, second.node_id)
     run.until("the session arrives", lambda: gateway.node.owns(_session_id()))
     second.hangs = 1.0
-    run.until("the second kernel works for the client", lambda: _session_id() in engine_of(gateway).installed.clients)
+    run.until("the second kernel is adding the client", lambda: _session_id() in engine_of(gateway).installed.clients)
     second.hangs = 0.0
     _move(run, second.node_id, first.node_id)
     run.wait(5_000)
@@ -228,7 +229,7 @@ def _move(run: ScriptedRun, owner: str, to: str) -> None:
     node = run.process(owner).node.asked_by("operator")
 
     async def move() -> None:
-        for _ in range(MOVES_MAX):  # Releases fail at times, and the gateway may change the session meanwhile.
+        for _ in range(MOVES_MAX):  # Releases sometimes fail, and the gateway may change the session meanwhile.
             with suppress(RaftstoreError):
                 session = await node.get(_session_id())
                 await node.migrate(session.session_id, expected_version=session.state_version, to=to)
@@ -238,15 +239,15 @@ def _move(run: ScriptedRun, owner: str, to: str) -> None:
 
 
 def stop_of_a_gateway_that_hangs(run: ScriptedRun) -> None:
-    """A gateway is stopped in good order, but its kernel does not release the client."""
+    """A gateway shuts down gracefully, but its kernel does not release the client."""
     owner, kernels = _serve_one(run), run.world.kernels.all
     owner.hangs = 1.0
     run.world.stop_gracefully(run.world.machines[owner.node_id], drain=False)
-    run.until("another one serves it", lambda: any(kernel.peers for kernel in kernels if kernel is not owner))
+    run.until("another gateway serves it", lambda: any(kernel.peers for kernel in kernels if kernel is not owner))
 
 
 def gateway_without_a_gate_that_hangs(run: ScriptedRun) -> None:
-    """Its kernel does not release a removed client, whose address goes to a client of another gateway."""
+    """The kernel does not release a removed client, whose address is given to a client of another gateway."""
     home = run.world.node_ids[0]
     owner = _serve_one(run, without_gate=home)
     if owner.node_id != home:
@@ -263,9 +264,9 @@ def gateway_without_a_gate_that_hangs(run: ScriptedRun) -> None:
 
 
 def client_that_stays_beyond_an_early_end(run: ScriptedRun) -> None:
-    """A gateway cannot remove a client, so its gate goes on with an old logged lease. That lease is then ended early.
+    """A gateway cannot remove a client, so its gate stays on an old logged lease. That lease is then ended early.
 
-    The gateway gets a new lease after another one has taken its second client over.
+    The gateway gets a new lease after another gateway has taken over its second client.
     """
     home = _serve_one(run)
     owner = run.process(home.node_id)
@@ -290,7 +291,7 @@ def client_that_stays_beyond_an_early_end(run: ScriptedRun) -> None:
 
 
 def damaged_snapshot(run: ScriptedRun) -> None:
-    """A bit of a node's newest snapshot changes while the node is down. There is an older one, and the log."""
+    """A bit flips in a stopped node's newest snapshot. An older snapshot and the log are still available."""
     run.until_ready()
     target = run.others(run.leader)[0].machine
 
@@ -309,7 +310,7 @@ def damaged_snapshot(run: ScriptedRun) -> None:
 
 
 def end_that_a_snapshot_hides(run: ScriptedRun) -> None:
-    """An operator ends a session while its owner is briefly cut off. The owner keeps its lease, and gets a snapshot."""
+    """A session is terminated while its owner is briefly isolated. The owner keeps its lease and gets a snapshot."""
     run.until_ready()
     leader = run.leader
     owner = run.others(leader)[0]
@@ -383,6 +384,6 @@ SCHEDULES: dict[str, Schedule] = {
 
 
 def run_schedule(name: str, mutant: str | None = None) -> Result:
-    """Run and judge the schedule of that name."""
+    """Run and check the named schedule."""
     schedule = SCHEDULES[name]
     return run_plan(schedule.plan, Options(mutant=mutant), schedule.script)

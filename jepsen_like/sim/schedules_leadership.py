@@ -1,6 +1,6 @@
-"""Hand-written schedules for who leads in the mode `floating`. `schedules.py` says how they work.
+"""Scripted schedules for leader placement in the `floating` mode. See `schedules.py` for how schedules work.
 
-Two gateways and a witness run. The link between the gateways fails, and both still reach the witness.
+The cluster has two gateways and a witness. The link between the gateways fails, but both still reach the witness.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from raftstore.store.core.leadership import REST_NS, SETTLE_NS
 
 
 def _begin(run: ScriptedRun) -> tuple[Process, Process]:
-    """Return the holder and the standby. The standby leads."""
+    """Return the holder and the standby, with the standby as leader."""
     run.until_ready()
     run.until("a gateway serves clients", lambda: any(kernel.peers for kernel in run.world.kernels.all))
     holder = next(process for process in run.others() if process.node.owns(ADDRESS))
@@ -37,7 +37,7 @@ def _let_lead(run: ScriptedRun, process: Process) -> None:
 
 
 def _cut_apart(run: ScriptedRun, holder: Process, standby: Process) -> None:
-    """Cut the link for two logged leases. The holder must own the virtual IP all the time."""
+    """Cut the link for two logged leases. The holder must keep the virtual IP throughout."""
     world = run.world
     heal = world.network.block([(holder.node_id, standby.node_id), (standby.node_id, holder.node_id)])
     world.note_reach()
@@ -54,7 +54,7 @@ def leader_that_loses_the_holder(run: ScriptedRun) -> None:
 
 
 def standby_that_loses_the_holder(run: ScriptedRun) -> None:
-    """The cluster has no short lease, so only the leader survives the cut. The leadership has had time to move."""
+    """There is no short lease, so only the leader survives the cut. Leadership has had time to move."""
     holder, standby = _begin(run)
     run.wait((REST_NS + SETTLE_NS) / MS)
     _cut_apart(run, holder, standby)

@@ -13,7 +13,7 @@ ASK_EVERY_MS = 20
 
 
 def _outage(run: ScriptedRun) -> None:
-    """All leases expire while no node has a majority. Afterwards the renewals race with the sweep."""
+    """All leases expire while there is no majority. Afterwards the renewals race with the sweep."""
     heals = [run.cut(process) for process in run.others()]
     run.wait(2 * LEASE_MS)
     for heal in heals:
@@ -23,7 +23,7 @@ def _outage(run: ScriptedRun) -> None:
 
 
 def owner_that_returns_before_the_sweep(run: ScriptedRun) -> None:
-    """Each node owns a session when the outage begins, and tries to renew it afterwards."""
+    """Each node owns a session when the outage starts, and tries to renew it afterwards."""
     run.until_ready()
     owners = {process: Known(len(run.world.history) + slot) for slot, process in enumerate(run.others())}
     for process, known in owners.items():
@@ -36,7 +36,7 @@ def owner_that_returns_before_the_sweep(run: ScriptedRun) -> None:
 
 
 def outages_around_a_raise(run: ScriptedRun) -> None:
-    """One outage comes before the protocol level is raised, and one after it."""
+    """There is one outage before the protocol level is raised, and one after."""
     owner_that_returns_before_the_sweep(run)
     for machine in run.world.machine_list:
         run.faults.install(machine, FINAL_LEVEL)
@@ -46,7 +46,7 @@ def outages_around_a_raise(run: ScriptedRun) -> None:
 
 
 def callers_at_the_end_of_a_lease(run: ScriptedRun) -> None:
-    """The owner stops, which ends its lease. The leader reads its session and asks for a failover again and again."""
+    """The owner stops, which ends its lease. The leader repeatedly reads the session and requests a failover."""
     run.until_ready()
     leader = run.leader
     owner = run.others(leader)[0]

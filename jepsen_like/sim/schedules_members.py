@@ -1,7 +1,7 @@
-"""Schedules in which a cluster map changes at the worst moment.
+"""Schedules in which the cluster map changes at the worst possible moment.
 
-Most of them cut the leader off at the very instant at which a new map stands in its log. Then they let two groups of
-nodes do the same, and ask both what they believe.
+Most of them isolate the leader at the instant a new map enters its log. They then send the same request to two groups
+of nodes and compare what each group believes.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ TINY: dict[str, Setting] = {
 
 
 def _both_create(run: ScriptedRun, one: Process, other: Process) -> None:
-    """Two nodes that do not hear each other create the same session. At most one may succeed at a time."""
+    """Create the same session on both sides of a partition. At most one may succeed at a time."""
     for process in (one, other):
         asked = run.ask(process, "create")
         run.wait(2_500)
@@ -37,9 +37,9 @@ def _both_create(run: ScriptedRun, one: Process, other: Process) -> None:
 
 
 def seats_for_two_at_once(run: ScriptedRun) -> None:
-    """Two new nodes have caught up. At the moment when they are to get seats, only the leader can hear them.
+    """Two new nodes have caught up. When they are about to get seats, only the leader can reach them.
 
-    With both, the leader has three of five seats. The two others have a majority of the former three.
+    With both of them, the leader has three of five seats. The other two nodes are a majority of the original three.
     """
     run.until_ready()
     new = [run.add(LEARNER), run.add(LEARNER)]
@@ -67,11 +67,11 @@ def _committed_version(process: Process) -> int:
 
 
 def change_before_own_term(run: ScriptedRun) -> None:
-    """A new leader removes a node before an entry of its own term is committed (the correction of Raft of 2015).
+    """A new leader removes a node before an entry of its own term is committed (the Raft bug fixed in 2015).
 
-    The first of four leaders has given a fifth node its seat, and nobody else has heard of it. The next leader removes
-    the first one, and needs two of three seats for that. The first one comes back, and has three of five with the fifth
-    node and the one that was not asked.
+    The first leader of four nodes has given a fifth node its seat, and no other node knows about it. The next leader
+    removes the first one, which takes two of three seats. The first leader returns and has three of five, together with
+    the fifth node and the node that was not asked.
     """
     run.until_ready()
     run.add()
@@ -100,7 +100,7 @@ def change_before_own_term(run: ScriptedRun) -> None:
 
 
 def _read_at_old_leader(run: ScriptedRun, old: Process) -> None:
-    """The others have elected another leader and change a session. The old one, which hears nobody, is asked for it."""
+    """Once the others have a new leader, create a session there and read it from the isolated old leader."""
     others = run.others(old)
     run.until("the others have a leader", lambda: run.world.leader() in others, 20_000)
     run.ask(run.leader, "create")
@@ -110,7 +110,7 @@ def _read_at_old_leader(run: ScriptedRun, old: Process) -> None:
 
 
 def raised_timeout_unheard(run: ScriptedRun) -> None:
-    """The election timeout is raised, and nobody but the leader has heard of that when the leader is cut off."""
+    """The election timeout is raised, and only the leader knows about it when it is isolated."""
     run.until_ready()
     old = run.leader
     version = run.ask_for_map(old, lambda now: now.with_settings({**SLOW, "timing.lease_ttl_ms": 12_000}))
@@ -121,20 +121,20 @@ def raised_timeout_unheard(run: ScriptedRun) -> None:
 
 
 def raised_timeout_just_heard(run: ScriptedRun) -> None:
-    """The election timeout is raised, and the leader counts on the longer one when it is cut off.
+    """The election timeout is raised, and the leader is relying on the longer one when it is isolated.
 
-    One of the others has been cut off before, so that it loses patience soon.
+    One of the other nodes was isolated earlier, so its election timer expires soon.
     """
     run.until_ready()
     old = run.leader
     impatient = run.others(old)[0]
     version = run.ask_for_map(old, lambda now: now.with_settings({**SLOW, "timing.lease_ttl_ms": 12_000}))
     run.until("the map is in the log", lambda: old.core.journal.map.version == version)
-    # With the new leases nobody writes anything for a while. So the node that is cut off can still win an election.
+    # With the new leases, nothing is written for a while, so the isolated node can still win an election.
     run.until("all have long leases", lambda: all(p.core.lease.remaining_ms() > 10_000 for p in run.others()))
     connect = run.cut(impatient)
     run.wait(SLOW_MS / 2)
-    run.until("the leader may read alone", old.core.may_read_now)
+    run.until("the leader has a read lease", old.core.may_read_now)
     heal = run.cut(old)
     connect()
     _read_at_old_leader(run, old)
@@ -142,14 +142,14 @@ def raised_timeout_just_heard(run: ScriptedRun) -> None:
 
 
 def lowered_timeout_after_a_stall(run: ScriptedRun) -> None:
-    """The election timeout is lowered, and the event loop of the leader stands still right after that.
+    """The election timeout is lowered, and the leader's event loop stalls right afterwards.
 
-    The others restart and promise only the shorter time. Other threads can still read at the former leader, as long as
-    it thinks that it may answer alone.
+    The others restart and promise only the shorter timeout. Other threads can still read from the old leader as long as
+    it believes that its read lease is valid.
     """
     run.until_ready()
     old = run.leader
-    run.until("the leader may read alone", old.core.may_read_now)
+    run.until("the leader has a read lease", old.core.may_read_now)
     version = run.ask_for_map(old, lambda now: now.with_settings(FAST))
     others = run.others(old)
     run.until("all have the map", lambda: all(p.core.journal.map.version == version for p in others))
@@ -162,15 +162,15 @@ def lowered_timeout_after_a_stall(run: ScriptedRun) -> None:
     run.until("the others have a leader", lambda: run.leader is not old and run.leader.core.why_refused() is None)
     run.do(run.leader, "create")
     if old.core.may_read_now() and run.known.key not in old.core.replica.machine.sessions:
-        run.world.violation("old_read", f"a thread may read at {old.node_id} that there is no {run.known.key}")
+        run.world.violation("old_read", f"a thread on {old.node_id} may read that {run.known.key} does not exist")
     heal()
 
 
 def shorter_timeout_in_a_tail(run: ScriptedRun) -> None:
-    """A follower holds the map of a former leader, with a very short timeout, behind what equals its leader's log.
+    """A follower's log ends in a previous leader's map with a very short timeout, after the entries that match.
 
-    The leader has heard nobody else for a while. Then it hears this follower once, and is cut off. The follower answers
-    a probe without entries, because its disk could not take those of the first one.
+    The leader has not heard from any other node for a while. It then hears from this follower once, and is isolated.
+    The follower answers a probe without entries, because its disk could not accept the entries of the first probe.
     """
     run.until_ready()
     former = run.leader
@@ -191,7 +191,7 @@ def shorter_timeout_in_a_tail(run: ScriptedRun) -> None:
     worker.backlog_bytes_max = 0
     former.links.greet_again()
     raft = old.core.raft
-    run.until("it hears him once", lambda: raft.role != LEADER or raft._progress[former.node_id].match > 0)
+    run.until("it gets one response", lambda: raft.role != LEADER or raft._progress[former.node_id].match > 0)
     worker.backlog_bytes_max = room
     cut_off = run.cut(old)
     alone()
@@ -201,7 +201,7 @@ def shorter_timeout_in_a_tail(run: ScriptedRun) -> None:
 
 
 def voter_restarts(run: ScriptedRun) -> None:
-    """A voter has just confirmed the leader, and restarts. Another node has heard nobody for a while, and campaigns."""
+    """A voter restarts right after confirming the leader. Another node has been isolated for a while and campaigns."""
     run.until_ready()
     old = run.leader
     voter, candidate = run.others(old)
@@ -219,7 +219,7 @@ def voter_restarts(run: ScriptedRun) -> None:
 
 
 def lease_of_a_later_map(run: ScriptedRun) -> None:
-    """A node applies the renewal of its lease when its log already holds a map with longer leases."""
+    """A node applies its lease renewal when its log already holds a map with longer leases."""
     run.until_ready()
     leader = run.leader
     owner = run.others(leader)[0]
@@ -240,7 +240,7 @@ def lease_of_a_later_map(run: ScriptedRun) -> None:
 
 
 def removed_owner(run: ScriptedRun) -> None:
-    """The owner of a session is cut off and removed. Its lease still counts."""
+    """The owner of a session is isolated and removed. Its lease remains valid."""
     run.until_ready()
     leader = run.leader
     owner = run.others(leader)[0]
@@ -253,7 +253,7 @@ def removed_owner(run: ScriptedRun) -> None:
 
 
 def added_again_unheard(run: ScriptedRun) -> None:
-    """A node is removed and added again while it is cut off. It never hears that its process was forgotten."""
+    """A node is removed and re-added while it is isolated. It never learns that its process was forgotten."""
     run.until_ready()
     leader = run.leader
     node_id = run.others(leader)[0].node_id
@@ -265,7 +265,7 @@ def added_again_unheard(run: ScriptedRun) -> None:
 
 
 def old_release_comes_back(run: ScriptedRun) -> None:
-    """All nodes have the new release. One goes back to the old one before an operator raises the protocol level."""
+    """All nodes run the new release. One is rolled back before an operator raises the protocol level."""
 
     def raised(now: ClusterMap) -> ClusterMap:
         return now._replace(version=now.version + 1, level=NEW)

@@ -1,4 +1,4 @@
-"""Schedules in which an operator restores a cluster at the worst moment, or in a wrong way."""
+"""Schedules in which an operator restores a cluster at the worst possible moment, or incorrectly."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from jepsen_like.sim.load import Known
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.script import Schedule, ScriptedRun, Usual, quiet_plan
 
-WAITS_MS = 8_000  # longer than a former lease and an election
+WAITS_MS = 8_000  # longer than an old lease plus an election
 TRIES_MAX = 500
 
 
 def _lose_all(run: ScriptedRun, *but: SimMachine) -> None:
-    """The cluster has lost its majority for good. All other nodes get empty disks."""
+    """Lose the cluster's majority permanently. All machines except `but` get empty disks."""
     run.world.lose_cluster()
     for machine in run.world.machine_list:
         if machine not in but:
@@ -25,7 +25,7 @@ def _lose_all(run: ScriptedRun, *but: SimMachine) -> None:
 
 
 def _back_up(run: ScriptedRun) -> Source:
-    """Save the state of the cluster."""
+    """Take a backup of the cluster."""
     leader, began, files = run.leader, run.world.scheduler.now, list[bytes]()
 
     async def save() -> None:
@@ -37,7 +37,7 @@ def _back_up(run: ScriptedRun) -> Source:
 
 
 def former_owner_goes_on(run: ScriptedRun) -> None:
-    """The owner of a session is cut off, and the third node is lost. A survivor goes on alone and wants the session."""
+    """A session's owner is isolated and the third node is lost. The survivor recovers and requests the session."""
     run.until_ready()
     owner = run.leader
     run.do(owner, "create")
@@ -46,7 +46,7 @@ def former_owner_goes_on(run: ScriptedRun) -> None:
 
 
 def owner_of_an_unknown_session_goes_on(run: ScriptedRun) -> None:
-    """The same, but the survivor has never heard of the session. A client comes to it and begins the session anew."""
+    """The same, but the survivor does not know the session. A client arrives there and creates it again."""
     run.until_ready()
     owner = run.leader
     survivor = run.others(owner)[0]
@@ -59,7 +59,7 @@ def owner_of_an_unknown_session_goes_on(run: ScriptedRun) -> None:
 
 
 def _go_on_beside(run: ScriptedRun, owner: Process, survivor: SimMachine, heal: Callable[[], None], kind: str) -> None:
-    """Recover the cluster from the survivor while the former owner still acts, and try to get its session there."""
+    """Recover the cluster from the survivor while the old owner is still active, and try to acquire its session."""
     run.world.kill(survivor)
     source = read_survivor(survivor)
     _lose_all(run, owner.machine)
@@ -81,9 +81,9 @@ def _go_on_beside(run: ScriptedRun, owner: Process, survivor: SimMachine, heal: 
 
 
 def log_behind_the_audit_trail(run: ScriptedRun) -> None:
-    """The disk of a survivor has lost what other nodes wrote into its log, but its audit trail has their events.
+    """A survivor's log has lost the entries that other nodes replicated to it, but its audit trail has their events.
 
-    In their place the log has entries that were never committed. Their events have the same numbers as those.
+    The log has uncommitted entries in their place, whose events have the same numbers.
     """
     run.until_ready()
     old = run.leader
@@ -92,7 +92,7 @@ def log_behind_the_audit_trail(run: ScriptedRun) -> None:
     run.ask(old, "create")
     run.load.do(old, Known(2), "create", Usual())
     run.wait(100)
-    run.world.kill(survivor)  # So nobody asks for that again.
+    run.world.kill(survivor)  # This prevents a retry of those requests.
     before = deepcopy(survivor.disk)
     run.until(
         "the others have a leader", lambda: run.world.leader() in others and run.leader.core.why_refused() is None
@@ -116,7 +116,7 @@ def log_behind_the_audit_trail(run: ScriptedRun) -> None:
 
 
 def backup_on_two_nodes(run: ScriptedRun) -> None:
-    """Somebody restores a backup on two nodes, as other databases ask for. Each of them would begin a cluster."""
+    """A backup is restored on two nodes, as other databases require. Each of them would bootstrap a cluster."""
     run.until_ready()
     run.do(run.leader, "create")
     source = _back_up(run)
@@ -139,7 +139,7 @@ def backup_on_two_nodes(run: ScriptedRun) -> None:
 
 
 def former_majority_returns(run: ScriptedRun) -> None:
-    """Two nodes were only switched off. One meets the successor. Later both start, and cannot reach it."""
+    """Two nodes were only powered off. One contacts the successor. Later both start, and cannot reach it."""
     run.until_ready()
     run.do(run.leader, "create")
     survivor, first, second = run.world.machine_list

@@ -1,7 +1,7 @@
-"""Hand-written schedules for the defects of the short lease. `schedules.py` says how they work.
+"""Scripted schedules for the defects of the short lease. See `schedules.py` for how schedules work.
 
-In most of them a follower holds a session, links fail in some order, and the leader takes the session as soon as the
-cluster lets it.
+In most of them a follower holds a session, links fail in a certain order, and the leader takes the session as soon as
+the cluster allows it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ LOGGED_MS = 6_000
 DRIFT_PPM = 200_000
 FAILOVERS_MAX = 400
 FAILOVER_AGAIN_MS = 20
-WITHDRAWN_MS = SHORT_MS + 120  # after so long a voter that hears no pulses has withdrawn
+WITHDRAWN_MS = SHORT_MS + 120  # a voter that gets no lease heartbeats has withdrawn after this long
 
 
 class Cast(NamedTuple):
@@ -35,7 +35,7 @@ class Cast(NamedTuple):
 
 
 def _begin(run: ScriptedRun) -> Cast:
-    """Let a follower own the session. Returns just after a renewal, so that its logged lease stays for a while."""
+    """Give a follower the session. Return just after a renewal, so that its logged lease lasts for a while."""
     run.until_ready()
     cast = Cast(run.leader, *run.others(run.leader))
     run.do(cast.holder, "create")
@@ -46,7 +46,7 @@ def _begin(run: ScriptedRun) -> Cast:
 def _await_renewal(run: ScriptedRun, holder: Process) -> None:
     former = holder.core.lease.logged
     run.until("the lease is renewed", lambda: holder.core.lease.logged != former)
-    run.wait(120)  # until all nodes have applied that
+    run.wait(120)  # until all nodes have applied the renewal
 
 
 def _cut_link(run: ScriptedRun, one: Process, other: Process) -> Callable[[], None]:
@@ -66,7 +66,7 @@ def _take_over(run: ScriptedRun, taker: Process) -> None:
 
 
 def holder_with_a_slow_clock(run: ScriptedRun) -> None:
-    """The holder is cut off. Its clock is as slow as it may be, and those of the voters are as fast."""
+    """The holder is isolated. Its clock is as slow as allowed, and the voters' clocks are as fast as allowed."""
     leader, holder, _ = _begin(run)
     for machine in run.world.machine_list:
         run.world.set_drift(machine, (-1 if machine is holder.machine else 1) * run.world.plan.drift_ppm)
@@ -76,7 +76,7 @@ def holder_with_a_slow_clock(run: ScriptedRun) -> None:
 
 
 def promises_that_come_late(run: ScriptedRun) -> None:
-    """Messages to the holder take long. Then nobody hears it any more, while the last promises are on their way."""
+    """Messages to the holder are slow. Its own messages are then blocked while the last promises are in flight."""
     leader, holder, voter = _begin(run)
     run.world.network.slow_links[voter.node_id, holder.node_id] = 200 * MS
     run.wait(SHORT_MS)
@@ -86,7 +86,7 @@ def promises_that_come_late(run: ScriptedRun) -> None:
 
 
 def holder_that_hears_one_voter(run: ScriptedRun) -> None:
-    """The holder loses only the leader, so it keeps a majority until its logged lease ends."""
+    """The holder loses only its link to the leader, so it keeps a majority until its logged lease expires."""
     leader, holder, _ = _begin(run)
     run.wait(WITHDRAWN_MS)
     _cut_link(run, holder, leader)
@@ -106,7 +106,7 @@ def learner_that_hears_one_voter(run: ScriptedRun) -> None:
 
 
 def _voters_withdraw_in_turn(run: ScriptedRun, cast: Cast, between: Callable[[], None]) -> None:
-    """One voter withdraws. It reaches the holder again before the leader loses that, so the lease has no gap."""
+    """One voter withdraws, then reconnects to the holder before the leader loses its link. The lease has no gap."""
     leader, holder, voter = cast
     heal = _cut_link(run, holder, voter)
     run.wait(WITHDRAWN_MS)
@@ -120,25 +120,25 @@ def _voters_withdraw_in_turn(run: ScriptedRun, cast: Cast, between: Callable[[],
 
 
 def voter_that_comes_back(run: ScriptedRun) -> None:
-    """A voter hears pulses again for the lease from which it has withdrawn."""
+    """A voter again receives heartbeats for a lease from which it has withdrawn."""
     _voters_withdraw_in_turn(run, _begin(run), lambda: None)
 
 
 def voter_that_withdraws_and_restarts(run: ScriptedRun) -> None:
-    """The next process of a voter hears pulses for the lease from which the former one has withdrawn."""
+    """A voter's next process receives heartbeats for a lease from which the previous one withdrew."""
     cast = _begin(run)
     _voters_withdraw_in_turn(run, cast, lambda: _restart(run, cast.voter))
 
 
 def voter_that_loses_the_lease_from_its_log(run: ScriptedRun) -> None:
-    """The disk of a voter hangs, so that it has the newest lease only in memory. Then it loses its power."""
+    """A voter's disk hangs, so it has the newest lease only in memory. Then it loses power."""
     cast = _begin(run)
     machine = cast.voter.machine
     machine.disk.hang(run.world.scheduler.now + LOGGED_MS * MS)
     _await_renewal(run, cast.holder)
 
     def lose_power() -> None:
-        run.world.kill(machine)  # So its peers notice, and it is back before the next renewal.
+        run.world.kill(machine)  # This way its peers notice, and it is back before the next renewal.
         machine.disk.lose_power(run.world.scheduler.now, 0.0)
         machine.disk.heal()
         _restart(run, cast.voter)
@@ -153,7 +153,7 @@ def _restart(run: ScriptedRun, process: Process) -> None:
 
 
 def voter_that_promises_and_restarts(run: ScriptedRun) -> None:
-    """The holder lives on the promises of one voter. That restarts, and does not hear the holder any more."""
+    """The holder depends on the promises of one voter, which restarts and no longer reaches the holder."""
     leader, holder, voter = _begin(run)
     _cut_link(run, holder, leader)
     run.wait(WITHDRAWN_MS)
@@ -179,7 +179,7 @@ def early_end_that_comes_late(run: ScriptedRun) -> None:
 
 
 def short_lease_that_is_switched_on(run: ScriptedRun) -> None:
-    """The holder is cut off while it still has the whole of a lease from before the short one."""
+    """The holder is isolated while it still has a full lease from before the short lease was enabled."""
     leader, holder, _ = _begin(run)
     run.change(lambda now: now.with_settings({SHORT_LEASE: SHORT_MS}))
     _await_renewal(run, holder)

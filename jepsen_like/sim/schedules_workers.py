@@ -1,4 +1,4 @@
-"""Schedules for the rules that workers and their nodes must keep."""
+"""Schedules for the rules that workers and their nodes must follow."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ DRIFT_PPM = 50_000
 
 
 class Stage:
-    """`worker` serves the first client. `sibling` is a worker of the same node, and `distant` one of another node."""
+    """`worker` serves the first client. `sibling` is a worker on the same node, and `distant` one on another node."""
 
     def __init__(self, run: ScriptedRun) -> None:
         assert isinstance(run.load, WorkerLoad)
@@ -29,7 +29,7 @@ class Stage:
         self.serve(self.worker, "login")
 
     def serve(self, worker: WorkerProgram, way: str, slot: int = 0) -> None:
-        """Let a client log in or come back at that worker, until it is served there."""
+        """Have a client log in or reconnect at this worker, retrying until it is served there."""
         client = self.load.clients[slot]
 
         def is_served() -> bool:
@@ -40,18 +40,18 @@ class Stage:
         self._run.until(f"{worker.name} serves {client.key}", is_served)
 
     def ask(self, worker: WorkerProgram, way: str, slot: int = 0) -> None:
-        """Let a client try once."""
+        """Have a client make one attempt."""
         self.load.arrive(worker, self.load.clients[slot], way, Usual())
         self._run.wait(10)
 
     def until_renewed(self) -> None:
-        """Wait until the worker has just taken a new deadline."""
+        """Wait until the worker has just received a new deadline."""
         previous = self.worker.deadline_at
         self._run.until("the worker has a new deadline", lambda: self.worker.deadline_at > previous)
 
 
 def late_answer_and_a_pause(run: ScriptedRun) -> None:
-    """A worker reads a deadline late, and is paused at once. Its client comes back at another worker."""
+    """A worker reads a deadline late and is paused immediately. Its client reconnects to another worker."""
     stage = Stage(run)
     stage.until_renewed()
     stage.worker.read_slowly(400 * MS, LONG_NS)
@@ -61,7 +61,7 @@ def late_answer_and_a_pause(run: ScriptedRun) -> None:
 
 
 def slow_clock_beside_a_fast_node(run: ScriptedRun) -> None:
-    """The clocks of a paused worker and of its node are as wrong as they may be, in opposite directions."""
+    """The clocks of a paused worker and of its node drift as much as allowed, in opposite directions."""
     stage = Stage(run)
     run.world.set_drift(stage.node.machine, DRIFT_PPM)
     stage.worker.clock.drift(-DRIFT_PPM)
@@ -71,7 +71,7 @@ def slow_clock_beside_a_fast_node(run: ScriptedRun) -> None:
 
 
 def paused_node(run: ScriptedRun) -> None:
-    """The node is paused while its worker runs on, and another node takes the session over."""
+    """The node is paused while its worker keeps running, and another node takes over the session."""
     stage = Stage(run)
     stage.node.life.paused_until = run.world.scheduler.now + LONG_NS
     run.world.note_reach()
@@ -80,7 +80,7 @@ def paused_node(run: ScriptedRun) -> None:
 
 
 def shutdown_beside_a_paused_worker(run: ScriptedRun) -> None:
-    """A node shuts down gracefully, and its worker does not hear of that."""
+    """A node shuts down gracefully while its worker is paused and cannot notice."""
     stage = Stage(run)
     stage.worker.pause(LONG_NS)
     run.world.stop_gracefully(stage.node.machine, drain=False)
@@ -89,21 +89,21 @@ def shutdown_beside_a_paused_worker(run: ScriptedRun) -> None:
 
 
 def end_at_another_node(run: ScriptedRun) -> None:
-    """An operator ends the session at another node, where its client then logs in again."""
+    """An operator terminates the session on another node, where its client then logs in again."""
     stage = Stage(run)
     run.do(run.leader, "terminate")
     stage.serve(stage.distant, "login")
 
 
 def unnoticed_end_of_a_connection(run: ScriptedRun) -> None:
-    """Only the node sees the connection end. The client comes back at another worker of that node."""
+    """Only the node sees the connection close. The client reconnects to another worker of the same node."""
     stage = Stage(run)
     stage.worker.lose_connection(LONG_NS)
     stage.serve(stage.sibling, "reconnect")
 
 
 def slow_release(run: ScriptedRun) -> None:
-    """The client comes back at another worker of the node, and the first `on_release` hangs."""
+    """The client reconnects to another worker of the same node, and the first `on_release` hangs."""
     stage = Stage(run)
     stage.worker.bad_releases = 2
     stage.serve(stage.sibling, "reconnect")
@@ -118,7 +118,7 @@ def failed_release(run: ScriptedRun) -> None:
 
 
 def killed_worker(run: ScriptedRun) -> None:
-    """One of two workers that serve a client each is killed."""
+    """Two workers each serve a client, and one of them is killed."""
     stage = Stage(run)
     stage.serve(stage.sibling, "login", slot=1)
     stage.load.watch.stands_still(stage.worker)

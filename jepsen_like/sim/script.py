@@ -1,4 +1,4 @@
-"""What a hand-written schedule can do with a simulated cluster in which nothing happens by itself."""
+"""The interface through which a scripted schedule drives an otherwise idle simulated cluster."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SESSIONS = {"ttl_default_ms": 600_000, "reattach_window_ms": 60_000, "freeze_tim
 
 
 def quiet_plan(size: int = 3, *, gather_ms: int = 0, **timing: int) -> Plan:
-    """A cluster in which only a script makes things happen. `timing` has the keys of that table in `cluster.conf`."""
+    """Return a plan with no load or faults. `timing` takes the keys of the `[timing]` table in `cluster.conf`."""
     return Plan(
         seed=0,
         size=size,
@@ -58,14 +58,14 @@ def quiet_plan(size: int = 3, *, gather_ms: int = 0, **timing: int) -> Plan:
 
 
 class Asked:
-    """An operation of a scripted caller, and what the caller was told."""
+    """An operation of a scripted caller, and its result."""
 
     outcome: str | None = None  # "ok", "fail" or "info" as in a history; None while the caller waits
     reason: str | None = None
 
 
 class Usual(Random):
-    """Replaces the random source when a script asks for an operation, so that every detail is the usual one."""
+    """Replaces the random generator for a scripted operation, so that every detail has its default."""
 
     def random(self) -> float:
         return 0.99
@@ -75,18 +75,18 @@ class Usual(Random):
 
 
 class Operators(Usual):
-    """The same, but an operator asks, who may do so at any node."""
+    """Like `Usual`, but the caller is an operator, who may use any node."""
 
     def random(self) -> float:
         return 0.4
 
 
 class ScriptOver(Exception):  # noqa: N818 - names what happened
-    """A check has found something, so the rest of the script does not matter."""
+    """A check has failed, so the rest of the script is skipped."""
 
 
 class ScriptedRun:
-    """What a schedule can do with its world. All operations are on one session, which `known` names."""
+    """The actions available to a schedule. All operations apply to one session, `known`."""
 
     def __init__(self, simulation: Simulation) -> None:
         self.world = simulation.world
@@ -105,31 +105,31 @@ class ScriptedRun:
         return leader
 
     def process(self, node_id: str) -> Process:
-        """The process that runs on that machine now."""
+        """Return the process that is currently running on this machine."""
         process = self.world.machines[node_id].process
         assert process is not None
         return process
 
     def others(self, *but: Process) -> list[Process]:
-        """The running processes except these."""
+        """Return all running processes except these."""
         return [process for process in self.world.serving() if process not in but]
 
     def until(self, what: str, condition: Callable[[], bool], ms: float = WAIT_MAX_MS) -> None:
-        """Let time pass until `condition` holds. If it never does, the run fails, and names `what` was awaited."""
+        """Advance time until `condition` holds. On timeout, fail the run with `what` in the message."""
         world = self.world
         end = world.scheduler.now + int(ms * MS)
         if not world.scheduler.run_until(end, lambda: bool(world.violations) or condition()):
-            world.violation("schedule", f"after {ms} ms still not true: {what}")
+            world.violation("schedule", f"timed out after {ms} ms waiting until {what}")
         if world.violations:
             raise ScriptOver
 
     def wait(self, ms: float) -> None:
-        """Let time pass."""
+        """Advance time."""
         end = self.world.scheduler.now + int(ms * MS)
         self.until("time passes", lambda: self.world.scheduler.now >= end, ms)
 
     def until_ready(self) -> None:
-        """Wait until every member serves and has the whole log."""
+        """Wait until every member is serving and has the whole log."""
         members = [machine for machine in self.world.machine_list if self.world.is_member(machine)]
 
         def serve() -> bool:
@@ -143,7 +143,7 @@ class ScriptedRun:
         self.until("all nodes serve", serve)
 
     def ask(self, process: Process, kind: str, *, to: str | None = None, rng: Random | None = None) -> Asked:
-        """Let a caller at that node ask for an operation, with the newest version that callers know."""
+        """Request an operation on this node, with the newest version that the callers know."""
         asked = Asked()
 
         def told(outcome: str, reason: str | None) -> None:
@@ -153,12 +153,12 @@ class ScriptedRun:
         return asked
 
     def do(self, process: Process, kind: str, *, to: str | None = None) -> None:
-        """Ask for an operation, and wait until it has succeeded."""
+        """Request an operation and wait until it succeeds."""
         asked = self.ask(process, kind, to=to)
         self.until(f"{kind} at {process.node_id} succeeds", lambda: asked.outcome == "ok")
 
     def create_at_once(self, process: Process, count: int) -> None:
-        """Create `count` other sessions at the same time, and wait until all are created."""
+        """Create `count` other sessions concurrently, and wait until all of them exist."""
         told: list[str] = []
         for slot in range(1, count + 1):
             known = Known(slot)
@@ -166,7 +166,7 @@ class ScriptedRun:
         self.until("all sessions are created", lambda: told == ["ok"] * count)
 
     def restart_all(self, config: ClusterConfig) -> None:
-        """Restart all nodes at once, with another `cluster.conf`."""
+        """Restart all nodes at the same time with a different `cluster.conf`."""
         for machine in self.world.machine_list:
             machine.config = config
             self.world.kill(machine)
@@ -181,7 +181,7 @@ class ScriptedRun:
         return machine
 
     def add_unstarted(self, role: str = VOTER) -> SimMachine:
-        """Add a node whose machine does not run yet."""
+        """Add a node whose machine is not running yet."""
         machine = self.world.add_machine(f"n{len(self.world.machines) + 1}")
         machine.config = self.world.plan.config(self.world.node_ids)
         member = Member(machine.node_id, address_of(machine.node_id), role)
@@ -194,13 +194,13 @@ class ScriptedRun:
         self.until("the map changes", lambda: self.leader.core.replica.machine.cluster_map.version >= version)
 
     def ask_for_map(self, process: Process, edit: Callable[[ClusterMap], ClusterMap]) -> int:
-        """Ask that node for a change of the map that it knows. Returns the version that the new map would have."""
+        """Ask this node to change its current map, and return the version that the new map would have."""
         wanted = edit(process.core.journal.map)
         self.world.steer(process, lambda: process.node.change_map(wanted))
         return wanted.version
 
     def cut(self, *nodes: Process) -> Callable[[], None]:
-        """Separate these nodes from all others. The returned function ends the cut."""
+        """Partition these nodes from all others, and return a function that heals the cut."""
         inside = [process.node_id for process in nodes]
         outside = [node_id for node_id in self.world.node_ids if node_id not in inside]
         heal = self.world.network.block(_both_ways(inside, outside))
@@ -218,13 +218,13 @@ def _both_ways(ones: Sequence[str], others: Sequence[str]) -> list[tuple[str, st
 
 
 class Schedule(NamedTuple):
-    """A plan, and what happens in it."""
+    """A plan, and the function that drives it."""
 
     plan: Plan
     direct: Callable[[ScriptedRun], None]
 
     def script(self, simulation: Simulation) -> None:
-        """What `Simulation.run` takes."""
+        """Drive the simulation. Pass this method to `Simulation.run`."""
         try:
             self.direct(ScriptedRun(simulation))
         except ScriptOver:

@@ -1,13 +1,14 @@
-"""Checks all the time that each client is served within a bound, if a gateway could serve it.
+"""Continuously checks that each client is served within a time limit, provided that some gateway could serve it.
 
-The promise holds while a majority can commit, takeover is automatic, and all gateways have gates. Its time counts from
-the last fault or repair. A gateway could serve a client if its machine runs, gets packets and forwards them, and if it
-either has the client in its kernel or has programs that work. What the gateways themselves believe plays no part.
+The guarantee holds while a majority can commit, takeover is automatic, and all gateways have gates. The time is
+measured from the last fault or repair. A gateway could serve a client if its machine is running, receives packets and
+forwards them, and it either has the client in its kernel or has working programs. What the gateways themselves believe
+is irrelevant.
 
-Two more rules say that health costs nothing when it cannot help:
+Two more rules ensure that health checks do no harm when they cannot help:
 
-- No client is handed over to a gateway that has the very ailments of its owner.
-- A gateway whose data path is only busy takes itself for healthy.
+- No client is handed over to a gateway that has exactly the same ailments as its owner.
+- A gateway whose data path is merely busy considers itself healthy.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ from raftstore.gateway.api import engine_of
 from raftstore.store.ownership.events import Event, event_as_dict
 
 LOOK_NS = 500 * MS
-# A check may take 5 s, a gateway must keep its fitness for 10 s, and a lease must end. Where the network chooses the
-# gateway, a client may take 20 s to begin a handshake, and a late request may keep the virtual IP away for 30 s.
+# A check may take 5 s, a gateway must keep its fitness for 10 s, and a lease must expire. If the network chooses the
+# gateway, a client may take 20 s to initiate a handshake, and a late request may divert the virtual IP for 30 s.
 BOUNDS_MS = {SHARED: 25_000, BALANCED: 45_000, FLOATING: 55_000}
-HEARD_MS = 30_000  # So much longer clients stay at a gateway of which only a probe says that it is deaf.
+HEARD_MS = 30_000  # Clients stay this much longer at a gateway if only a probe reports it as unreachable.
 
 
 class Service:
-    """The judge of the service. It looks from its creation until the run ends."""
+    """Polls the clients' service until the run ends."""
 
     def __init__(self, world: World, mode: ModeWatch | None) -> None:
         self._world = world
@@ -64,7 +65,7 @@ class Service:
         if world.plan.is_calm:
             running = [m for m in world.machine_list if m.process is not None and m.node_id not in world.cut_off()]
             return len(running) > len(world.machine_list) // 2
-        # Under all faults, only their leases tell that the nodes can commit. A single change may hang for any time.
+        # With all faults enabled, only leases show that the nodes can commit. A single change may hang indefinitely.
         leased = [process for process in world.serving() if process.has_lease and not process.is_drained]
         is_hanging = any(kernel.is_hanging for kernel in world.kernels.all)
         return len(leased) == len(world.machine_list) and not is_hanging
@@ -81,7 +82,9 @@ class Service:
             if able:
                 self._unserved_since[entry] = since = unserved_since.get(entry, now)
                 if now > since + self._bound_ns:
-                    world.violation("unserved", f"nobody serves {session_id} from {since} to {now}, but {able} could")
+                    world.violation(
+                        "unserved", f"{session_id} is unserved from {since} to {now}, but {able} could serve it"
+                    )
 
     def _is_served(self, session_id: str, entry: bytes) -> bool:
         if self._mode is None:
@@ -96,7 +99,7 @@ class Service:
             return False
         if kernel.can_change:
             return True
-        # Nothing lets a new process find out what is in such a kernel, or makes the network choose it.
+        # A new process cannot find out what such a kernel contains, or make the network choose it.
         client = None if self._mode is None else self._mode.tunnels.clients.get(entry)
         is_chosen = self._mode is None or (client is not None and self._mode.tunnels.route(client) == kernel.node_id)
         return is_chosen and kernel.peers.get(session_id) == entry and not kernel.was_left_ailing
@@ -117,4 +120,4 @@ class Service:
         if machine.kernel.ever_ailed == {Ailment.BUSY} and isinstance(process.served, Gateway):
             trouble = engine_of(process.served).health.trouble
             if trouble is not None and not trouble.can_change:
-                self._world.violation("unhealthy", f'{process.name} says "{trouble.why}", but it makes progress')
+                self._world.violation("unhealthy", f'{process.name} reports "{trouble.why}", but it makes progress')

@@ -1,11 +1,11 @@
-"""Clients that shake hands with gateways as WireGuard's do, in a network that brings each one's packets to one machine.
+"""Clients with WireGuard-style handshakes, in a network that routes each client's packets to one machine.
 
-- A client has keys with one gateway at a time: the one with which it has last completed a handshake.
-- It begins a handshake when it has had no answer for 15 s, and tries again every 5 s. Before its first handshake it
-  tries all the time, so that short runs begin with working tunnels.
-- It answers a gateway's handshake initiation. The answer goes where all its packets go, so it completes the handshake
-  only there. Any other gateway sees a packet that it cannot read.
-- A device works while its gate is open, and outlives the gateway's process as the kernel does.
+- A client has keys for one gateway at a time: the one with which it last completed a handshake.
+- It initiates a handshake after 15 s without a response, and retries every 5 s. Before its first handshake it retries
+  continuously, so that short runs start with working tunnels.
+- It responds to a gateway's handshake initiation. The response is routed like all its other packets, so the handshake
+  completes only at that destination. Any other gateway sees a packet that it cannot decrypt.
+- A device works while its gate is open. Like the kernel, it outlives the gateway's process.
 """
 
 from __future__ import annotations
@@ -25,24 +25,24 @@ from raftstore.types import Table
 SEND_EVERY_NS = 300 * MS
 ROUND_TRIP_NS = 30 * MS
 REKEY_TIMEOUT_NS = 5_000 * MS  # between two handshake initiations
-UNANSWERED_NS = 15_000 * MS  # After so long without an answer, a side that sends begins a handshake.
+UNANSWERED_NS = 15_000 * MS  # A sender initiates a handshake after this long without a response.
 UNUSED_KEYS_NS = 10_000 * MS  # how long a device keeps the keys of a client that it does not serve
-INITIATIONS = 18  # how many a device sends to a client that it serves, before it gives up
+INITIATIONS = 18  # how many a device sends to a client that it serves before giving up
 CALL_INITIATIONS = 2  # the same for a client that it does not serve
 STRANGER = "203.0.113.66:6666"
 
 
 class Habit(Enum):
-    """What a client does."""
+    """How a client behaves."""
 
     TALKS = auto()
-    LISTENS = auto()  # It only receives, and answers handshake initiations.
+    LISTENS = auto()  # It only receives, and responds to handshake initiations.
     IS_OFF = auto()
 
 
 @dataclass(eq=False)
 class Client:
-    """The machine that has the key in one entry of the table."""
+    """The machine that holds the key in one entry of the table."""
 
     session_id: str
     entry: bytes
@@ -51,12 +51,12 @@ class Client:
     keys: int = 0  # the number of its last handshake, or 0
     unanswered_since: int | None = None
     initiated_at: int = -REKEY_TIMEOUT_NS
-    served_since: int | None = None  # since when it has had answers without a break
+    served_since: int | None = None  # since when it has received responses without interruption
 
 
 @dataclass(eq=False)
 class Peer:
-    """What a device knows of one client."""
+    """What a device knows about one client."""
 
     endpoint: str | None = None
     keys: int = 0
@@ -65,13 +65,13 @@ class Peer:
 
 @dataclass(eq=False)
 class Device:
-    """The part of a kernel that shakes hands."""
+    """The part of a kernel that performs handshakes."""
 
     kernel: Kernel
-    guests: Mapping[str, bytes] = field(default_factory=dict)  # the clients that may shake hands without being served
+    guests: Mapping[str, bytes] = field(default_factory=dict)  # clients that may handshake without being served
     peers: dict[bytes, Peer] = field(default_factory=dict)  # by entry
-    shaken: dict[Client, str] = field(default_factory=dict)  # guests that have completed a handshake, and from where
-    senders: dict[str, None] = field(default_factory=dict)  # from where packets have come that it cannot read
+    shaken: dict[Client, str] = field(default_factory=dict)  # guests with a completed handshake, and their endpoints
+    senders: dict[str, None] = field(default_factory=dict)  # the sources of packets that it could not decrypt
 
     def serves(self, client: Client) -> bool:
         return self.kernel.passes and self.kernel.peers.get(client.session_id) == client.entry
@@ -88,11 +88,11 @@ class Device:
             self.senders[place] = None
 
 
-Route = Callable[[Client], str | None]  # names the machine that a client's packets reach now
+Route = Callable[[Client], str | None]  # returns the machine that a client's packets currently reach
 
 
 class Tunnels:
-    """All clients and devices of a run. The clients send from its creation until the run is over."""
+    """All clients and devices of a run. The clients keep sending until the run is over."""
 
     def __init__(self, world: World, route: Route) -> None:
         self._world = world
@@ -102,7 +102,7 @@ class Tunnels:
         self._table: Table | None = None
         self._handshakes = count(1)
         self._ports = count(1_024)
-        # Some networks let only that machine send to a client to which they bring the client's packets.
+        # In some networks, only the machine that receives a client's packets may send to that client.
         self._lets_all_send = world.plan.is_calm or Random(f"tunnels:{world.plan.seed}").random() < 0.7
         world.later(SEND_EVERY_NS, self._send_all)
 
@@ -112,7 +112,7 @@ class Tunnels:
         return self._devices[kernel]
 
     def devices(self) -> list[Device]:
-        """The devices of all machines that have power."""
+        """Return the devices of all machines that are powered on."""
         return [self.device_of(kernel) for kernel in self._world.kernels.all]
 
     def reached_by(self, client: Client) -> Device | None:
@@ -121,7 +121,7 @@ class Tunnels:
 
     # --- what clients do -------------------------------------------------------------------------------------
     def roam(self, client: Client) -> None:
-        """The client has another endpoint from now on."""
+        """Give the client a new endpoint."""
         client.place = self._new_place()
 
     def _new_place(self) -> str:
@@ -139,7 +139,7 @@ class Tunnels:
             self._world.later(SEND_EVERY_NS, self._send_all)
 
     def _follow(self, table: Table) -> None:
-        """Let there be one client for each entry."""
+        """Keep one client for each entry in the table."""
         if table is not self._table:
             self._table = table
             self.clients = {
@@ -155,7 +155,7 @@ class Tunnels:
             if device.serves(client):
                 device.kernel.hear(client.session_id, client.place)
                 device.kernel.exchange_data(client.session_id)
-                client.unanswered_since = None  # Without data it still gets keepalives.
+                client.unanswered_since = None  # Even without data it receives keepalives.
                 client.served_since = (client.served_since or now) if device.kernel.forwards else None
                 return
         elif device is not None:
@@ -167,7 +167,7 @@ class Tunnels:
                 self._complete(device, client)
 
     def _receive(self, client: Client) -> None:
-        """The inside sends to this client. If its gateway's keys are old, that one begins a handshake in the end."""
+        """Send from the internal network to this client. A gateway with stale keys eventually initiates a handshake."""
         if (serving := self._serving(client)) is not None:
             serving.kernel.exchange_data(client.session_id)
             client.unanswered_since = None
@@ -178,14 +178,14 @@ class Tunnels:
                     self._begin_round(device, client.entry, peer.endpoint, INITIATIONS)
 
     def _has_waited_long(self, client: Client) -> bool:
-        """Take note of a packet without an answer, and return whether it is time for a new handshake."""
+        """Record an unanswered packet, and return whether it is time for a new handshake."""
         now = self._world.scheduler.now
         client.served_since = None
         client.unanswered_since = client.unanswered_since or now
         return now >= client.unanswered_since + UNANSWERED_NS
 
     def _complete(self, device: Device, client: Client) -> None:
-        """The client and this device have new keys. The client can use no others any more."""
+        """Complete a handshake between the client and this device. The client's previous keys become invalid."""
         client.keys = next(self._handshakes)
         client.unanswered_since = None
         peer = device.peers[client.entry] = Peer(client.place, client.keys)
@@ -200,13 +200,13 @@ class Tunnels:
             del device.peers[client.entry]
             device.shaken.pop(client, None)
 
-    # --- what strangers do -----------------------------------------------------------------------------------
+    # --- what attackers do -----------------------------------------------------------------------------------
     def forge(self, device: Device, client: Client) -> None:
-        """A packet arrives there that has the client's endpoint as its source."""
+        """Deliver a packet whose source is spoofed as the client's endpoint."""
         device.note_sender(client.place)
 
     def replay(self, device: Device, client: Client) -> None:
-        """A recorded initiation of the client arrives there. The device answers the stranger, who cannot go on."""
+        """Deliver a replayed handshake initiation. The device responds to the attacker, who cannot continue."""
         device.note_sender(STRANGER)
         peer = device.peers.get(client.entry)
         if peer is not None and not peer.keys and device.knows(client):
@@ -214,7 +214,7 @@ class Tunnels:
 
     # --- what gateways do ------------------------------------------------------------------------------------
     def carry(self, device: Device, session_id: str, entry: bytes, remote: str | None) -> None:
-        """The kernel has begun to serve a client. Keys that it has already stay."""
+        """Start serving a client. Any keys that the device already has are kept."""
         peer = device.peers.get(entry)
         if peer is not None and peer.keys and peer.endpoint is not None:
             device.kernel.heard[session_id] = peer.endpoint
@@ -222,7 +222,7 @@ class Tunnels:
             self._begin_round(device, entry, remote, INITIATIONS)
 
     def release(self, device: Device, entry: bytes) -> None:
-        """The kernel has forgotten a client, with its keys."""
+        """Forget a client and its keys."""
         device.peers.pop(entry, None)
 
     def call(self, device: Device, entry: bytes, remote: str) -> None:
@@ -260,9 +260,9 @@ class Tunnels:
         elif reached is not None and self._lets_all_send:
             reached.note_sender(client.place)
 
-    # --- what the checks ask ---------------------------------------------------------------------------------
+    # --- queries from the checks -----------------------------------------------------------------------------
     def is_served(self, client: Client) -> bool:
-        """Whether the client's tunnel works. For one that talks, it must end where the client's packets arrive."""
+        """Whether the client's tunnel works. For a sending client, it must end where the client's packets arrive."""
         return self._serving(client) is not None
 
     def _serving(self, client: Client) -> Device | None:
@@ -271,12 +271,12 @@ class Tunnels:
         return next((device for device in forwarding if device.serves(client) and device.can_read(client)), None)
 
     def unserved(self, table: Table) -> list[str]:
-        """Which of the clients in this table have no tunnel, although they are switched on."""
+        """Describe the clients in this table that are powered on but have no tunnel."""
         wrong = []
         for session_id, entry in clients_in(table).items():
             client = self.clients.get(entry)
             if client is None:
-                wrong.append(f"{session_id} has not begun to send")
+                wrong.append(f"{session_id} has not started sending")
             elif client.habit is not Habit.IS_OFF and not self.is_served(client):
                 at = [device.kernel.node_id for device in self.devices() if device.serves(client)]
                 wrong.append(f"{session_id} has no tunnel: it reaches {self.route(client)}, and is installed at {at}")
@@ -284,6 +284,6 @@ class Tunnels:
 
 
 def clients_in(table: Table) -> dict[str, bytes]:
-    """The entries of the clients in a shared table, by the ids of their sessions."""
+    """Return the client entries in a shared table, by session id."""
     entries = table.entries.items()
     return {name.removeprefix(Gateway.prefix): entry for name, entry in entries if name.startswith(Gateway.prefix)}

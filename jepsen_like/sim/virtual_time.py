@@ -1,8 +1,7 @@
-"""Virtual time: a heap of things to do, the clocks of the machines, and the event loops of the processes.
+"""Virtual time: the event queue, the clocks of the machines, and the event loops of the processes.
 
-Nothing but the scheduler makes time pass. Every event belongs to the life of one process, or to the world. What belongs
-to a process that has died never happens. What belongs to a process that is paused happens when the process goes on, in
-the same order.
+Only the scheduler advances time. Every event belongs either to one process or to the world. The events of a dead
+process never run. The events of a paused process run, in their original order, when it resumes.
 """
 
 from __future__ import annotations
@@ -14,42 +13,42 @@ from contextvars import Context, copy_context
 from typing import Any, cast
 
 MS = 1_000_000
-INSTANT_EVENTS_MAX = 50_000  # more events than this at one instant mean that something never waits
+INSTANT_EVENTS_MAX = 50_000  # more events than this at one instant indicate a busy loop
 MILLION = 1_000_000
 WALL_EPOCH_MS = 1_700_000_000_000
-THREAD_SWITCH_NS = 20_000  # until work handed to a thread begins
-TASKS_KEPT = 256  # how many tasks are remembered before the finished ones are dropped
-CLOSE_TRIES = 4  # how often to close a coroutine that awaits something while it is closed
+THREAD_SWITCH_NS = 20_000  # the delay before work handed to a thread starts
+TASKS_KEPT = 256  # how many tasks are tracked before the finished ones are dropped
+CLOSE_TRIES = 4  # attempts to close a coroutine that awaits while it is being closed
 
 
 class Spinning(Exception):  # noqa: N818 - names what happened
-    """Something works without ever waiting, so that virtual time stands still."""
+    """Something is running without ever waiting, so virtual time cannot advance."""
 
 
 class Life:
-    """One life of one process, as the scheduler sees it."""
+    """The lifetime of one process, as the scheduler sees it."""
 
     __slots__ = ("is_cut_off", "is_dead", "paused_until", "stalled_until", "watch")
 
     def __init__(self) -> None:
         self.is_dead = False
-        self.is_cut_off = False  # the process runs on, but reaches neither its disk nor the network any more
-        self.paused_until = 0  # until then nothing of the process runs
-        self.stalled_until = 0  # until then its event loop stands still, while its threads go on
-        self.watch: Callable[[], None] = _nothing  # called after each event of this life
+        self.is_cut_off = False  # the process keeps running, but can no longer reach its disk or the network
+        self.paused_until = 0  # nothing in the process runs until this time
+        self.stalled_until = 0  # its event loop is blocked until this time, but its threads keep running
+        self.watch: Callable[[], None] = _nothing  # called after each event of this process
 
     @property
     def is_gone(self) -> bool:
-        """Whether the process has ended, or lives on where nobody reaches it."""
+        """Whether the process has exited, or is still running but unreachable."""
         return self.is_dead or self.is_cut_off
 
 
 def _nothing() -> None:
-    """Nobody watches."""
+    """The default for `Life.watch`."""
 
 
 class ScheduledEvent:
-    """Something that will happen unless it is cancelled. `call_later` returns it."""
+    """An event that will run unless it is cancelled. `call_later` returns one."""
 
     __slots__ = ("_cancelled", "args", "callback", "life", "on_loop")
 
@@ -70,7 +69,7 @@ class ScheduledEvent:
 
 
 class Scheduler:
-    """The one clock of the world, in nanoseconds since the run began."""
+    """The world's clock, in nanoseconds since the start of the run."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -81,16 +80,16 @@ class Scheduler:
     def at(
         self, when: int, callback: Callable[..., Any], *args: Any, life: Life | None = None, on_loop: bool = False
     ) -> ScheduledEvent:
-        """Call `callback` at `when`, in that life of a process, on its loop or on a thread."""
+        """Schedule `callback` for `when` in the process `life`, either on its loop or on a thread."""
         event = ScheduledEvent(life, on_loop, callback, args)
         self._count += 1
         heapq.heappush(self._heap, (when if when > self.now else self.now, self._count, event))
         return event
 
     def run_until(self, end: int, condition: Callable[[], bool] | None = None) -> bool:
-        """Let time pass until `end`, or until `condition` holds. Returns whether the condition holds.
+        """Advance time until `end` or until `condition` holds, and return whether it holds.
 
-        The condition is asked after every event. Raises Spinning when time does not go on.
+        The condition is evaluated after every event. Raises Spinning if time stops advancing.
         """
         heap = self._heap
         instant, begun = -1, 0
@@ -144,26 +143,26 @@ class SimClock:
         return WALL_EPOCH_MS + self._scheduler.now // MS + self.wall_offset_ms
 
     def drift(self, drift_ppm: int) -> None:
-        """The monotonic clock has another rate from now on."""
+        """Change the rate of the monotonic clock."""
         self._local_ns, self._since = self.now_ns(), self._scheduler.now
         self.rate = MILLION + drift_ppm
 
     def reboot(self, now_ns: int) -> None:
-        """The machine has started anew, and its monotonic clock counts from there."""
+        """Restart the monotonic clock at `now_ns`, as after a reboot."""
         self._local_ns, self._since = now_ns, self._scheduler.now
 
     def world_ns(self, local_ns: int) -> int:
-        """When this clock will show at least `local_ns`, in time of the world and at the present rate."""
+        """Return the world time at which this clock will reach `local_ns` at its current rate."""
         ahead = local_ns - self._local_ns
         return self._since - (-ahead * MILLION // self.rate)
 
 
 class SimLoop:
-    """An asyncio event loop for one life of a process.
+    """An asyncio event loop for one process.
 
-    The loop offers what asyncio and the node ask of it, but nothing for files, sockets or signals. Work for other
-    threads (`run_in_executor`) runs a little later as an event of its own, and takes as long as the disk that it uses.
-    `rate` is how many nanoseconds of the process's own clock pass in a million nanoseconds of the world.
+    The loop provides what asyncio and the node need, but has no support for files, sockets or signals. Work for other
+    threads (`run_in_executor`) runs slightly later as a separate event, and takes as long as its disk operations.
+    `rate` is the number of nanoseconds that pass on the process's clock per million nanoseconds of world time.
     """
 
     def __init__(self, scheduler: Scheduler, life: Life, on_error: Callable[[str], None]) -> None:
@@ -172,19 +171,19 @@ class SimLoop:
         self.life = life
         self.rate = 1_000_000
         self.clock: Callable[[], int] = lambda: scheduler.now
-        self.is_in_thread = False  # whether a thread is working now; `thread_now` tells how far in time that work is
+        self.is_in_thread = False  # whether a thread is running; `thread_now` returns the time that it has reached
         self.thread_now: Callable[[], int] = lambda: scheduler.now
         self.on_thread_begin: Callable[[int], None] = lambda when: None
         self._tasks: list[asyncio.Task[Any]] = []
 
-    # --- what runs when --------------------------------------------------------------------------------------
+    # --- scheduling ------------------------------------------------------------------------------------------
     def run(self, callback: Callable[..., Any], *args: Any) -> None:
-        """Call something on this loop, now. A task of this or another loop may be the caller."""
+        """Run a callback on this loop now. The caller may be a task of this loop or of another one."""
         outer = asyncio._get_running_loop()
-        asyncio._set_running_loop(self)  # type: ignore[arg-type]  # has what asyncio uses
+        asyncio._set_running_loop(self)  # type: ignore[arg-type]  # provides what asyncio uses
         try:
             callback(*args)
-        except Exception as problem:  # as on a real loop, the other callbacks go on and the failure is reported
+        except Exception as problem:  # as on a real loop, the failure is reported and other callbacks continue
             self._on_error(f"{type(problem).__name__}: {problem}")
         finally:
             asyncio._set_running_loop(outer)
@@ -218,12 +217,12 @@ class SimLoop:
         return future
 
     def begin_thread(self, when: int) -> None:
-        """A thread begins to work. What it posts to the loop arrives when the work has come so far in time."""
+        """Start work on a thread. What it posts to the loop arrives at the time that the thread has reached."""
         self.is_in_thread = True
         self.on_thread_begin(when)
 
     def end_thread(self) -> int:
-        """The thread is done. Returns when."""
+        """Finish the thread's work and return its completion time."""
         self.is_in_thread = False
         return self.thread_now()
 
@@ -244,7 +243,7 @@ class SimLoop:
 
     def create_task(self, coro: Any, *, name: str | None = None, context: Any = None) -> asyncio.Task[Any]:
         task = asyncio.Task(coro, loop=cast("asyncio.AbstractEventLoop", self), name=name or "task", context=context)
-        task._log_destroy_pending = False  # type: ignore[attr-defined]  # a process that dies leaves them pending
+        task._log_destroy_pending = False  # type: ignore[attr-defined]  # a dying process leaves tasks pending
         self._tasks.append(task)
         if len(self._tasks) > TASKS_KEPT:
             self._tasks = [known for known in self._tasks if not known.done()]
@@ -255,7 +254,7 @@ class SimLoop:
         return self.create_task(work)
 
     def die(self) -> None:
-        """The process is gone. Nothing of it runs again, and its coroutines are closed."""
+        """Kill the process. None of its events run again, and its coroutines are closed."""
         self.life.is_dead = True
         tasks, self._tasks = self._tasks, []
         for task in tasks:
@@ -266,10 +265,10 @@ class SimLoop:
                 try:
                     coroutine.close()
                     break
-                except Exception:  # it awaited something while it was being closed, or raised
+                except Exception:  # it awaited or raised while it was being closed
                     continue
 
-    # --- what asyncio asks -----------------------------------------------------------------------------------
+    # --- methods that asyncio calls --------------------------------------------------------------------------
     def get_debug(self) -> bool:
         return False
 
@@ -284,7 +283,7 @@ class SimLoop:
             self._on_error(f"{context.get('message')}: {context.get('exception')!r}")
 
     def _timer_handle_cancelled(self, handle: ScheduledEvent) -> None:
-        """asyncio calls this. There is nothing to do, because the scheduler skips cancelled events."""
+        """Do nothing: the scheduler skips cancelled events. Called by asyncio."""
 
 
 def _finish(future: asyncio.Future[Any], result: Any, problem: BaseException | None) -> None:

@@ -1,7 +1,7 @@
-"""Clients of VPNs with a `Hook`. They connect at any gateway, which calls `attach`. Operators move and end them.
+"""Clients of VPNs with a `Hook`. They connect to any gateway, which calls `attach`. Operators move and end them.
 
-A calm run also has residents. They stay connected, and connect again if their VPN drops them. In the end a gateway must
-serve each of them.
+A calm run also has residents, which stay connected and reconnect if their VPN drops them. At the end, each of them must
+be served by a gateway.
 """
 
 from __future__ import annotations
@@ -24,25 +24,25 @@ from raftstore.types import Binding, Reason, Table
 VISITORS = [f"v{i}" for i in range(4)]
 KINDS = (*("connect",) * 10, "migrate", "migrate", "detach", "end", "end", "failover", "order")
 TIMEOUTS_MS = (100, 2_000, 5_000)
-HANDSHAKES_S = (0, 0.05, 0.3)  # from the answer of `attach` until the VPN has the client
+HANDSHAKES_S = (0, 0.05, 0.3)  # the delay between the result of `attach` and the VPN adding the client
 ARRIVE_MS = 2_500
 RETURN_EVERY_MS = 1_000
 AT_FIRST_GATEWAY = 0.8  # the share of residents that prefer the same gateway
-ENDS_APART_MS = 100  # a rate at which the slowest programs can release sessions
-ENDS_MAX = 60  # at that rate
+ENDS_APART_MS = 100  # an interval that even the slowest programs can keep up with
+ENDS_MAX = 60  # the most sessions ended at that rate
 
 
 class Visitors(SimLoad):
-    """All clients of a run and their operators."""
+    """All clients of a run, and their operators."""
 
     def __init__(self, world: World, attaches: Attaches) -> None:
         super().__init__(world)
         self._attaches = attaches
         self._rng = rng = Random(f"visitors:{world.plan.seed}")
-        world.kernels.without_gate = rng.choice((*world.node_ids, *[""] * len(world.node_ids)))  # in every other run
+        world.kernels.without_gate = rng.choice((*world.node_ids, *[""] * len(world.node_ids)))  # in half of the runs
         if "abandon" in world.plan.fault_kinds:
             world.kernels.without_gate = world.node_ids[-1]
-        self.residents = {  # with the gateways at which they connect if they can
+        self.residents = {  # the preferred gateway of each
             f"c{i}": world.node_ids[0] if rng.random() < AT_FIRST_GATEWAY else rng.choice(world.node_ids)
             for i in range(world.plan.clients)
         }
@@ -51,10 +51,10 @@ class Visitors(SimLoad):
             world.later(ARRIVE_MS * MS, self._return)
 
     def do(self, *_call: Any, **_more: Any) -> None:
-        """Only clients and operators ask for operations on sessions."""
+        """Do nothing: only clients and operators request operations on sessions."""
 
     def act(self, salt: int) -> None:
-        """One visitor connects, or an operator does something."""
+        """Have one visitor connect, or one operator act."""
         rng = Random(salt)
         process, name, kind = self.any_node(rng), rng.choice(VISITORS), rng.choice(KINDS)
         if process is None:
@@ -72,14 +72,14 @@ class Visitors(SimLoad):
 
     # --- clients ---------------------------------------------------------------------------------------------
     def connect(self, process: Process, name: str, rng: Random, timeout_ms: int | None = None) -> None:
-        """A client connects at that gateway, if its API runs."""
+        """Connect a client to this gateway, if its API is running."""
         if isinstance(process.served, SimHook) and process.served.is_started:
             self._connecting[name] = process
             self._begin(process, self._connect(process, process.served, name, rng, timeout_ms))
 
     async def _connect(self, process: Process, hook: SimHook, name: str, rng: Random, timeout_ms: int | None) -> None:
         try:
-            attempt = hook.attempts[name] = object()  # A release ends attempts to connect, too.
+            attempt = hook.attempts[name] = object()  # A release also cancels connection attempts.
             await self._attach(process, name, rng, timeout_ms)
             await asyncio.sleep(rng.choice(HANDSHAKES_S))
             if hook.attempts.get(name) is attempt:
@@ -91,7 +91,7 @@ class Visitors(SimLoad):
             self._connecting.pop(name, None)
 
     def _prefer_next(self, name: str, full: str) -> None:
-        """A resident whose gateway takes nobody goes on to the next one in its list, as real clients do."""
+        """Move a resident on to the next gateway in its list if its own is full, as real clients do."""
         node_ids = self.world.node_ids
         if self.residents.get(name) == full:
             self.residents[name] = node_ids[(node_ids.index(full) + 1) % len(node_ids)]
@@ -109,7 +109,7 @@ class Visitors(SimLoad):
         self.world.later(max(TIMEOUTS_MS) * MS, self._attaches.ended, call)
 
     def _return(self) -> None:
-        """Residents that no VPN has connect again, at the owner of their session if there is one."""
+        """Reconnect the residents that no VPN serves, preferably to the owner of their session."""
         world, leader = self.world, self.world.leader()
         for name in self._unserved_residents():
             record = None if leader is None or leader.core is None else leader.core.replica.machine.sessions.get(name)
@@ -128,13 +128,15 @@ class Visitors(SimLoad):
         return [name for name in self.residents if not any(name in kernel.peers for kernel in kernels)]
 
     def unserved(self, table: Table) -> list[str]:
-        """The residents that nobody serves. They stop to connect when the run ends, and need not be served then."""
+        """Describe the unserved residents. Once the run is ending, they stop connecting and need not be served."""
         served = {name for kernel in self.world.kernels.all if kernel.is_open for name in kernel.peers}
-        return [f"nobody serves {name}" for name in self.residents if name not in served and not self.world.is_ending]
+        return [
+            f"no gateway serves {name}" for name in self.residents if name not in served and not self.world.is_ending
+        ]
 
     # --- operators -------------------------------------------------------------------------------------------
     def operate(self, process: Process, kind: str, name: str, to: str = "") -> None:
-        """Ask that node to "migrate" a session to another one, or to "detach", "end" or "failover" it."""
+        """Ask this node to "migrate" a session to another node, or to "detach", "end" or "failover" it."""
         self._begin(process, self._operate(process, kind, name, to))
 
     async def _operate(self, process: Process, kind: str, name: str, to: str) -> None:
@@ -145,7 +147,7 @@ class Visitors(SimLoad):
                 await node.migrate(name, expected_version=version, to=to)
             elif kind == "detach":
                 await node.detach(name, expected_version=version)
-            elif kind == "failover":  # This is no order: nobody has stopped the VPN of the owner.
+            elif kind == "failover":  # This is not an operator's order: the owner's VPN has not been stopped.
                 await node.failover(name, expected_version=version)
             else:
                 await node.terminate(name, expected_version=version, operator=True)
@@ -157,7 +159,7 @@ class Visitors(SimLoad):
             self.world.steer(process, lambda: process.node.asked_by("operator").failover_all(lost.node_id))
 
     def remove(self, rng: Random) -> str:
-        """End the sessions of most residents at any node, all at once or at a steady rate."""
+        """End most residents' sessions through any node, either all at once or at a steady rate."""
         names = rng.sample(sorted(self.residents), len(self.residents) * 3 // 4)
         apart_ms = rng.choice((0, ENDS_APART_MS, ENDS_APART_MS))
         names = names[:ENDS_MAX] if apart_ms else names
@@ -172,6 +174,6 @@ class Visitors(SimLoad):
             self.operate(rng.choice(others), "end", name)
 
     def add(self, count: int) -> None:
-        """So many new residents come."""
+        """Add `count` new residents."""
         first = self.world.plan.clients
         self.residents |= {f"c{first + i}": self._rng.choice(self.world.node_ids) for i in range(count)}

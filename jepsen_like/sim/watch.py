@@ -1,7 +1,7 @@
 """Checks at every instant that no session has two owners and no term has two leaders.
 
-A `Tracker` follows the list of sessions that one process owns, and turns it into exact intervals of the world's time.
-The `Promise` compares each interval with those of all other processes, as soon as it begins or grows.
+A `Tracker` follows the sessions that one process owns and turns them into exact intervals of world time. The `Promise`
+compares each interval with those of all other processes as soon as it starts or grows.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from jepsen_like.sim.virtual_time import Scheduler, SimClock
 from raftstore import IS_COMPILED
 from raftstore.store.core.lease import EPOCH_BITS, EPOCH_MASK
 
-READS = 4  # that one call of `owns()` makes: the lease, the list, the clock, and the lease once more
+READS = 4  # per `owns()` call: the lease, the session list, the clock, and the lease again
 SPANNED_CHANGES = 4  # how many changes may happen during one such call
 
 Record = Callable[..., object]
 
 
 class Held(dict[str, Any]):
-    """The dictionary of owned sessions. It notes every change, and calls `on_change` at once."""
+    """The dictionary of owned sessions. It flags every change and calls `on_change` immediately."""
 
     def __init__(self, values: dict[str, Any]) -> None:
         super().__init__(values)
@@ -49,7 +49,7 @@ class Held(dict[str, Any]):
 
 
 class Interval:
-    """The time from `start` to `end` in which a node owns a session under an epoch. `end` may still change."""
+    """The time from `start` to `end` during which a node owns a session in one epoch. `end` may still change."""
 
     __slots__ = ("end", "ends_with_ttl", "epoch", "node_id", "start")
 
@@ -58,7 +58,7 @@ class Interval:
         self.epoch = epoch
         self.start = start
         self.end = end
-        self.ends_with_ttl = False  # whether the session's time to live runs out first
+        self.ends_with_ttl = False  # whether the session's TTL expires before the lease
 
 
 class Promise:
@@ -74,19 +74,19 @@ class Promise:
         self._vouched: dict[str, dict[str, Interval]] = {}  # the same for what processes have promised to others
 
     def vouch(self, name: str, session_id: str, interval: Interval) -> None:
-        """That process has promised that no other one owns the session in this interval, which begins now."""
+        """Record the process's promise that no other process owns the session in this interval, which starts now."""
         self.check(name, session_id, interval.node_id, interval.epoch)
         promises = self._vouched.setdefault(session_id, {})
         if name not in promises or promises[name].end < interval.end:
             promises[name] = interval
 
     def claim(self, name: str, session_id: str, interval: Interval) -> None:
-        """That process owns the session for this interval. Note a violation if another process owns it now."""
+        """Record that the process owns the session for this interval. Report a violation if another owns it now."""
         self.check(name, session_id, interval.node_id, interval.epoch)
         self._open.setdefault(session_id, {})[name] = interval
 
     def check(self, name: str, session_id: str, node_id: str, epoch: int) -> None:
-        """That process owns the session at this instant. Note a violation if another process does, too."""
+        """Report a violation if another process also owns the session at this instant."""
         now = self.scheduler.now
         for other_name, other in self._open.get(session_id, {}).items():
             if other_name != name and other.end > now:
@@ -97,7 +97,7 @@ class Promise:
                 self.violation("dual_owner", detail)
         for other_name, other in self._vouched.get(session_id, {}).items():
             if other_name != name and other.end > now:
-                detail = f"{node_id} owns {session_id} at {now}, and {other.node_id} has promised it until {other.end}"
+                detail = f"{node_id} owns {session_id} at {now}, but {other.node_id} has promised it until {other.end}"
                 self.violation("promise", detail)
 
     def release(self, name: str, session_id: str, end: int, *, is_former: bool) -> None:
@@ -116,7 +116,7 @@ class Promise:
 
 
 class Values:
-    """Everything that `Owned.owns` reads, as it stood at one instant. The names are those of `Owned`."""
+    """A snapshot of everything that `Owned.owns` reads. The attribute names match those of `Owned`."""
 
     __slots__ = ("_held", "_own_until_ns", "now_ns")
 
@@ -130,7 +130,7 @@ class Values:
 
 
 class TornValues:
-    """What a call reads if a change comes in between. The first `early` values are older than the change."""
+    """What a call reads if it is interrupted by a change. The first `early` values predate the change."""
 
     def __init__(self, before: Values, after: Values, early: int) -> None:
         self._values = chain(repeat(before, early), repeat(after))
@@ -140,10 +140,10 @@ class TornValues:
 
 
 class OtherThreads:
-    """Asks `owns()` after each change, as another thread of the embedder may do even in the middle of an event.
+    """Calls `owns()` after each change, as another thread of the embedder could even in the middle of an event.
 
-    Such a thread may be interrupted between two reads of one call. The answer must still have been true at some instant
-    of that call. Compiled classes cannot be watched so closely.
+    Such a thread may be preempted between two reads within one call. The result must still have been true at some
+    instant during that call. Compiled classes cannot be observed this closely.
     """
 
     def __init__(
@@ -154,7 +154,7 @@ class OtherThreads:
         self._told_yes = told_yes
         self._told_wrongly = told_wrongly
         self._now = self._note()
-        # What stood before each of the last changes, and the sessions that were owned at any instant since.
+        # The values before each recent change, and the sessions that were owned at any instant since.
         self._before: deque[tuple[Values, set[str]]] = deque(maxlen=SPANNED_CHANGES)
         keep_until = owned.keep_until
 
@@ -170,10 +170,10 @@ class OtherThreads:
         return Values(dict(owned._held), owned._own_until_ns, owned._now_ns())
 
     def look(self) -> None:
-        """The answers of `owns()` have just changed."""
+        """Check `owns()` right after a change to its inputs."""
         now = self._note()
         before = self._now
-        before.now_ns = now.now_ns  # a call that began before the change may have begun right before it
+        before.now_ns = now.now_ns  # a call that started before the change may have started just before it
         owned = {session_id for session_id in now._held if self._owns(now, session_id)}
         for session_id in owned:
             self._told_yes(session_id, now._held[session_id] & EPOCH_MASK)
@@ -187,7 +187,7 @@ class OtherThreads:
 
 
 class Tracker:
-    """Follows what one process owns. Call `look` after everything that may have changed it."""
+    """Follows what one process owns. Call `poll` after anything that may have changed it."""
 
     def __init__(
         self,
@@ -205,25 +205,25 @@ class Tracker:
         self._node_id = node_id
         self._clock = clock
         self._owned = owned
-        self.is_former = False  # whether the next process of this node may run already
+        self.is_former = False  # whether the node's next process may already be running
         self._until = -1
         self._mine: dict[str, Interval] = {}
         self.news = News()
-        self._owner_of = owner_of  # as far as this node's own replica knows
+        self._owner_of = owner_of  # according to this node's own replica
         self._held = owned._held = Held(owned._held)
         if has_other_threads and not IS_COMPILED:
             OtherThreads(owned, self._held, self._told_yes, self._told_wrongly)
 
     def _told_yes(self, session_id: str, epoch: int) -> None:
-        """A thread that asks now would be told that this node owns the session."""
+        """Check a session for which `owns()` would currently return true on another thread."""
         owner = self._owner_of(session_id)
         if owner is not None and owner != self._node_id:
-            detail = f"{self._node_id} says that it owns {session_id} (epoch {epoch}), but its replica names {owner}"
+            detail = f"{self._node_id} reports that it owns {session_id} (epoch {epoch}), but its replica names {owner}"
             self._promise.violation("dual_owner", f"{detail}, at {self._promise.scheduler.now}")
         self._promise.check(self._name, session_id, self._node_id, epoch)
 
     def _told_wrongly(self, session_id: str) -> None:
-        detail = f"a thread may be told that {self._node_id} owns {session_id}, which was true at no instant"
+        detail = f"a thread may see that {self._node_id} owns {session_id}, which was never true during its call"
         self._promise.violation("torn_answer", f"{detail}, at {self._promise.scheduler.now}")
 
     def look(self) -> None:
@@ -246,7 +246,7 @@ class Tracker:
             mine = self._mine.get(session_id)
             if end <= now:
                 if mine is not None:
-                    # A new binding recomputes the expiry, which can then lie a moment earlier than before.
+                    # A new binding recomputes the expiry, which may then be slightly earlier than before.
                     self._lose(session_id, now, has_expired=expires_ns < until)
             elif mine is None:
                 self.news.turned_true(session_id, epoch, now)
@@ -260,7 +260,7 @@ class Tracker:
         self.news.check_list(self._held, self._owned._giving_up, now)
 
     def _lose(self, session_id: str, end: int, *, has_expired: bool = False) -> None:
-        """`owns()` has turned false for the session."""
+        """Record that `owns()` has become false for the session."""
         interval, now = self._mine[session_id], self._promise.scheduler.now
         self._end(session_id, end)
         if session_id not in self._owned._giving_up:
@@ -272,12 +272,12 @@ class Tracker:
         self._promise.release(self._name, session_id, end, is_former=self.is_former)
 
     def rate_changed(self) -> None:
-        """The clock has another rate, so all intervals end at other times."""
+        """Recompute the ends of all intervals after a change in the clock's rate."""
         self._held.is_changed = True
         self.look()
 
     def die(self) -> None:
-        """The process is gone."""
+        """Close all intervals, because the process has exited."""
         now = self._promise.scheduler.now
         for session_id, interval in list(self._mine.items()):
             self._end(session_id, min(now, interval.end))

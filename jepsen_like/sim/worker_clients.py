@@ -12,11 +12,11 @@ from jepsen_like.sim.worker_program import WorkerProgram
 from jepsen_like.sim.worker_watch import WorkerWatch
 from jepsen_like.sim.world import World
 
-SILENT_DEATHS = 0.3  # the share of workers that are not told when their node dies, as over TCP after a power loss
+SILENT_DEATHS = 0.3  # the share of workers that do not notice their node's death, as over TCP after a power loss
 
 
 class WorkerLoad(HostLoad):
-    """The clients of `HostLoad`. Each request reaches any worker of its node."""
+    """The clients of `HostLoad`, with each request going to a random worker of its node."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -42,7 +42,7 @@ class WorkerLoad(HostLoad):
                 self.start_worker(process)
 
     def start_worker(self, process: Process) -> None:
-        """Start one more worker on that process's machine."""
+        """Start another worker on this process's machine."""
         workers = self._workers.setdefault(process.node_id, [])
         name = f"{process.node_id}/worker-{len(workers) + 1}"
         workers.append(WorkerProgram(self.world, process, name, self._look, self.watch.lapsed))
@@ -61,7 +61,7 @@ class WorkerLoad(HostLoad):
                     worker.socket.peer.abort()
 
     def come_to_rest(self) -> None:
-        """Workers may have taken up hundreds of sessions, whose renewals would leave no quiet moment."""
+        """Kill the workers. They may hold hundreds of sessions, whose renewals would never leave a quiet moment."""
         for process in self.world.serving():
             for worker in self.servers_at(process):
                 worker.kill()

@@ -1,6 +1,6 @@
-"""A server in a worker process, with the production code of both ends of the worker protocol.
+"""A server in a worker process, using the production code for both ends of the worker protocol.
 
-A worker has its own life, event loop and clock. It outlives the processes of its node, and connects to each new one.
+A worker has its own lifetime, event loop and clock. It outlives its node's processes and connects to each new one.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from raftstore.client.worker.worker import Options, WorkerClient
 from raftstore.store.node.workers.link import WorkerLink
 from raftstore.store.node.workers.wire import Message
 
-# A worker asks a node without a lease 50 times a second, which would be most of a run's events. So after so many
-# refusals in a row, the next ones are slow to arrive.
+# A worker polls a node that has no lease 50 times per second, which would dominate a run's events. After this many
+# consecutive refusals, further ones are therefore delayed.
 PROMPT_REFUSALS = 5
 REFUSAL_DELAY_NS = 180 * MS
 
@@ -46,13 +46,13 @@ class _Link(WorkerLink):
 
     def broken(self, problem: str) -> None:
         if not self._process.life.is_dead:
-            self._process.world.violation("exception", f"{self._process.name} hangs up on a worker: {problem}")
+            self._process.world.violation("exception", f"{self._process.name} disconnected a worker: {problem}")
 
 
 class WorkerProgram(Server):
-    """One life of one worker. `process` is the node's process that it has last connected to.
+    """One worker process. `process` is the node process that it last connected to.
 
-    `on_lapse` is called whenever its deadline has passed or is void.
+    `on_lapse` is called whenever its deadline expires or is voided.
     """
 
     def __init__(
@@ -69,19 +69,19 @@ class WorkerProgram(Server):
         loop.rate, loop.clock, loop.life.watch = self.clock.rate, self.clock.now_ns, self.look
         super().__init__(world, process, name, loop, look_everywhere)
         self.socket: SocketEnd | None = None
-        self.troubled_until = 0  # when the last fault of this worker ends
+        self.troubled_until = 0  # when this worker's last fault ends
         self.stopped_at = 0  # when it was last paused or killed
         self.is_stopping = False
         self._on_lapse = on_lapse
-        self._until_ns = 0  # its running deadline as last seen
-        self._covered: list[Watched] = []  # the handles that it has got since its last lapse
-        self._opened_at: dict[str, int] = {}  # by session, when it last got a handle
+        self._until_ns = 0  # its current deadline, as last observed
+        self._covered: list[Watched] = []  # the handles received since its last lapse
+        self._opened_at: dict[str, int] = {}  # when it last received a handle, by session
         self._worker = WorkerClient(name, self._connect, self.clock, SessionHandle, Options(**self._options()))
         loop.run(self._worker.begin)
 
     @property
     def host(self) -> WorkerHost:
-        """Without a connection the history could not name the cluster that a call goes to."""
+        """The worker's host. It requires a connection, because the history must name the cluster of each call."""
         if not self.is_connected:
             raise Unavailable(Reason.NODE_STOPPING, f"{self.name} is not connected")
         return _Host(self._worker)
@@ -96,23 +96,23 @@ class WorkerProgram(Server):
 
     @property
     def deadline_at(self) -> int:
-        """When its deadline ends, in the time of the world."""
+        """When its deadline expires, in world time."""
         return self.clock.world_ns(self._until_ns)
 
     def has_had(self, session_id: str, since: int) -> bool:
-        """Whether it has got a handle of that session since then."""
+        """Whether it has received a handle for this session since the given time."""
         return self._opened_at.get(session_id, 0) >= since
 
     async def _connect(self, protocol: asyncio.Protocol) -> None:
         process, scheduler = self.process.machine.process, self._world.scheduler
         if process is None or process not in self._world.serving():
-            raise ConnectionRefusedError("the node does not run")
+            raise ConnectionRefusedError("the node is not running")
         links: list[_Link] = []
         process.loop.run(lambda: links.append(_Link(process, self.name)))
         self.process, self.socket = process, SocketEnd(scheduler, self.loop, protocol)
         join(self.socket, SocketEnd(scheduler, process.loop, links[0]))
 
-    # --- what it records -------------------------------------------------------------------------------------
+    # --- recording -------------------------------------------------------------------------------------------
     def _opened(self, watched: Watched) -> dict[str, Any]:
         self._covered.append(watched)
         self._opened_at[watched.handle.session_id] = self._world.scheduler.now
@@ -129,7 +129,7 @@ class WorkerProgram(Server):
             self._on_lapse(self)
         self._until_ns = until_ns if until_ns > now_ns else 0
 
-    # --- what befalls it -------------------------------------------------------------------------------------
+    # --- faults ----------------------------------------------------------------------------------------------
     def pause(self, lasts_ns: int) -> None:
         self.stopped_at = self._world.scheduler.now
         self.life.paused_until = self._trouble(lasts_ns)
@@ -142,7 +142,7 @@ class WorkerProgram(Server):
             self._world.later(lasts_ns, setattr, self.socket, "lag_ns", 0)
 
     def lose_connection(self, unnoticed_ns: int) -> None:
-        """The node sees the connection end at once, and the worker only later."""
+        """Drop the connection. The node notices immediately, and the worker only later."""
         if self.socket is not None:
             self._trouble(unnoticed_ns)
             self.socket.peer.cut()

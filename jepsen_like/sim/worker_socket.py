@@ -1,4 +1,4 @@
-"""The socket between a worker and its node: an ordered stream of bytes that may be read late, or break."""
+"""The socket between a worker and its node: an ordered byte stream that may be read late or may break."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LATENCY_NS = 50_000
 
 
 class SocketEnd(asyncio.Transport):
-    """The transport of one process. What it writes reaches `peer`, on the event loop of the other process."""
+    """The transport of one process. Data written here reaches `peer` on the other process's event loop."""
 
     peer: SocketEnd
 
@@ -20,10 +20,10 @@ class SocketEnd(asyncio.Transport):
         self._scheduler = scheduler
         self._loop = loop
         self._protocol = protocol
-        self._unread: deque[bytes | None] = deque()  # None is the end of the stream.
+        self._unread: deque[bytes | None] = deque()  # None marks the end of the stream.
         self._last_read_at = 0
         self.is_open = True
-        self.lag_ns = 0  # how late this end reads. It then gets one line at a time.
+        self.lag_ns = 0  # the read delay at this end; if set, it reads one line at a time
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self.is_open:
@@ -39,13 +39,13 @@ class SocketEnd(asyncio.Transport):
             self.peer._queue(None)
 
     def cut(self) -> None:
-        """End the connection here, and tell the peer nothing."""
+        """Close this end without notifying the peer."""
         if self.is_open:
             self.is_open = False
             self._loop.call_soon(self._protocol.connection_lost, None)
 
     def hold(self, lasts_ns: int) -> None:
-        """Read nothing that is written from now on for so long."""
+        """Hold back everything written from now on for `lasts_ns`."""
         self._last_read_at = max(self._last_read_at, self._scheduler.now + lasts_ns)
 
     def _queue(self, piece: bytes | None) -> None:
@@ -63,7 +63,7 @@ class SocketEnd(asyncio.Transport):
 
 
 def join(one: SocketEnd, other: SocketEnd) -> None:
-    """Connect two ends, and give each to its protocol."""
+    """Connect two ends and hand each to its protocol."""
     one.peer, other.peer = other, one
     for end in (one, other):
         end._loop.run(end._protocol.connection_made, end)

@@ -1,7 +1,7 @@
-"""Checks that trouble stays with its worker, while the run goes on. Both checks hold only beside a healthy node.
+"""Checks during the run that a fault affects only its own worker. Both checks apply only if the node is healthy.
 
-- A worker to which nothing has happened keeps its deadline, whatever happens to the others.
-- The sessions of a dead or stuck worker are detached or handed on soon after its deadline.
+- A worker without a fault keeps its deadline, whatever happens to the others.
+- The sessions of a dead or stuck worker are detached or reassigned soon after its deadline.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from jepsen_like.sim.world import World
 from raftstore.store.node.host.handles import WORKER_LOST, BaseHandle
 from raftstore.store.node.host.writes import is_same_binding
 
-MARGIN_NS = 100 * MS  # A node whose own right ends sooner than this may be unable to renew a deadline in time.
-COMMIT_LEASES = 2  # A node that keeps its lease gets an operation committed within so many leases.
+MARGIN_NS = 100 * MS  # A node whose own ownership expires sooner than this may fail to renew a deadline in time.
+COMMIT_LEASES = 2  # A node that keeps its lease commits an operation within this many leases.
 
 
 class NodeHealth:
-    """Knows since when one process has always had a deadline to give."""
+    """Tracks how long a process has been continuously able to grant deadlines."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -43,7 +43,7 @@ class NodeHealth:
 
 
 class WorkerWatch:
-    """`workers_of` returns all workers that a process's machine has ever had."""
+    """Checks the rules above. `workers_of` returns every worker that a process's machine has ever had."""
 
     def __init__(self, world: World, workers_of: Callable[[Process], Sequence[WorkerProgram]]) -> None:
         self._world = world
@@ -59,18 +59,18 @@ class WorkerWatch:
 
     @property
     def patience_ns(self) -> int:
-        """How long after a worker's death its sessions may still wait."""
+        """How long a worker's sessions may wait after its death."""
         return self._deadline_max_ns + COMMIT_LEASES * self._world.slowest_timing["lease_ttl_ms"] * MS
 
     def lapsed(self, worker: WorkerProgram) -> None:
-        """That worker has lost its deadline, which needs a cause."""
+        """Check that the worker had a reason to lose its deadline."""
         since = self._world.scheduler.now - 2 * self._deadline_max_ns
         has_cause = worker.life.is_dead or worker.is_stopping or worker.troubled_until > since
         if not has_cause and self._health[worker.process].is_good_since(since):
-            self._world.violation("workers", f"{worker.name} has lost its deadline, although it and its node are well")
+            self._world.violation("workers", f"{worker.name} lost its deadline, although it and its node are healthy")
 
     def stands_still(self, worker: WorkerProgram) -> None:
-        """That worker is about to be killed or paused."""
+        """Schedule checks of the sessions of a worker that is about to be killed or paused."""
         process, now = worker.process, self._world.scheduler.now
         if process.runtime is None:
             return
@@ -80,7 +80,7 @@ class WorkerWatch:
                 self._world.later(self.patience_ns, self._check_taken, worker, handle, now)
 
     def _check_taken(self, worker: WorkerProgram, handle: BaseHandle, since: int) -> None:
-        """`handle` is the node's copy. One that has ended for another reason is the business of whoever ended it."""
+        """Check that the session was taken away. `handle` is the node's copy; skip it if something else ended it."""
         process, session_id = worker.process, handle.session_id
         has_stood_still = worker.stopped_at <= since and not worker.is_running
         if not has_stood_still or not self._health[process].is_good_since(since):
@@ -91,5 +91,5 @@ class WorkerWatch:
         others = [other for other in self._workers_of(process) if other is not worker]
         may_have_got_it = (other.has_had(session_id, since) or other.troubled_until > since for other in others)
         if handle.reason is None or not any(may_have_got_it):
-            detail = f"{session_id} is neither detached nor handed on, although {worker.name} stopped at {since}"
+            detail = f"{session_id} is neither detached nor reassigned, although {worker.name} stopped at {since}"
             self._world.violation("workers", detail)

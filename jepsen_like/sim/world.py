@@ -1,7 +1,7 @@
 """The world of one run: time, the network, the machines, and the record of everything that happens to them.
 
-The world does nothing by itself. Callers (`load`, `rivals`) and `faults` act on it, and `run` lets its time pass. They
-can ask the world who runs, who leads and who can reach a majority. They can also start, stop and steer nodes as an
+The world is passive. Callers (`load`, `rivals`) and `faults` act on it, and `run` advances its time. They can ask which
+nodes are running, which is leader, and which can reach a majority. They can also start, stop and command nodes as an
 operator would.
 """
 
@@ -34,11 +34,11 @@ from raftstore.types import OpId, Session
 
 VIOLATIONS_MAX = 20
 RESTART_MAX_MS = 2_000
-CHANGE_MAX_MS = 12_000  # after that, a change of the cluster map that an operator has asked for is decided
+CHANGE_MAX_MS = 12_000  # an operator's change to the cluster map is decided within this time
 
 
 def _ignore(*_: object) -> None:
-    """The callback for events that nobody has asked for."""
+    """The callback for events with no subscriber."""
 
 
 def _shared_gateway(process: Process) -> SimGateway:
@@ -46,26 +46,26 @@ def _shared_gateway(process: Process) -> SimGateway:
 
 
 class World:
-    """Everything that one run consists of.
+    """Everything that makes up one run.
 
-    `on_started`, `on_assigned`, `on_leader` and `on_vote` are called when that happens to a process. All of
-    `on_events` are called with the audit events of each entry that a process applies.
+    `on_started`, `on_assigned`, `on_leader` and `on_vote` are called when the corresponding event happens to a process.
+    Every callback in `on_events` is called with the audit events of each entry that a process applies.
     """
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
-        self.config = plan.config()  # the `cluster.conf` with which the cluster begins
+        self.config = plan.config()  # the cluster's initial `cluster.conf`
         self.maps = Maps()
         self.clusters_lost = 0
         self.lost: dict[str, int] = {}  # the ids of lost clusters, with their numbers
-        self._belongs: dict[str, int] = {}  # by node, the number of the cluster that its data is from
-        self.slowest_timing = dict(plan.timing)  # the greatest values that any cluster map of this run has held
+        self._belongs: dict[str, int] = {}  # the number of the cluster that each node's data is from
+        self.slowest_timing = dict(plan.timing)  # the highest values in any cluster map of this run
         self.keep_entries = plan.keep_entries
-        self.gather_ns = 0 if IS_COMPILED else plan.gather_ms * MS  # a compiled leader cannot be told to wait
+        self.gather_ns = 0 if IS_COMPILED else plan.gather_ms * MS  # a compiled leader cannot be made to wait
         self.scheduler = Scheduler()
         self.history: list[dict[str, Any]] = []
         self.violations: list[tuple[str, str]] = []
-        self.reached: Counter[str] = Counter()  # how often things have happened that only some seeds bring about
+        self.reached: Counter[str] = Counter()  # counts of the events that only some seeds produce
         self.is_ending = self.is_over = False
         self.make_gateway: Callable[[Process], SimGateway] = _shared_gateway
         self.on_started: Callable[[Process], object] = _ignore
@@ -87,29 +87,29 @@ class World:
         if plan.is_calm:
             self.kernels.are_healthy, self.kernels.steady_s = True, plan.change_ms / 1_000
         self.kernels.may_ail = plan.has_ailments
-        self.machines: dict[str, SimMachine] = {}  # also those of nodes that were removed from the cluster
+        self.machines: dict[str, SimMachine] = {}  # including those of removed nodes
         self.machine_list: list[SimMachine] = []
-        self.started: list[Process] = []  # also those that have ended
-        self._losses: dict[str, Losses] = {}  # by the id of the cluster
+        self.started: list[Process] = []  # including those that have exited
+        self._losses: dict[str, Losses] = {}  # by cluster id
         self._reaches: dict[str, bool] = {}
         self._deaf: dict[str, bool] = {}
-        self._risky_until: dict[int, int] = {}  # by number, until when a change of the members may still be decided
+        self._risky_until: dict[int, int] = {}  # until when each requested membership change may still be decided
         for node_id in self.config.node_ids:
             self.add_machine(node_id).release = plan.old_release
 
     def _first_drift(self) -> int:
-        """Clocks are often as wrong as they may be, because leases of two nodes come closest then."""
+        """Choose a clock drift, often the maximum allowed, because that brings two nodes' leases closest."""
         bound = self.plan.drift_ppm
         return self.rng.choice((-bound, bound, self.rng.randint(-bound, bound)))
 
     def add_machine(self, node_id: str) -> SimMachine:
-        """Set up a new machine with an empty disk. It is not started yet."""
+        """Set up a new machine with an empty disk, without starting it."""
         machine = SimMachine(self, node_id, str(self.plan.seed), self._first_drift())
         self.machines[node_id] = machine
         self.machine_list.append(machine)
         return machine
 
-    # --- the record ------------------------------------------------------------------------------------------
+    # --- the history -----------------------------------------------------------------------------------------
     def record(
         self,
         process: Any,
@@ -136,29 +136,29 @@ class World:
         return event
 
     def violation(self, kind: str, detail: str) -> None:
-        """Note something that must never happen."""
+        """Record something that must never happen."""
         if len(self.violations) < VIOLATIONS_MAX:
             self.violations.append((kind, detail))
             self.record("world", "info", "violation", value={"kind": kind, "detail": detail})
 
     def digest(self) -> str:
-        """A digest of the history. Two runs of one seed have the same."""
+        """Return a digest of the history. Two runs of the same seed have the same digest."""
         digest = hashlib.sha256()
         for event in self.history:
             digest.update(json.dumps(event, sort_keys=True).encode())
         return digest.hexdigest()
 
     def finals(self) -> dict[str, dict[str, Any]]:
-        """The last state of every node, for the checkers."""
+        """Return the final state of every node, for the checkers."""
         return {event["node"]: event["value"] for event in self.history if event["f"] == "final"}
 
     # --- views -----------------------------------------------------------------------------------------------
     def test(self) -> dict[str, Any]:
-        """The parameters of the run, for the checkers and the reports."""
+        """Return the parameters of the run, for the checkers and the reports."""
         return {**self.plan.test(), **self.slowest_timing}
 
     def serving(self, *, also_stopping: bool = False) -> list[Process]:
-        """The processes that run and can be asked, whatever they will answer."""
+        """Return the processes that are running and accept requests, even if they will refuse them."""
         now = self.scheduler.now
         found = []
         for machine in self.machine_list:
@@ -173,13 +173,13 @@ class World:
         return next((process for process in self.serving() if process.node_id == node_id), None)
 
     def leader(self) -> Process | None:
-        """The leader of the highest term, if one runs."""
+        """Return the running leader with the highest term, if any."""
         leading = [p for m in self.machine_list if (p := m.process) is not None and p.core is not None]
         leading = [p for p in leading if p.core.raft.role == LEADER and not self.is_lost(p)]
         return max(leading, key=lambda process: process.core.raft.term) if leading else None
 
     def note_reach(self) -> None:
-        """Note which nodes can reach a majority, directly or over another node, whatever they believe themselves."""
+        """Record which nodes can actually reach a majority, either directly or through another node."""
         nodes = self.node_ids
         near = {one: {one} | {other for other in nodes if self._hear_each_other(one, other)} for one in nodes}
         seats = [set(possible.seats) for possible in self.maps.possible] or [set(self.config.node_ids)]
@@ -202,7 +202,7 @@ class World:
         return own is not None and set(own.seats) == {node_id}
 
     def cut_off(self) -> list[str]:
-        """Nodes that can reach no majority."""
+        """Return the nodes that cannot reach a majority."""
         return [node_id for node_id, reaches in self._reaches.items() if not reaches]
 
     def _hear_each_other(self, one: str, other: str) -> bool:
@@ -216,35 +216,35 @@ class World:
 
     @property
     def node_ids(self) -> tuple[str, ...]:
-        """The ids of all machines, also of those that do not belong to the cluster any more."""
+        """The ids of all machines, including those that are no longer members of the cluster."""
         return tuple(self.machines)
 
     def is_member(self, machine: SimMachine) -> bool:
-        """Whether the newest cluster map that is in force names this node."""
+        """Whether this node is in the newest cluster map that is in effect."""
         newest = self.maps.newest
         return newest is None or newest.member(machine.node_id) is not None
 
     def can_spare(self, machines: Collection[SimMachine], *wanted: ClusterMap) -> bool:
-        """Whether the others have a majority without the disks of these machines, also under the maps in `wanted`."""
+        """Whether the others form a majority without these machines' disks, including under the maps in `wanted`."""
         left = {(m.node_id, m.disk.store_id) for m in self.machine_list if m not in machines and not m.disk.is_damaged}
         possible = [*self.maps.possible, *wanted]
         return self.maps.newest is not None and all(has_majority(one, left) for one in possible)
 
     def may_damage(self, target: SimMachine) -> bool:
-        """Whether that disk may be lost now.
+        """Whether this disk may be destroyed now.
 
-        While operators change the members, nobody knows which disks will count.
+        During a membership change, it is unknown which disks will count.
         """
         return target.is_up and not self.members_may_change and self.can_spare([target])
 
     # --- the cluster map -------------------------------------------------------------------------------------
     @property
     def members_may_change(self) -> bool:
-        """Whether an operator has asked for other members, and the answer is still open."""
+        """Whether an operator has requested a membership change that is still undecided."""
         return any(until > self.scheduler.now for until in self._risky_until.values())
 
     def ask_for_members(self) -> Callable[[], None]:
-        """An operator asks for other members. The returned function says that the answer is known."""
+        """Record a requested membership change, and return a function to call once it is decided."""
         number = len(self._risky_until)
         self._risky_until[number] = self.scheduler.now + CHANGE_MAX_MS * MS
 
@@ -254,23 +254,23 @@ class World:
         return answered
 
     def map_appended(self, cluster_map: ClusterMap) -> None:
-        """A node has a new cluster map in its log, so it goes by the settings there, whatever becomes of the entry."""
+        """Record a new cluster map in a node's log. The node uses its settings even if the entry is never committed."""
         if not cluster_map.seats:
-            return  # So a restored state begins. The entry behind it gives the first seat.
+            return  # A restored state starts this way. The next entry grants the first seat.
         self.maps.appended(cluster_map)
         for key, value in self.plan.with_settings(cluster_map).timing.items():
             self.slowest_timing[key] = max(value, self.slowest_timing[key])
         self.note_reach()
 
     def map_applied(self, cluster_map: ClusterMap) -> None:
-        """A node has applied a cluster map. Faults and callers go by the times of the newest one."""
+        """Record that a node has applied a cluster map. Faults and callers use the timing of the newest one."""
         if cluster_map.seats and self.maps.came_into_force(cluster_map):
             self.plan = self.plan.with_settings(cluster_map)
             self.note_reach()
 
     # --- lost clusters ---------------------------------------------------------------------------------------
     def lose_cluster(self) -> None:
-        """The present cluster is lost for good. From now on its data is that of a former one."""
+        """Mark the current cluster as permanently lost. From now on its data belongs to a previous cluster."""
         for machine in self.machine_list:
             if machine.disk.cluster_id:
                 self.lost.setdefault(machine.disk.cluster_id, self.clusters_lost)
@@ -284,7 +284,7 @@ class World:
         return process.core.raft.cluster_id in self.lost
 
     def note_cluster(self, machine: SimMachine) -> None:
-        """Note in the history when a node has data of another cluster than before."""
+        """Record in the history when a node's data belongs to a different cluster than before."""
         number = self.lost.get(machine.disk.cluster_id, self.clusters_lost)
         if self._belongs.get(machine.node_id, self.clusters_lost) != number:
             kind = "emptied" if number == self.clusters_lost else "returned"
@@ -317,7 +317,7 @@ class World:
                 machine.process.tracker.rate_changed()
 
     def stop_gracefully(self, machine: SimMachine, *, drain: bool) -> None:
-        """Stop the process as an operator would, and start the next one when it is gone."""
+        """Stop the process as an operator would, and start the next one once it has exited."""
         process = machine.process
         if process is None or process.core is None or process.is_stopping:
             return
@@ -340,9 +340,9 @@ class World:
     def steer(
         self, process: Process, work: Callable[[], Awaitable[Any]], then: Callable[[bool], None] = _ignore
     ) -> None:
-        """Ask a node for something as an operator would. A refusal is noted, but is no violation.
+        """Send a node a command as an operator would. A refusal is recorded, but is not a violation.
 
-        `then` is told whether it was done. Nobody is told if the process ends before.
+        `then` receives whether the command succeeded. It is not called if the process exits first.
         """
 
         async def asked() -> None:
@@ -364,9 +364,9 @@ class World:
             for process in processes:
                 process.end()
 
-    # --- what nodes tell -------------------------------------------------------------------------------------
+    # --- node callbacks --------------------------------------------------------------------------------------
     def entry_applied(self, process: Process, events: list[Event]) -> None:
-        """That process has applied a log entry, which has these audit events."""
+        """Handle a log entry that the process has applied, given its audit events."""
         machine = None if process.core is None else process.core.replica.machine  # A starting node only replays.
         if machine is not None and machine.cluster_map is not None:
             cluster_id = machine.cluster_map.cluster_id
@@ -382,6 +382,6 @@ class World:
         if confirmed:
             value = {"epoch": session.epoch, "state_version": session.state_version, "op_id": str(op_id)}
             self.record("observer", "ok", "confirmed", key=session.session_id, value=value, node=process.node_id)
-            if process.tracker is not None:  # A binding that came with a snapshot has had no audit event.
+            if process.tracker is not None:  # A binding that arrived in a snapshot has no audit event.
                 process.tracker.news.bound(session.session_id)
         return confirmed

@@ -25,7 +25,7 @@ WORDS = {
     "reconnect-into-any-life": "in the life that began",
     "login-begins-two-lives": "began 2 lives",
     "last-value-dropped": "on_release returned",
-    "arrival-not-offered": "nobody serves",
+    "arrival-not-offered": "no server has",
 }
 
 

@@ -78,4 +78,4 @@ def test_a_program_that_never_removes_a_peer_is_noticed(monkeypatch):
         return follow_recipe(node, add_peer, lambda session_id: asyncio.sleep(0))
 
     monkeypatch.setattr(programs, "follow_recipe", forgetful)
-    assert "has lost it and still has a peer" in dict(run_schedule(OUTAGE).found)["recipe"]
+    assert "has lost it but still has a peer" in dict(run_schedule(OUTAGE).found)["recipe"]

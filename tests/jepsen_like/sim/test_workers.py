@@ -13,7 +13,7 @@ WORDS = {
     "release-not-confirmed": "had not released it",
     "failed-release-costs-all-sessions": "whose deadline had not passed",
     "lost-worker-costs-the-others": "whose deadline had not passed",
-    "dead-worker-keeps-its-sessions": "neither detached nor handed on",
+    "dead-worker-keeps-its-sessions": "neither detached nor reassigned",
 }
 
 
