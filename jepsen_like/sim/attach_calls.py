@@ -63,7 +63,7 @@ class AttachCall:
         self._is_blind = False
         before = self._known()
         value = None if arguments["value"] is None else arguments["value"].decode()
-        self._told: dict[str, Any] = {
+        self._entry: dict[str, Any] = {
             "asked": {**arguments, "binding": arguments["binding"].transport_id, "value": value},
             "version": 0 if before is None else before["state_version"],
             "looked": False,
@@ -71,7 +71,9 @@ class AttachCall:
             "steps": [],
             "end": None,
         }
-        event = self._world.record("observer", "info", "attach", key=session_id, value=self._told, node=process.node_id)
+        event = self._world.record(
+            "observer", "info", "attach", key=session_id, value=self._entry, node=process.node_id
+        )
         self._index: int = event["index"]
 
     async def run(self, rng: Random) -> Session | None:
@@ -87,11 +89,11 @@ class AttachCall:
         except (Rejected, Unavailable, OutcomeUnknown):
             return None
         finally:
-            if self._told["looked"]:
+            if self._entry["looked"]:
                 self._waiting.remove(self._index)
             if end:  # Otherwise the process has exited.
                 counter = f"refused:{end['reason']}"
-                self._told["end"] = end | {
+                self._entry["end"] = end | {
                     "took_ms": (process.loop.clock() - began_ns) // MS,
                     "last": self._known(),
                     "counted": process.runtime.counters[counter] > counters[counter],
@@ -104,7 +106,7 @@ class AttachCall:
         node = self._load.noted(self._process, rng)
         get, do = node.get, node._do
 
-        async def look(session_id: str, **options: Any) -> Session:
+        async def read(session_id: str, **options: Any) -> Session:
             has_read = False
             try:
                 session = await get(session_id, **options)
@@ -114,24 +116,28 @@ class AttachCall:
                 has_read = True
                 raise
             finally:
-                self._looked(has_read)
+                self._record_read(has_read)
 
         def step(op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Awaitable[Session]:
             if op is ops.attach:
                 return do(op, fields, timeout_ms)
-            told = {"op": kind_of(op), "seen": self._known(), "waiting": [i for i in self._waiting if i != self._index]}
-            told |= {"outcome": "info", "reason": None, "session": None}
-            self._told["steps"].append(told)
-            return _noting(told, do(op, fields, timeout_ms))
+            entry = {
+                "op": kind_of(op),
+                "seen": self._known(),
+                "waiting": [i for i in self._waiting if i != self._index],
+            }
+            entry |= {"outcome": "info", "reason": None, "session": None}
+            self._entry["steps"].append(entry)
+            return _noting(entry, do(op, fields, timeout_ms))
 
-        node.get, node._do = look, step  # type: ignore[method-assign]
+        node.get, node._do = read, step  # type: ignore[method-assign]
         return node
 
-    def _looked(self, has_read: bool) -> None:
+    def _record_read(self, has_read: bool) -> None:
         if not has_read:
             self._is_blind = True
-        elif not self._told["looked"]:
-            self._told |= {"looked": True, "first": self._known()}
+        elif not self._entry["looked"]:
+            self._entry |= {"looked": True, "first": self._known()}
             self._waiting.append(self._index)
 
     def _known(self) -> dict[str, Any] | None:
@@ -142,7 +148,7 @@ class AttachCall:
             return None
         now_ms = max(core.replica.machine.clock_ms, core.cluster_clock.now_ms())
         lives = standing(core.replica.machine, record, now_ms) is None
-        return _with_terms(to_session(record)) | {"nonce": record.nonce, "lives": lives}
+        return _with_settings(to_session(record)) | {"nonce": record.nonce, "lives": lives}
 
     def _unreleased(self) -> int:
         """Return the number of failed releases across all programs."""
@@ -150,19 +156,19 @@ class AttachCall:
         return sum(runtime.counters[f"refused:{Reason.NOT_RELEASED}"] for runtime in runtimes)
 
 
-async def _noting(told: dict[str, Any], call: Awaitable[Session]) -> Session:
+async def _noting(entry: dict[str, Any], call: Awaitable[Session]) -> Session:
     """Await the call, record its outcome in `entry`, and pass on its result or exception."""
     try:
         session = await call
     except (Rejected, Unavailable, OutcomeUnknown) as problem:
         shown = problem.session if isinstance(problem, Rejected) else None
-        told["outcome"] = "info" if isinstance(problem, OutcomeUnknown) else "fail"
-        told |= {"reason": str(problem.reason), "session": None if shown is None else _with_terms(shown)}
+        entry["outcome"] = "info" if isinstance(problem, OutcomeUnknown) else "fail"
+        entry |= {"reason": str(problem.reason), "session": None if shown is None else _with_settings(shown)}
         raise
-    told |= {"outcome": "ok", "reason": None, "session": _with_terms(session)}
+    entry |= {"outcome": "ok", "reason": None, "session": _with_settings(session)}
     return session
 
 
-def _with_terms(session: Session) -> dict[str, Any]:
+def _with_settings(session: Session) -> dict[str, Any]:
     ttl_ms = session.expires_at_ms - session.created_at_ms  # valid until the first renewal
     return session_value(session) | {"created_at_ms": session.created_at_ms, "ttl_ms": ttl_ms, "policy": session.policy}

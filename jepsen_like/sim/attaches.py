@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass(eq=False)
-class Call:
+class TrackedCall:
     """One call of `attach`."""
 
     name: str
@@ -19,7 +19,7 @@ class Call:
     session_id: str
     refusal: str = ""
     # The effects that this call may have caused, each with every call that could be responsible.
-    effects: list[tuple[str, list[Call]]] = field(default_factory=list)
+    effects: list[tuple[str, list[TrackedCall]]] = field(default_factory=list)
 
 
 class Attaches:
@@ -27,21 +27,21 @@ class Attaches:
 
     def __init__(self, violation: Callable[[str, str], None]) -> None:
         self._violation = violation
-        self._calls: dict[str, Call] = {}
-        self._unfinished: dict[tuple[str, str], list[Call]] = {}  # calls not yet `ended`, by node and session
+        self._calls: dict[str, TrackedCall] = {}
+        self._unfinished: dict[tuple[str, str], list[TrackedCall]] = {}  # calls not yet `ended`, by node and session
 
-    def begin(self, node_id: str, session_id: str) -> Call:
+    def begin(self, node_id: str, session_id: str) -> TrackedCall:
         """Record that a client has arrived at the node."""
-        call = Call(f"attach-{len(self._calls)}", node_id, session_id)
+        call = TrackedCall(f"attach-{len(self._calls)}", node_id, session_id)
         self._calls[call.name] = call
         self._unfinished.setdefault((node_id, session_id), []).append(call)
         return call
 
-    def ended(self, call: Call) -> None:
+    def ended(self, call: TrackedCall) -> None:
         """Retire a successful call whose timeout has passed. It cannot account for later events."""
         self._unfinished[call.node_id, call.session_id].remove(call)
 
-    def refused(self, call: Call, refusal: Exception) -> None:
+    def refused(self, call: TrackedCall, refusal: Exception) -> None:
         """Record that the call raised an error meaning "nothing happened" or "the session has ended"."""
         if getattr(refusal, "reason", None) == "SESSION_TERMINATED":
             call.effects.clear()  # Its steps preceded the termination. It must still have no later effect.
@@ -62,7 +62,7 @@ class Attaches:
             call.effects.append((effect, suspects))
         self._judge(effect, suspects)
 
-    def _judge(self, effect: str, suspects: list[Call]) -> None:
+    def _judge(self, effect: str, suspects: list[TrackedCall]) -> None:
         if all(call.refusal for call in suspects):
             why = suspects[-1].refusal if suspects else "no client is waiting on that node"
             self._violation("refused_attach", f"the audit trail has {effect}, but {why}")

@@ -30,7 +30,7 @@ from jepsen_like.sim.world import World
 from raftstore.store.ownership.events import Event, event_as_dict
 from raftstore.store.ownership.records import is_lost
 
-LOOK_NS = 50 * MS
+POLL_NS = 50 * MS
 STEADY_NS = 400 * MS  # Once a node has held its lease this long, the others have had time to renew theirs.
 RENEWAL_NS = 1_200 * MS  # time allowed to renew a session that was bound shortly before its expiry
 BEGINS = ("SessionCreated", "Revived", "OwnerChanged")
@@ -52,17 +52,17 @@ class Causes:
         self._bound_at: dict[str, int] = {}
         self._stalled_at: list[int] = []  # the times of the polls that found all disks stalled
         self._thaws: dict[str, tuple[int, int]] = {}  # its epoch on arrival, and the cluster time of its thaw
-        self._look_again()
+        self._poll_again()
 
-    def _look_again(self) -> None:
-        self._look()
+    def _poll_again(self) -> None:
+        self._poll()
         now = self._world.scheduler.now
         if all(machine.disk.stalls_until > now for machine in self._world.machine_list):
             self._stalled_at.append(now)
         if not self._world.is_ending:
-            self._world.later(LOOK_NS, self._look_again)
+            self._world.later(POLL_NS, self._poll_again)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         world, now = self._world, self._world.scheduler.now
         self._troubled |= world.kernels.troubled | world.kernels.met_silence
         for machine in world.machine_list:
@@ -84,7 +84,7 @@ class Causes:
         new = [event for event in events if event[0] > self._judged.get(cluster_id, 0)]
         if new:
             self._judged[cluster_id] = new[-1][0]
-            self._look()
+            self._poll()
         for event in map(event_as_dict, new):
             if event["session_id"] is not None and event["event"] != "Refused":
                 self._judge(process, event)
@@ -122,9 +122,9 @@ class Causes:
             self._violation("needless_move", event, "it was not requested, and the gateway is healthy")
 
     def _judge_takeover(self, event: dict[str, Any]) -> None:
-        former, came_at = self._came[event["session_id"]]
-        if self._lost_at.get(former, -1) < came_at:
-            self._violation("needless_move", event, f"{former} lacked a lease only while all other nodes did too")
+        previous, came_at = self._came[event["session_id"]]
+        if self._lost_at.get(previous, -1) < came_at:
+            self._violation("needless_move", event, f"{previous} lacked a lease only while all other nodes did too")
 
     def _judge_beginning(self, event: dict[str, Any]) -> None:
         for kernel in self._world.kernels.all:
@@ -141,7 +141,7 @@ class Causes:
     def _judge_expiry(self, event: dict[str, Any]) -> None:
         now, ttl_ns = self._world.scheduler.now, self._world.plan.sessions["ttl_default_ms"] * MS
         bound_at = self._bound_at.get(event["session_id"], now)
-        stalled_ns = LOOK_NS * sum(at >= bound_at for at in self._stalled_at)  # A renewal needs the disks.
+        stalled_ns = POLL_NS * sum(at >= bound_at for at in self._stalled_at)  # A renewal needs the disks.
         had_time = bound_at + stalled_ns < now - RENEWAL_NS
         had_lease = self._without_lease_at[event["owner"]] < now - ttl_ns // 2
         if had_time and had_lease and not self._was_disconnected(event["session_id"], event["owner"]):

@@ -26,12 +26,12 @@ class Certificates:
     def renew(self, node_id: str, start_s: int) -> None:
         self._starts_s[node_id] = max(start_s, self.start_s(node_id))
 
-    def check_change(self, former: ClusterMap, proposed: ClusterMap) -> None:
+    def check_change(self, previous: ClusterMap, proposed: ClusterMap) -> None:
         """Check a proposed map. It must keep all revocations and must not lock out a majority."""
-        for name, before_s in former.revoked.items():
+        for name, before_s in previous.revoked.items():
             if proposed.revoked.get(name, 0) < before_s and (name, before_s) not in self.forgotten:
                 self._violation("revocation", f"map {proposed.version} drops the revocation of {name} unrequested")
-        is_stricter = any(before_s > former.revoked.get(name, 0) for name, before_s in proposed.revoked.items())
+        is_stricter = any(before_s > previous.revoked.get(name, 0) for name, before_s in proposed.revoked.items())
         shut_out = [name for name in proposed.seats if self.start_s(name) < proposed.revoked.get(name, 0)]
         if is_stricter and shut_out and 2 * len(shut_out) >= len(proposed.seats):
             self._violation("revocation", f"map {proposed.version} locks out {shut_out}, leaving no majority")

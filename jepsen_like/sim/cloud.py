@@ -16,7 +16,7 @@ from jepsen_like.sim.world import World
 USUAL_MS = (1, 200, 2_000)  # the longest a move takes, in three kinds of cloud; the first models ARP
 TROUBLES = (0.0, 0.1, 0.4)  # probability that a request fails or hangs, in three kinds of cloud
 HANGS = 0.25  # the share of those that hang
-HANG_LOOK_S = 0.25
+HANG_POLL_S = 0.25
 LATE = 0.5  # the share of those that still take effect
 LATE_MAX_MS = 10_000
 
@@ -57,5 +57,5 @@ class Cloud:
         hangs = rng.random() < HANGS
         await asyncio.sleep(takes_ms / 1_000)
         while hangs and not world.is_ending:  # noqa: ASYNC110 - the world has no events to wait for
-            await asyncio.sleep(HANG_LOOK_S)
+            await asyncio.sleep(HANG_POLL_S)
         raise OSError("the cloud has not answered")

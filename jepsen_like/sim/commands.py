@@ -144,7 +144,7 @@ def _run(seeds: range, options: Options, jobs: int, shrinks: bool, store: str | 
             events += result.stats["events"]
             if result.valid is not True:
                 worst = FAILED if result.valid is False or worst == FAILED else UNKNOWN
-                _tell(result, options, shrinks, store)
+                _report_failure(result, options, shrinks, store)
             elif len(seeds) == 1:
                 click.echo(result.line())
     took = time.monotonic() - began
@@ -156,7 +156,7 @@ def _run(seeds: range, options: Options, jobs: int, shrinks: bool, store: str | 
     return worst
 
 
-def _tell(result: Result, options: Options, shrinks: bool, store: str | None) -> None:
+def _report_failure(result: Result, options: Options, shrinks: bool, store: str | None) -> None:
     """Print the failure and the command that reproduces it."""
     click.echo(f"\n{with_seconds(result.line())}\n  {replay_line(result.seed, options)}")
     plan = plan_of(result.seed, options)

@@ -47,7 +47,7 @@ class Crowd(Clients):
         return f"{len(names)} clients, {pause_s:.3f} s apart"
 
     def _begin(self, changes: Sequence[Mapping[str, bytes | None]], pause_s: float) -> None:
-        able = [process for process in self.world.serving() if process.machine.disk.told_free is None]
+        able = [process for process in self.world.serving() if process.machine.disk.reported_free is None]
         if able:
             process = self._rng.choice(able)
             self.begun += len(changes)

@@ -18,7 +18,7 @@ OF_A_RACE = {Reason.OWNERSHIP_CONFLICT, Reason.VERSION_MISMATCH, Reason.SESSION_
 def _ignored(*names: str) -> Mutant:
     """These arguments never reach the call."""
     return attribute(
-        node, "AttachOptions", lambda terms: lambda *fields: terms(*fields)._replace(**dict.fromkeys(names))
+        node, "AttachOptions", lambda options: lambda *fields: options(*fields)._replace(**dict.fromkeys(names))
     )
 
 

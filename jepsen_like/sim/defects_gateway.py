@@ -18,16 +18,16 @@ from raftstore.store.node.takeover import Takeovers
 def _opens_always(original: Any) -> Any:
     """The gate opens even though another gateway may serve clients that are still in the data path."""
 
-    async def look(self: Any) -> None:
+    async def check_gate(self: Any) -> None:
         await original(self)
         gate = self.deadline.gate
         if not self.lifecycle.is_stopping:
             gate.open_until(max(self.node.lease_until_ns, gate.deadline_ns))
 
-    return look
+    return check_gate
 
 
-def _forgets_its_former_process(original: Any) -> Any:
+def _forgets_its_previous_process(original: Any) -> Any:
     """A gateway waits only for other nodes' leases, although its own previous process may still serve clients."""
 
     def end_of_all(self: Any, leases: Any) -> Any:
@@ -64,7 +64,7 @@ GATEWAY_MUTANTS: dict[str, Defect] = {
     "former-gateway-forgotten": Defect(
         "A gateway does not wait for the lease of its previous process, which may be running on another machine.",
         "two_gateways",
-        attribute(ClientTable, "_end_of_all", _forgets_its_former_process),
+        attribute(ClientTable, "_end_of_all", _forgets_its_previous_process),
     ),
     "gate-opened-without-proof": Defect(
         "The gate opens although clients of other gateways are still in the data path.",

@@ -53,7 +53,7 @@ def _any_life(original: Any) -> Any:
     return check
 
 
-def _goes_on_after_create(original: Any) -> Any:
+def _continues_after_create(original: Any) -> Any:
     async def step_here(self: Any, record: Any) -> Any:
         bound = await original(self, record)
         return None if record is None else bound
@@ -117,7 +117,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "login-begins-two-lives": Defect(
         "A login mistakes the session that it has just created for a previous life, and replaces it.",
         "host_rules",
-        attribute(Login, "_step_here", _goes_on_after_create),
+        attribute(Login, "_step_here", _continues_after_create),
     ),
     "last-value-dropped": Defect(
         "The value that `on_release` returns is not saved.",

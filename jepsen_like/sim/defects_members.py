@@ -161,7 +161,7 @@ def _by_newest_map(original: Any) -> Any:
     return holder_lease_ns
 
 
-def _keeps_nobody(original: Any) -> Any:
+def _drops_revocations(original: Any) -> Any:
     """A map that omits the revocations gets an empty list instead of the current one."""
     return lambda wanted, former: original(wanted, former.with_revoked({}) if former.revoked else former)
 
@@ -235,7 +235,7 @@ MEMBER_MUTANTS: dict[str, Defect] = {
     "revocations-not-kept": Defect(
         "A map that omits the revocations undoes all of them.",
         "revocation",
-        attribute(cluster_changes, "keeping_unspecified", _keeps_nobody),
+        attribute(cluster_changes, "keeping_unspecified", _drops_revocations),
     ),
     "majority-revoked": Defect(
         "A leader revokes so many node certificates that no majority is left.",

@@ -24,7 +24,7 @@ from raftstore.store.node import takeover
 from raftstore.store.node.drain import Drain
 from raftstore.store.node.takeover import Takeovers
 
-FOR_EVER = 10**18
+FOREVER = 10**18
 
 
 # --- both modes ----------------------------------------------------------------------------------------------
@@ -33,7 +33,7 @@ def _is_never_certain(original: Any) -> Any:
     return lambda *arguments, is_certain: original(*arguments)
 
 
-def _comes_anew(original: Any) -> Any:
+def _arrives_again(original: Any) -> Any:
     """A client that was fetched and installed is released again when the node reports its arrival."""
     return lambda self, session, silent_ns: original(self, session._replace(epoch=-1), silent_ns)
 
@@ -89,13 +89,13 @@ def _pushes_all(_original: Any) -> Any:
 def _passes_on_after_any_failure(original: Any) -> Any:
     """A failed repeat announcement also moves the virtual IP."""
 
-    async def look(self: Any) -> None:
+    async def manage_address(self: Any) -> None:
         await original(self)
-        present = self._current_announcement()
-        if present is not None and present.has_succeeded and present.failures:
+        announcement = self._current_announcement()
+        if announcement is not None and announcement.has_succeeded and announcement.failures:
             await self._context.pass_on(await self._context.get(ADDRESS))
 
-    return look
+    return manage_address
 
 
 # --- the warm standby of floating ----------------------------------------------------------------------------
@@ -118,15 +118,15 @@ def _passes_all_with_the_probes(original: Any) -> Any:
     return move_probes
 
 
-def _passes_probes_for_ever(original: Any) -> Any:
-    return lambda self, until_ns: original(self, until_ns and FOR_EVER)
+def _passes_probes_forever(original: Any) -> Any:
+    return lambda self, until_ns: original(self, until_ns and FOREVER)
 
 
 async def _removes_nobody(self: Any, others: list[str]) -> None:
     """Harmless by itself: the same thing happens when the data path fails."""
 
 
-def _keeps_former_looks(original: Any) -> Any:
+def _keeps_old_checks(original: Any) -> Any:
     def end_hold(self: Any) -> None:
         departures = self.departures
         original(self)
@@ -183,7 +183,7 @@ _OF_FLOATING: dict[str, Defect] = {
     "fetched-client-installed-twice": Defect(
         "A fetched client is installed, released and installed again.",
         "needless_end",
-        attribute(InstalledClients, "note_takeover", _comes_anew),
+        attribute(InstalledClients, "note_takeover", _arrives_again),
     ),
     "drain-releases-at-once": Defect(
         "A drained gateway stops serving its clients before they are fetched.",
@@ -239,7 +239,7 @@ _OF_FLOATING: dict[str, Defect] = {
     "unannounced-address-stays": Defect(
         "Rule 5: A holder keeps a virtual IP that it cannot announce.",
         "unserved",
-        attribute(floating, "ANNOUNCE_TRIES", lambda _: FOR_EVER),
+        attribute(floating, "ANNOUNCE_TRIES", lambda _: FOREVER),
     ),
     "failed-repetition-moves": Defect(
         "Rule 5: A holder passes the virtual IP on because a repeat announcement failed.",
@@ -259,7 +259,7 @@ _OF_FLOATING: dict[str, Defect] = {
     "probes-pass-for-ever": Defect(
         "A standby's gate passes probes after its lease has expired.",
         "standby",
-        attribute(GateDeadline, "_move_probes", _passes_probes_for_ever),
+        attribute(GateDeadline, "_move_probes", _passes_probes_forever),
     ),
     "foreign-warm-clients-forgotten": Defect(
         "The gate opens for warm clients that another gateway serves.",
@@ -274,7 +274,7 @@ _OF_FLOATING: dict[str, Defect] = {
         "two_gateways",
         several(
             attribute(WarmStandby, "_remove_others", lambda _: _removes_nobody),
-            attribute(GateDeadline, "end_hold", _keeps_former_looks),
+            attribute(GateDeadline, "end_hold", _keeps_old_checks),
         ),
     ),
     "foreign-client-holds-all-up": Defect(
@@ -330,7 +330,7 @@ _OF_BALANCED: dict[str, Defect] = {
     "proof-never-expires": Defect(
         "Rule 2: A gateway that has recovered uses stale proofs.",
         "without_proof",
-        attribute(balanced, "PROOF_NS", lambda _: FOR_EVER),
+        attribute(balanced, "PROOF_NS", lambda _: FOREVER),
     ),
     "hints-ignored": Defect(
         "Rule 3: No gateway sends handshake initiations to a client, so one that only listens is never found.",

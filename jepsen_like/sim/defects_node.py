@@ -48,7 +48,7 @@ def _owned_late(original: Any) -> Any:
     return take_effect
 
 
-def _never_told(original: Any) -> Any:
+def _never_notified(original: Any) -> Any:
     return lambda self, lost, reason: None
 
 
@@ -96,7 +96,7 @@ def _writes_what_it_owes(original: Any) -> Any:
     return add
 
 
-def _tells_nobody(original: Any) -> Any:
+def _settles_nothing(original: Any) -> Any:
     return lambda self, machine: None
 
 
@@ -133,16 +133,16 @@ def _never_again(original: Any) -> Any:
     return follow_leader
 
 
-def _waits_for_ever(original: Any) -> Any:
+def _waits_forever(original: Any) -> Any:
     """A caller whose timeout has expired never gets a result."""
 
-    def lose_patience(self: Any, now: int) -> None:
+    def time_out_callers(self: Any, now: int) -> None:
         self.proposals.timed_out(now, self.replica.machine.clock_ms)
 
-    return lose_patience
+    return time_out_callers
 
 
-def answers_of_former_processes(original: Any) -> Any:
+def answers_of_previous_processes(original: Any) -> Any:
     """A process accepts results meant for the node's previous processes if the sequence numbers match."""
 
     def apply(self: Any, index: int, term: int, payload: bytes) -> None:
@@ -169,14 +169,14 @@ def _strikes_off_last(original: Any) -> Any:
     """Sessions that an entry takes away are removed only after its results, one of which may renew the lease."""
 
     def apply(self: Any, index: int, term: int, payload: bytes) -> None:
-        note_change, tell_lost = self._note_change, self._report_lost
+        note_change, report_lost = self._note_change, self._report_lost
         changes: list[Any] = []
 
         def note_all() -> None:
             assigned: list[Any] = []
             for record in changes:
                 note_change(record, assigned)
-            tell_lost()
+            report_lost()
             for record in assigned:
                 self._observer.assigned(record)
 
@@ -387,7 +387,7 @@ NODE_MUTANTS: dict[str, Defect] = {
     "fenced-callback-missing": Defect(
         "The gateway is not notified that it must stop acting.",
         "fenced",
-        attribute(dispatch.Dispatcher, "fenced", _never_told),
+        attribute(dispatch.Dispatcher, "fenced", _never_notified),
     ),
     "owned-across-snapshot": Defect(
         "A node keeps acting for a session, although a snapshot shows another owner.",
@@ -397,7 +397,7 @@ NODE_MUTANTS: dict[str, Defect] = {
     "snapshot-forgets-callers": Defect(
         "Callers whose entry was replaced by a snapshot get no result.",
         "acknowledged",
-        attribute(replica.Replica, "_settle_from", _tells_nobody),
+        attribute(replica.Replica, "_settle_from", _settles_nothing),
     ),
     "vote-not-persisted": Defect(
         "A vote is not written to disk.",
@@ -422,13 +422,13 @@ NODE_MUTANTS: dict[str, Defect] = {
         "liveness",
         several(
             attribute(peer_exchange.PeerExchange, "follow_leader", _never_again),
-            attribute(Core, "_time_out_callers", _waits_for_ever),
+            attribute(Core, "_time_out_callers", _waits_forever),
         ),
     ),
     "answers-of-former-processes": Defect(
         "A node accepts results that were meant for its previous process.",
         "node_failed",
-        attribute(replica.Replica, "apply", answers_of_former_processes),
+        attribute(replica.Replica, "apply", answers_of_previous_processes),
     ),
     "struck-off-after-answers": Defect(
         "A node stops acting for a lost session only after all results of the same entry, and ignores the gap in its "

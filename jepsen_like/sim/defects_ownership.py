@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from jepsen_like.sim.defects import Defect, Mutant, attribute, patched, replaced, several
-from jepsen_like.sim.defects_node import answers_of_former_processes
+from jepsen_like.sim.defects_node import answers_of_previous_processes
 from raftstore import ops
 from raftstore.store.core import leader
 from raftstore.store.core import replica as replicas
@@ -66,7 +66,7 @@ def _forgets_results(original: Any) -> Any:
     return apply_op
 
 
-def _former_is_current(original: Any) -> Any:
+def _previous_is_current(original: Any) -> Any:
     def newcomer(self: StateMachine, step: Any, node: Any, low_seq: int, op: Any) -> Any:
         if node is not None and op[0] != ops.join.number:
             return self._apply_op(step, node, op)
@@ -163,14 +163,14 @@ def _resume_as_if_counted(original: Any) -> Any:
     """Time reported by a voter is counted as if it had elapsed on the previous leader's clock."""
 
     def resume(self: Any, step: Any, before_ms: int, jump_ms: int) -> None:
-        told_ms = self.clock_ms - before_ms
+        reported_ms = self.clock_ms - before_ms
         original(self, step, before_ms, jump_ms)
-        self.jumped_ms -= told_ms
+        self.jumped_ms -= reported_ms
 
     return resume
 
 
-def _standing_for_ever(_machine: Any, record: Any, _now_ms: int) -> Any:
+def _standing_forever(_machine: Any, record: Any, _now_ms: int) -> Any:
     """A session outlives its TTL."""
     return Reason.SESSION_TERMINATED if record.state == TERMINATED else None
 
@@ -224,9 +224,9 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
         "Operations from a previous process are accepted.",
         "node_failed",
         several(
-            attribute(StateMachine, "_newcomer", _former_is_current),
+            attribute(StateMachine, "_newcomer", _previous_is_current),
             attribute(leader, "is_well_formed_group", _any_sender),
-            attribute(Replica, "apply", answers_of_former_processes),
+            attribute(Replica, "apply", answers_of_previous_processes),
         ),
     ),
     "transfer-keeps-epoch": Defect(
@@ -333,6 +333,6 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
     "ttl-not-checked": Defect(
         "Sessions outlive their TTL.",
         "cluster_time",
-        lambda: patched(transitions, "standing", _standing_for_ever),
+        lambda: patched(transitions, "standing", _standing_forever),
     ),
 }

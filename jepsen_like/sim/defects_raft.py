@@ -59,7 +59,7 @@ def _heartbeat_commits(self: Any, peer: str, message: Any, now: int) -> None:
     self._answer(peer, "heartbeat_response", message)
 
 
-def _tells_everything(self: Any, peer: str, now: int, probe: int) -> None:
+def _sends_own_commit(self: Any, peer: str, now: int, probe: int) -> None:
     """Heartbeats carry the leader's commit index, regardless of what the follower has acknowledged."""
     held = self._progress[peer]
     held.sent_commit = self.commit_index
@@ -139,7 +139,7 @@ def _no_quorum_check(original: Any) -> Any:
     return confirmed
 
 
-def _votes_of_former_campaigns(self: Any, peer: str, message: Any, now: int) -> None:
+def _votes_of_earlier_terms(self: Any, peer: str, message: Any, now: int) -> None:
     """A candidate also counts votes from earlier terms."""
     if self._follow_higher_term(message["term"]) or self.role != seams.CANDIDATE or not message["granted"]:
         return
@@ -206,7 +206,7 @@ RAFT_MUTANTS: dict[str, Defect] = {
     "vote-of-any-term-counts": Defect(
         "A vote is counted in a different term.",
         "leaders",
-        attribute(election.Elections, "_on_response_vote", lambda _: _votes_of_former_campaigns),
+        attribute(election.Elections, "_on_response_vote", lambda _: _votes_of_earlier_terms),
     ),
     "read-without-quorum": Defect(
         "A leader answers reads without confirming that it is still the leader.",
@@ -228,7 +228,7 @@ RAFT_MUTANTS: dict[str, Defect] = {
         "node_failed",
         several(
             attribute(replication.Replication, "_on_heartbeat", lambda _: _heartbeat_commits),
-            attribute(replication.Replication, "_send_heartbeat", lambda _: _tells_everything),
+            attribute(replication.Replication, "_send_heartbeat", lambda _: _sends_own_commit),
         ),
     ),
     "append-cuts-what-matches": Defect(

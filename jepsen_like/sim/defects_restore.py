@@ -15,7 +15,7 @@ from raftstore.store.storage.store import Store
 from raftstore.store.transport import hello
 
 
-def _no_former_leases(original: Any) -> Any:
+def _no_previous_leases(original: Any) -> Any:
     """Nodes of the restored cluster may own sessions immediately, while previous owners may still be active."""
 
     def begin_again(former: StateMachine, cluster_map: Any, **more: Any) -> StateMachine:
@@ -27,7 +27,7 @@ def _no_former_leases(original: Any) -> Any:
     return begin_again
 
 
-def _goes_on_counting(original: Any) -> Any:
+def _continues_counting(original: Any) -> Any:
     """Epochs and versions continue from the highest saved value."""
 
     def begin_again(former: StateMachine, cluster_map: Any, *, wall_ms: int, **more: Any) -> StateMachine:
@@ -71,12 +71,12 @@ RESTORE_MUTANTS: dict[str, Defect] = {
     "former-owners-forgotten": Defect(
         "A restored cluster does not wait for the leases of the previous one.",
         "dual_owner",
-        attribute(recovery, "begin_again", _no_former_leases),
+        attribute(recovery, "begin_again", _no_previous_leases),
     ),
     "restored-numbers-go-on": Defect(
         "Epochs and versions continue from the saved values, although the previous cluster went further.",
         "eras",
-        attribute(recovery, "begin_again", _goes_on_counting),
+        attribute(recovery, "begin_again", _continues_counting),
     ),
     "restored-node-leads-alone": Defect(
         "A node with a restored backup becomes leader before all the others have joined it.",

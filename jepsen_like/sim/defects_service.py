@@ -24,9 +24,9 @@ from raftstore.store.raft.election import Elections
 def _waits_for_every_client(original: Any) -> Any:
     """The gate's deadline advances only when a check finds no foreign client at all. Hooks share this rule."""
 
-    def cleared(self: Any, look: Any, must_leave: Any) -> Any:
-        original(self, look, must_leave)
-        return None if must_leave else look
+    def cleared(self: Any, check: Any, must_leave: Any) -> Any:
+        original(self, check, must_leave)
+        return None if must_leave else check
 
     return cleared
 

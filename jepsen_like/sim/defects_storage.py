@@ -65,7 +65,7 @@ def _deaf_sync(self: Any) -> None:
         file.datasync = datasync
 
 
-def _starts_anew(original: Any) -> Any:
+def _clears_the_log(original: Any) -> Any:
     """If a snapshot exists, startup clears the whole log, including the entries after the snapshot."""
 
     def reconcile(self: Any, snapshot: Any, entries: Any) -> Any:
@@ -157,7 +157,7 @@ STORAGE_MUTANTS: dict[str, Defect] = {
     "snapshot-clears-the-log": Defect(
         "Starting from a snapshot clears the log entries after it.",
         "audit",
-        attribute(Store, "_reconcile", _starts_anew),
+        attribute(Store, "_reconcile", _clears_the_log),
     ),
     "snapshot-never-synced": Defect(
         "A snapshot is renamed into place before it is on disk.",

@@ -45,7 +45,7 @@ class SimDisk(MemoryDisk):
         self.hangs_until = 0  # no sync completes before this time
         self.hangs_below = "/"  # syncs in other directories do not hang
         self.stalls_until = 0  # the same for all directories, but too brief to count as a fault
-        self.told_free: int | None = None  # overrides the free space that the system reports
+        self.reported_free: int | None = None  # overrides the free space that the system reports
         self.fail_in: dict[str, int] = {}  # by kind of call, how many more succeed before one fails
         self.fails_below = "/"  # calls for other directories neither count nor fail
         self.failures = 0
@@ -94,7 +94,10 @@ class SimDisk(MemoryDisk):
     def has_had_trouble(self) -> bool:
         """Whether the disk has ever been low on space or has hung."""
         return (
-            self._had_trouble or self.told_free is not None or self.capacity_bytes < ROOMY_BYTES or self.hangs_until > 0
+            self._had_trouble
+            or self.reported_free is not None
+            or self.capacity_bytes < ROOMY_BYTES
+            or self.hangs_until > 0
         )
 
     def at_usual_speed(self) -> None:
@@ -108,7 +111,7 @@ class SimDisk(MemoryDisk):
         """Make the disk healthy again, with enough space. A sync that is already hanging still takes its full time."""
         self._had_trouble = self.has_had_trouble
         self.hangs_until, self.hangs_below = 0, "/"
-        self.told_free = None
+        self.reported_free = None
         self.fail_in.clear()
         self.fails_below = "/"
         self.capacity_bytes = ROOMY_BYTES
@@ -229,7 +232,7 @@ class SimDisk(MemoryDisk):
         self._syncing_names.append((through, self._unsynced_names.pop(path, [])))
 
     def free_bytes(self, path: str) -> int:
-        return self.room_bytes() if self.told_free is None else self.told_free
+        return self.room_bytes() if self.reported_free is None else self.reported_free
 
     def room_bytes(self) -> int:
         return ROOMY_BYTES if self.capacity_bytes == ROOMY_BYTES else super().room_bytes()

@@ -25,16 +25,16 @@ class Drains:
         """Drain a node. It must refuse if it is the only gateway able to serve throughout the request."""
         must_refuse = not force and _is_only_one_that_serves(process)
 
-        def look(applier: Process, _events: list[Event]) -> None:
+        def recheck(applier: Process, _events: list[Event]) -> None:
             nonlocal must_refuse
             if must_refuse and applier is process:
                 must_refuse = _is_only_one_that_serves(process)
 
-        self._world.on_events.append(look)
+        self._world.on_events.append(recheck)
         try:
             report = await process.node.drain(force=force)
         finally:
-            self._world.on_events.remove(look)
+            self._world.on_events.remove(recheck)
         if must_refuse and not process.is_stopping:
             self._world.violation("drain", f"{process.name} reports {report}, although no other gateway can serve")
         return report

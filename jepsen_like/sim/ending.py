@@ -32,7 +32,7 @@ from raftstore.store.ownership.records import is_lost
 from raftstore.store.raft.seams import LEADER
 from raftstore.types import Binding, Reason, SessionState
 
-FOR_EVER_NS = 1 << 62
+FOREVER_NS = 1 << 62
 WAYS = ("dead", "cut", "deaf", "mute", "paused", "hangs")
 HAND_OVER_MS = 9_000  # how long an operation may take when its leader dies, excluding elections
 ELECTIONS = 3  # how many elections it may have to wait for
@@ -40,7 +40,7 @@ WITHOUT_MS = 12_000  # how long the load continues without the minority
 OPS_WITHOUT = 60
 PROBE = Binding("probe", "udp", "198.51.100.250:4500")
 AUDIT_MS = 10_000  # how far audit files may lag; their writer backs off for up to 5 seconds after a failure
-SERVICE_LOOK_MS = 250
+SERVICE_POLL_MS = 250
 # The extra recovery time allowed in a fetching mode. A drain waits 30 s for the network, and it takes just as long to
 # reclaim a virtual IP that a late request has moved. After that, a client may take 20 s to initiate a handshake.
 FETCHING_MS = 50_000
@@ -83,9 +83,9 @@ class BrokenMinority:
             world.kill(machine)
             return
         if way == "hangs":
-            machine.disk.hang(FOR_EVER_NS)
+            machine.disk.hang(FOREVER_NS)
         elif way == "paused" and process is not None:
-            process.life.paused_until = FOR_EVER_NS
+            process.life.paused_until = FOREVER_NS
         else:
             pairs = {"deaf": hears, "mute": heard}.get(way, [*heard, *hears])
             self._ends.append(world.network.block(pairs))
@@ -215,10 +215,10 @@ class Ending:
         leader = self.world.leader()
         if leader is None or len(self._healthy()) == 1:
             return True
-        told: dict[str, str] = {}
+        reported: dict[str, str] = {}
         asking = [process for process in self._owning() if process is not leader]
         for process in asking:
-            process.loop.run(process.loop.create_task, self._ask_across(process, told))
+            process.loop.run(process.loop.create_task, self._ask_across(process, reported))
         dies_ns = self.world.rng.randint(0, 2 * (self.world.plan.latency_us + self.world.plan.jitter_us)) * 1_000
         self.world.later(dies_ns, self.world.kill, leader.machine)
         self.world.later(dies_ns + self.world.rng.randint(1, 1_500) * MS, self.world.start, leader.machine)
@@ -227,16 +227,16 @@ class Ending:
         def done() -> bool:
             # A gateway may still give up because its kernel hung earlier. The supervisor checks whether that is
             # allowed.
-            are_told = all(process.node_id in told or process.has_failed for process in asking)
-            is_over = leader.life.is_dead and are_told  # A refusal may arrive before the leader dies.
+            have_results = all(process.node_id in reported or process.has_failed for process in asking)
+            is_over = leader.life.is_dead and have_results  # A refusal may arrive before the leader dies.
             return bool(self.world.violations) or (is_over and self._is_ready() and self._is_equal())
 
         if not self.world.scheduler.run_until(self.world.scheduler.now + bound_ns, done):
             self.world.violation(
-                "liveness", f"not ready {bound_ns // MS} ms after a leader's death: {told} {self._why_not()}"
+                "liveness", f"not ready {bound_ns // MS} ms after a leader's death: {reported} {self._why_not()}"
             )
         running = [process.node_id for process in asking if not process.has_failed]  # The others got no result.
-        unknown = [name for name in running if told.get(name) == "OutcomeUnknown"]
+        unknown = [name for name in running if reported.get(name) == "OutcomeUnknown"]
         if unknown:
             self.world.violation(
                 "liveness", f"callers at {unknown} did not learn the outcome within {self._hand_over_ms()} ms"
@@ -263,10 +263,10 @@ class Ending:
     def _comes_right(self, wrong: Callable[[], list[str]], bound_ms: int) -> bool:
         """Advance time until all clients are served correctly or another check fails."""
         scheduler = self.world.scheduler
-        for _ in range(0, bound_ms, SERVICE_LOOK_MS):
+        for _ in range(0, bound_ms, SERVICE_POLL_MS):
             if self.world.violations or not wrong():
                 return True
-            scheduler.run_until(scheduler.now + SERVICE_LOOK_MS * MS)
+            scheduler.run_until(scheduler.now + SERVICE_POLL_MS * MS)
         return False
 
     def _former_gateway(self) -> SimMachine | None:
@@ -289,13 +289,13 @@ class Ending:
     def _hand_over_ms(self) -> int:
         return HAND_OVER_MS + ELECTIONS * self.world.slowest_timing["election_timeout_max_ms"]
 
-    async def _ask_across(self, process: Process, told: dict[str, str]) -> None:
+    async def _ask_across(self, process: Process, reported: dict[str, str]) -> None:
         outcome = "ok"
         try:
             await self._node_of(process).create(f"across-{process.node_id}", timeout_ms=self._hand_over_ms())
         except RaftstoreError as problem:
             outcome = type(problem).__name__
-        told[process.node_id] = outcome
+        reported[process.node_id] = outcome
 
     def _node_of(self, process: Process) -> Node:
         """Return the node to call. With a recipe or a host, the history must also show each session's creation."""
@@ -395,32 +395,32 @@ class Ending:
         self._check_logs()
         self._check_held()
         self._check_removed()
-        patience_ns = (self.world.plan.timing["op_timeout_ms"] + 1_000 + int(RELEASE_MAX_S * 1_000)) * MS
-        if not self.world.scheduler.run_until(self.world.scheduler.now + patience_ns, lambda: not self.load.waiting()):
+        timeout_ns = (self.world.plan.timing["op_timeout_ms"] + 1_000 + int(RELEASE_MAX_S * 1_000)) * MS
+        if not self.world.scheduler.run_until(self.world.scheduler.now + timeout_ns, lambda: not self.load.waiting()):
             self.world.violation("liveness", f"callers never got a result: {self.load.waiting()[:5]}")
         self.load.come_to_rest()
         # Sessions keep expiring, and each expiry is an event. So we first require all current events to reach the disk
         # promptly, and then wait for a moment when no event is missing.
-        present = max((process.core.replica.machine.event_seq for process in self._working()), default=0)
-        self._await_audit(present, AUDIT_MS)
+        current = max((process.core.replica.machine.event_seq for process in self._working()), default=0)
+        self._await_audit(current, AUDIT_MS)
         self._await_audit(None, QUIET_MS)
         for process in self._working():
             machine = process.core.replica.machine
-            told = state_value(machine)
+            reported = state_value(machine)
             value = {
-                "sessions": told["sessions"],
-                **({} if self.world.plan.has_gateways else {"table": told["table"]}),
+                "sessions": reported["sessions"],
+                **({} if self.world.plan.has_gateways else {"table": reported["table"]}),
                 "events": self._audit_lines(process),
                 "head": machine.head.hex(),
                 "index": machine.index,
             }
             self.world.record("observer", "ok", "final", node=process.node_id, value=value)
 
-    def _await_audit(self, number: int | None, patience_ms: int) -> None:
-        until_ns = self.world.scheduler.now + patience_ms * MS
+    def _await_audit(self, number: int | None, timeout_ms: int) -> None:
+        until_ns = self.world.scheduler.now + timeout_ms * MS
         if not self.world.scheduler.run_until(until_ns, lambda: self._is_audited(number)):
             late = [f"{p.node_id}: {p.runtime.audit.durable_number}" for p in self._working()]
-            self.world.violation("liveness", f"audit files still lag {patience_ms} ms after the last fault: {late}")
+            self.world.violation("liveness", f"audit files still lag {timeout_ms} ms after the last fault: {late}")
 
     def _is_audited(self, number: int | None) -> bool:
         """Whether each node has written every event up to this number to its audit files.

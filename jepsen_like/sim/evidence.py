@@ -26,7 +26,7 @@ from raftstore.gateway.api import engine_of
 from raftstore.store.gateway_api import Fitness
 from raftstore.store.ownership.events import Event, event_as_dict
 
-LOOK_NS = 250 * MS
+POLL_NS = 250 * MS
 SILENT_CLIENTS = 10
 # The next three are lower than the gateways' own values, because gateway clocks drift and gateways only poll.
 SILENT_NS = 4_000 * MS
@@ -54,9 +54,9 @@ class Evidence:
         self._seen: dict[str, _Seen] = {}  # by process name
         self._moves: dict[str, int] = {}  # the epoch in which each session moved since all clients left
         world.on_events.append(self._judge_hand_overs)
-        world.later(LOOK_NS, self._look)
+        world.later(POLL_NS, self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         world = self._world
         if world.is_ending:
             return
@@ -64,7 +64,7 @@ class Evidence:
             seen = self._follow(process)
             if world.plan.has_ailments and isinstance(process.served, Gateway):
                 process.loop.run(self._judge_probe, process, process.served, seen)
-        world.later(LOOK_NS, self._look)
+        world.later(POLL_NS, self._poll)
 
     def _follow(self, process: Process) -> _Seen:
         kernel, now = process.machine.kernel, self._world.scheduler.now
@@ -73,7 +73,7 @@ class Evidence:
         seen.silent_since = max(seen.silent_since, kernel.heard_at) if has_many else now
         if now > seen.silent_since + self._silent_ns:
             self._world.kernels.met_silence.add(process.node_id)
-        if not kernel.heard_at or kernel.heard_at < max(now - HEARD_NS, seen.hears_since - LOOK_NS):
+        if not kernel.heard_at or kernel.heard_at < max(now - HEARD_NS, seen.hears_since - POLL_NS):
             seen.hears_since = now
         if not kernel.fails_probe:
             seen.probe_fails_since = now

@@ -221,7 +221,7 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
         self._eight = _Eight(first, self._count)
         return f"{first.node_id} speaks to nobody"
 
-    def _go_on_with_eight(self, led_by: SimMachine) -> None:
+    def _advance_eight(self, led_by: SimMachine) -> None:
         """Advance the figure 8 scenario if the new leader is the one that it expects next."""
         eight, self._eight = self._eight, None
         if eight is None or self.world.is_ending:
@@ -267,7 +267,7 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
     # --- triggers --------------------------------------------------------------------------------------------
     def leads(self, process: Process) -> None:
         """Handle the election of this process as leader."""
-        self._go_on_with_eight(process.machine)
+        self._advance_eight(process.machine)
         returning, self._returning = self._returning, None
         if returning is not None and returning[0] is not process.machine:
             self._over(returning[1], "echo", returning[0])

@@ -71,12 +71,12 @@ class AilmentFaults(ModeFaults):
     def _disks_short(self, rng: Random, target: SimMachine) -> str | None:
         """All disks run low on space."""
 
-        def tell(free: int | None) -> None:
+        def report_free(free: int | None) -> None:
             for machine in self.world.machine_list:
-                machine.disk.told_free = free
+                machine.disk.reported_free = free
 
-        tell(SHORT_BYTES)
-        return self._until(rng, "disks_short", target, lambda: tell(None), self._lasts_ms(rng))
+        report_free(SHORT_BYTES)
+        return self._until(rng, "disks_short", target, lambda: report_free(None), self._lasts_ms(rng))
 
     def _cloud_down(self, rng: Random, target: SimMachine) -> str | None:
         """The cloud rejects all requests. The virtual IP stays where it is."""

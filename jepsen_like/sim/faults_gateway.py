@@ -56,7 +56,7 @@ class GatewayFaults(MemberFaults):
         return sorted(self.world.serving(), key=lambda process: -len(process.machine.kernel.peers))
 
     def _is_one_short(self) -> bool:
-        return any(machine.disk.told_free is not None for machine in self.world.machine_list)
+        return any(machine.disk.reported_free is not None for machine in self.world.machine_list)
 
     def _residents_at(self, machine: SimMachine, most: int | None = None) -> list[str]:
         return [name for name in machine.kernel.peers if name in self._visitors.residents][:most]
@@ -87,7 +87,7 @@ class GatewayFaults(MemberFaults):
 
     def _short_for_good(self, rng: Random, target: SimMachine) -> str | None:
         """One disk stays low on space until the end of the run, and new clients arrive."""
-        target.disk.told_free = SHORT_BYTES
+        target.disk.reported_free = SHORT_BYTES
         self.world.later(2_000 * MS, self._clients.add, NEWCOMERS)
         return "until the end"
 

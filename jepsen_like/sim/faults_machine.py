@@ -219,11 +219,11 @@ class MachineFaults(FaultBase):
 
     def _begin_short(self, number: int, machine: SimMachine) -> None:
         if number in self.ends:
-            machine.disk.told_free = SHORT_BYTES
+            machine.disk.reported_free = SHORT_BYTES
 
     def _end_short(self) -> None:
         for machine in self.world.machine_list:
-            machine.disk.told_free = None
+            machine.disk.reported_free = None
 
     def _watch_leadership(self, number: int, done: int) -> None:
         """Start counting elections. All disks are now low on space, so changing the leader would not help."""

@@ -122,14 +122,14 @@ class MemberFaults(OperatorFaults):
             return
         answered = self.world.ask_for_members()
 
-        def told(done: bool) -> None:
+        def on_result(done: bool) -> None:
             answered()
             if done:
                 then()
             else:
                 again()
 
-        self.world.steer(process, lambda: process.node.asked_by("operator").change_map(wanted), told)
+        self.world.steer(process, lambda: process.node.asked_by("operator").change_map(wanted), on_result)
 
     def _without(self, node_id: str) -> Edit:
         """Remove a node, unless the others could not serve or none of them could stay leader."""

@@ -177,12 +177,12 @@ class ModeFaults(GatewayFaults):
         if self._is_one_short():
             return None
         balancer, disk = self._balanced.balancer, target.disk
-        disk.told_free = SHORT_BYTES
+        disk.reported_free = SHORT_BYTES
         balancer.is_stuck = True
         self._until(rng, "sick", target, lambda: setattr(balancer, "is_stuck", False), STUCK_MS)
         if self.world.plan.is_calm:
             self.world.later(STUCK_MS // 2 * MS, self._clients.add, NEWCOMERS)
-        return self._until(rng, "sick", target, lambda: setattr(disk, "told_free", None), SICK_MS)
+        return self._until(rng, "sick", target, lambda: setattr(disk, "reported_free", None), SICK_MS)
 
 
 async def _change_address(process: Process, to: str | None) -> None:

@@ -146,14 +146,14 @@ class RestoreFaults(MemberFaults):
             wait_ms = rng.choice((0, 500, 8_000)) * rng.random()
             self.world.later(int(wait_ms * MS), self._lose_all, rng, target, file, began)
 
-        def told(done: bool) -> None:
+        def on_result(done: bool) -> None:
             if not done and tries and not self.world.is_ending:
                 self.world.later(BACK_UP_AGAIN_MS * MS, self._back_up, rng, target, tries - 1)
 
         if process is None:
-            told(False)
+            on_result(False)
         else:
-            self.world.steer(process, save, told)
+            self.world.steer(process, save, on_result)
 
     # --- the loss --------------------------------------------------------------------------------------------
     def _lose_all(self, rng: Random, target: SimMachine, file: bytes, began: int) -> None:
@@ -186,7 +186,7 @@ class RestoreFaults(MemberFaults):
         kept: list[SimMachine] = []
         for machine in (target, *rng.sample(others, rng.randint(0, len(others)))):
             left = [(other.node_id, other.disk.store_id) for other in (*kept, machine)]
-            if machine is not survivor and not self.world.maps.may_go_on(left):
+            if machine is not survivor and not self.world.maps.can_continue(left):
                 kept.append(machine)
         return kept
 

@@ -9,7 +9,7 @@ from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.virtual_time import MS
 
 STALL_MAX_MS = 3_000
-LOOK_MS = 20
+POLL_MS = 20
 RECOVERY_MS = 500  # time for the delayed renewals to complete
 
 
@@ -42,7 +42,7 @@ class StallFaults(FaultBase):
                 detail = f"{process.name} has no lease at {world.scheduler.now}, but only the disks have stalled"
                 world.violation("needless_end", detail)
                 return
-        world.later(LOOK_MS * MS, self._judge_leases, holders, until, len(world.history))
+        world.later(POLL_MS * MS, self._judge_leases, holders, until, len(world.history))
 
 
 def _outlasts(process: Process, ms: int) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from jepsen_like.sim.faults_network import FaultBase
-from jepsen_like.sim.host_clients import Client
+from jepsen_like.sim.host_clients import HostClient
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.worker_clients import WorkerLoad
@@ -29,7 +29,7 @@ class WorkerFaults(FaultBase):
             return None
         worker, way = rng.choice([one for one in able if one.live_handles()] or able), rng.choice(WAYS)
         served = {handle.session_id for handle in worker.live_handles()}
-        self._befall(load, worker, way, rng)
+        self._inject(load, worker, way, rng)
         for client in load.clients:
             if client.key in served and rng.random() < CONTESTED:
                 process = rng.choice((worker.process, load.any_node(rng) or worker.process))
@@ -40,18 +40,18 @@ class WorkerFaults(FaultBase):
         self.world.reached[f"worker {way}"] += 1
         return f"{worker.name}: {way}"
 
-    def _ask_for(self, load: WorkerLoad, way: str, process: Process, client: Client, rng: Random) -> None:
+    def _ask_for(self, load: WorkerLoad, way: str, process: Process, client: HostClient, rng: Random) -> None:
         if process in self.world.serving():
             load.begin(way, process, client, rng)
 
-    def _befall(self, load: WorkerLoad, worker: WorkerProgram, way: str, rng: Random) -> None:
+    def _inject(self, load: WorkerLoad, worker: WorkerProgram, way: str, rng: Random) -> None:
         short_ns = int(rng.uniform(0.5, 1) * rng.choice(SHORT_MS) * MS)
         lasts_ns = rng.choice((short_ns, short_ns, LONG_MS * MS))
         if way == "pause":
-            load.watch.stands_still(worker)
+            load.watch.expect_stop(worker)
             worker.pause(lasts_ns)
         elif way == "kill":
-            load.watch.stands_still(worker)
+            load.watch.expect_stop(worker)
             worker.kill()
             self.world.later(lasts_ns, load.start_worker, worker.process)
         elif way == "reload":

@@ -25,8 +25,8 @@ from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway_names import ADDRESS
 from raftstore.types import SessionState
 
-LOOK_NS = 50 * MS
-GUARD_LOOKS = 4  # to notice the lease, to rebind sessions, to confirm completion, and one for slow clocks
+POLL_NS = 50 * MS
+GUARD_POLLS = 4  # to notice the lease, to rebind sessions, to confirm completion, and one for slow clocks
 RETRY_NS = int(COMPARE_S * 1_100) * MS  # a gateway retries within this time, even if its clock is slow
 
 
@@ -55,11 +55,11 @@ class Gates:
         self._world = world
         self._shut: dict[str, Shut] = {}  # by process
         self._have_opened: set[str] = set()
-        self._patience_ns = (GUARD_LOOKS * int(GUARD_S * 1_000) + 2 * world.plan.change_ms) * MS
-        world.later(LOOK_NS, self._look)
+        self._timeout_ns = (GUARD_POLLS * int(GUARD_S * 1_000) + 2 * world.plan.change_ms) * MS
+        world.later(POLL_NS, self._poll)
 
-    def _look(self) -> None:
-        world, former = self._world, self._shut
+    def _poll(self) -> None:
+        world, previous = self._world, self._shut
         self._shut = {}
         for process in world.serving():
             if process.served is None or not process.is_serving or process.has_failed or not process.has_lease:
@@ -68,10 +68,10 @@ class Gates:
                 if process.machine.kernel.value != process.found_deadline_ns:
                     self._have_opened.add(process.name)
             elif not _stands_by(process):
-                self._shut[process.name] = shut = former.get(process.name) or self._begin(process)
+                self._shut[process.name] = shut = previous.get(process.name) or self._begin(process)
                 self._judge(process, shut)
         if not world.is_over:
-            world.later(LOOK_NS, self._look)
+            world.later(POLL_NS, self._poll)
 
     def _begin(self, process: Process) -> Shut:
         sessions, now = process.core.replica.machine.sessions, self._world.scheduler.now
@@ -94,6 +94,6 @@ class Gates:
             max(life.paused_until, life.stalled_until),
             0 if kernel.troubled_at is None else kernel.troubled_at + RETRY_NS,
         )
-        if now > shut.excused_until + self._patience_ns:
+        if now > shut.excused_until + self._timeout_ns:
             detail = f"{process.name} has had a lease and a healthy kernel since {shut.excused_until}"
             self._world.violation("gate_shut", f"{detail}, but its gate is still closed at {now}")

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from jepsen_like.sim.virtual_time import SimClock
 
 
-class Gateway:
+class EmbedderGateway:
     """The state that one process has installed in its machine's data path. It outlives the process."""
 
     def __init__(
@@ -63,11 +63,11 @@ class DataPaths:
     """The gateways of all processes, live or dead, whose state is still on their machine."""
 
     def __init__(self, violation: Callable[[str, str], None], now: Callable[[], int]) -> None:
-        self.gateways: dict[str, Gateway] = {}
+        self.gateways: dict[str, EmbedderGateway] = {}
         self._violation = violation
         self._now = now
 
-    def check(self, gateway: Gateway, session_id: str) -> None:
+    def check(self, gateway: EmbedderGateway, session_id: str) -> None:
         """Report a violation if another gateway also carries the session."""
         if not gateway.is_open:
             return

@@ -50,11 +50,11 @@ class SimHook(Hook):
         await super().start()
         self.is_started = True
 
-    def _start_program(self, what: str, session_id: str | None) -> Program:
+    def _start_program(self, what: str, session_id: str | None) -> HookProcess:
         now = self.kernel.now()
         if what == "release" and now - self._released_at.get(session_id, 0) < RIGHT_BEHIND_NS:
             self.queued_at = now
-        return Program(asyncio.get_running_loop().create_task(self._run_program(what, session_id)))
+        return HookProcess(asyncio.get_running_loop().create_task(self._run_program(what, session_id)))
 
     async def _run_program(self, what: str, session_id: str | None) -> int:
         """Simulate the program and return its exit status. A failing program may or may not have done its work."""
@@ -86,7 +86,7 @@ class SimHook(Hook):
             self.kernel.remove(session_id)
 
 
-class Program:
+class HookProcess:
     """The part of a child process that `Hook` uses. It is killed when its waiter is cancelled."""
 
     pid = NO_PID

@@ -66,7 +66,7 @@ class Verified(NamedTuple):
     cluster: str
 
 
-class Request(NamedTuple):
+class ReconnectRequest(NamedTuple):
     """The request of a returning client. It carries either a counter or a token."""
 
     binding: Binding
@@ -75,13 +75,13 @@ class Request(NamedTuple):
 
 
 @dataclass
-class Client:
+class HostClient:
     """A client, which keeps the same session id across all lives of its session."""
 
     key: str
     counter: int = 0  # Reset on each login.
     calls: int = 0  # the number of its requests in flight
-    served: list[tuple[Request, Verified]] = field(default_factory=list)  # its most recent successful requests
+    served: list[tuple[ReconnectRequest, Verified]] = field(default_factory=list)  # its most recent successful requests
 
 
 def _nothing(outcome: str, reason: str | None) -> None:
@@ -94,7 +94,7 @@ class HostLoad(SimLoad):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self.known = [_Lasting(known.slot) for known in self.known]
-        self.clients = [Client(known.key) for known in self.known]
+        self.clients = [HostClient(known.key) for known in self.known]
         self._servers: list[Server] = []
         self._rng = Random(f"host clients:{self.plan.seed}")
         Transitions(world)
@@ -106,7 +106,7 @@ class HostLoad(SimLoad):
         self._start_servers(process)
 
     def _start_servers(self, process: Process) -> None:
-        self._servers.append(HostProgram(self.world, process, self._look))
+        self._servers.append(HostProgram(self.world, process, self._poll))
 
     def servers_at(self, process: Process) -> Sequence[Server]:
         """Return the servers of this process that can accept a request."""
@@ -119,9 +119,9 @@ class HostLoad(SimLoad):
         """Return how long a node may continue a call that its server has abandoned."""
         return 0
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         for server in self._servers:
-            server.look()
+            server.poll()
         self._servers = [server for server in self._servers if not server.life.is_dead]
 
     def bound(self, process: Process, session: Session) -> None:
@@ -152,7 +152,7 @@ class HostLoad(SimLoad):
             super().do(process, known, kind, rng, then=then, to=to)
 
     def begin(
-        self, way: str, process: Process, client: Client, rng: Random, then: Then = _nothing, to: str | None = None
+        self, way: str, process: Process, client: HostClient, rng: Random, then: Then = _nothing, to: str | None = None
     ) -> None:
         """Have the client or an operator perform one of the `WAYS`, usually at this process."""
         rng = Random(rng.getrandbits(40))
@@ -178,24 +178,24 @@ class HostLoad(SimLoad):
                 second = first if way == "doubled" else self._request(client, rng)
                 self._send_soon(client, lambda at: self._come_back(at, client, second, rng), rng)
 
-    def arrive(self, server: Server, client: Client, way: str, rng: Random) -> None:
+    def arrive(self, server: Server, client: HostClient, way: str, rng: Random) -> None:
         """Have the client log in or reconnect at this specific server."""
         if way == "login":
             self._take(server, client, lambda at: self._login(at, client, rng), rng)
         else:
             self._take(server, client, lambda at: self._come_back(at, client, self._request(client, rng), rng), rng)
 
-    def _request(self, client: Client, rng: Random) -> Request:
+    def _request(self, client: HostClient, rng: Random) -> ReconnectRequest:
         if rng.random() < 0.5:
-            return Request(self.new_binding(rng), None, f"{rng.getrandbits(64):016x}")
+            return ReconnectRequest(self.new_binding(rng), None, f"{rng.getrandbits(64):016x}")
         client.counter += 1
-        return Request(self.new_binding(rng), client.counter, None)
+        return ReconnectRequest(self.new_binding(rng), client.counter, None)
 
-    def _send_soon(self, client: Client, call: Call, rng: Random) -> None:
+    def _send_soon(self, client: HostClient, call: Call, rng: Random) -> None:
         if (process := self.any_node(rng)) is not None:
             self.world.later(rng.choice(APART_MS) * MS, self._send, process, client, call, rng, _nothing)
 
-    def _send(self, process: Process, client: Client, call: Call, rng: Random, then: Then) -> None:
+    def _send(self, process: Process, client: HostClient, call: Call, rng: Random, then: Then) -> None:
         """Deliver a request to a server of this process, if it is running."""
         server = self._server_at(process, rng) if process in self.world.serving() else None
         if server is None:
@@ -203,7 +203,7 @@ class HostLoad(SimLoad):
         else:
             self._take(server, client, call, rng, then)
 
-    def _take(self, server: Server, client: Client, call: Call, rng: Random, then: Then = _nothing) -> None:
+    def _take(self, server: Server, client: HostClient, call: Call, rng: Random, then: Then = _nothing) -> None:
         """Have the server handle a request. The connection may close before the response."""
         leaves = rng.random() < self.plan.clients_leave and not self.world.is_ending
 
@@ -232,14 +232,14 @@ class HostLoad(SimLoad):
         process.loop.run(process.loop.create_task, run())
 
     # --- server calls ----------------------------------------------------------------------------------------
-    async def _login(self, server: Server, client: Client, rng: Random) -> None:
-        binding, value, terms = self.new_binding(rng), f"key-{rng.getrandbits(48):x}", self._terms(rng)
+    async def _login(self, server: Server, client: HostClient, rng: Random) -> None:
+        binding, value, options = self.new_binding(rng), f"key-{rng.getrandbits(48):x}", self._call_options(rng)
         host, policy = server.host, rng.choice((None, None, "deny", "terminate"))
-        call = host.login(client.key, binding=binding, value=value.encode(), policy=policy, **terms)
+        call = host.login(client.key, binding=binding, value=value.encode(), policy=policy, **options)
         await self._bind("login", server, client, call, {"binding": binding.transport_id, "value": value})
         client.counter = 0
 
-    async def _come_back(self, server: Server, client: Client, request: Request, rng: Random) -> None:
+    async def _come_back(self, server: Server, client: HostClient, request: ReconnectRequest, rng: Random) -> None:
         """Verify the client and reconnect it. If its session has ended, log in instead."""
         process = server.process
         try:
@@ -252,7 +252,7 @@ class HostLoad(SimLoad):
             await self._login(server, client, rng)
 
     async def _reconnect(
-        self, server: Server, client: Client, request: Request, verified: Verified, rng: Random
+        self, server: Server, client: HostClient, request: ReconnectRequest, verified: Verified, rng: Random
     ) -> None:
         call = server.host.reconnect(
             verified.session,
@@ -260,7 +260,7 @@ class HostLoad(SimLoad):
             counter=request.counter,
             token=None if request.token is None else request.token.encode(),
             value=self.new_value() if rng.random() < 0.3 else None,
-            **self._terms(rng),
+            **self._call_options(rng),
         )
         asked = {
             **request._asdict(),
@@ -270,37 +270,37 @@ class HostLoad(SimLoad):
         await self._bind("reconnect", server, client, call, asked)
         client.served = [*client.served, (request, verified)][-REMEMBERED:]
 
-    def _terms(self, rng: Random) -> dict[str, Any]:
+    def _call_options(self, rng: Random) -> dict[str, Any]:
         if self.world.is_ending:
             return {"ttl_ms": LONG_TTL_MS}
         return {"ttl_ms": rng.choice(TTLS_MS), "timeout_ms": rng.choice(TIMEOUTS_MS)}
 
     async def _bind(
-        self, kind: str, server: Server, client: Client, call: Awaitable[SessionHandle], asked: dict[str, Any]
+        self, kind: str, server: Server, client: HostClient, call: Awaitable[SessionHandle], asked: dict[str, Any]
     ) -> None:
         handle = await self._recorded(kind, server.process, client, call, asked)
         server.serve(handle)
 
     async def _recorded(
-        self, kind: str, process: Process, client: Client, call: Awaitable[Any], asked: dict[str, Any]
+        self, kind: str, process: Process, client: HostClient, call: Awaitable[Any], asked: dict[str, Any]
     ) -> Any:
-        told = {"call": kind, "cluster": process.core.raft.cluster_id, **asked, "outcome": "info", "until": None}
-        self.world.record("observer", "info", "host_call", key=client.key, value=told, node=process.node_id)
+        entry = {"call": kind, "cluster": process.core.raft.cluster_id, **asked, "outcome": "info", "until": None}
+        self.world.record("observer", "info", "host_call", key=client.key, value=entry, node=process.node_id)
         try:
             result = await call
         except RaftstoreError as problem:
-            told |= {"outcome": _outcome(problem), "reason": _reason(problem)}
+            entry |= {"outcome": _outcome(problem), "reason": _reason(problem)}
             raise
         else:
-            told["outcome"] = "ok"
+            entry["outcome"] = "ok"
             if isinstance(result, SessionHandle):
-                told["got_value"] = None if result.value is None else result.value.decode()
+                entry["got_value"] = None if result.value is None else result.value.decode()
             return result
         finally:
-            told["until"] = self.world.scheduler.now + (self._lingers_ms() * MS if told["outcome"] == "info" else 0)
-            self.world.reached[f"{kind} {told.get('reason', told['outcome'])}"] += 1
+            entry["until"] = self.world.scheduler.now + (self._lingers_ms() * MS if entry["outcome"] == "info" else 0)
+            self.world.reached[f"{kind} {entry.get('reason', entry['outcome'])}"] += 1
 
-    def _use_handle(self, way: str, client: Client, rng: Random, then: Then) -> None:
+    def _use_handle(self, way: str, client: HostClient, rng: Random, then: Then) -> None:
         """Have the client's server save a value, close the connection, or log the client out."""
         for server in self._running_servers():
             if (handle := server.live_handle(client.key)) is not None:
@@ -312,7 +312,7 @@ class HostLoad(SimLoad):
     def _running_servers(self) -> list[Server]:
         return [server for process in self.world.serving() for server in self.servers_at(process)]
 
-    def _operate(self, way: str, process: Process, client: Client, to: str, then: Then) -> None:
+    def _operate(self, way: str, process: Process, client: HostClient, to: str, then: Then) -> None:
         """Have an operator terminate the session at this node, or ask its owner to move it."""
         session = self.known_as(client.key).session
         asked = None if session is None else process if way == "terminate" else self.world.running(session.owner)
@@ -340,7 +340,7 @@ class HostLoad(SimLoad):
         if not self.world.is_over:
             self.world.later(RETRY_MS * MS, self.keep_one_client, process)
 
-    def _will_be_reached(self, client: Client, owning: list[Process]) -> bool:
+    def _will_be_reached(self, client: HostClient, owning: list[Process]) -> bool:
         """Whether the session is bound at a node whose `on_arrival` must receive a handle for it."""
         if self.plan.host is not None and self.plan.host.has_on_arrival:
             for process in owning:
@@ -349,7 +349,7 @@ class HostLoad(SimLoad):
                     return True
         return False
 
-    def _is_served(self, client: Client) -> bool:
+    def _is_served(self, client: HostClient) -> bool:
         return any(server.live_handle(client.key) for server in self._running_servers())
 
     def unserved(self, table: Table) -> list[str]:

@@ -19,7 +19,7 @@ from jepsen_like.sim.world import World
 from raftstore import SessionHandle, SessionHost, WorkerHost
 
 ENDED_KEPT = 12  # how many ended handles a server keeps polling, because they must stay false
-LOOK_MS = 1_000  # the interval between checks for false handles that have not ended
+POLL_MS = 1_000  # the interval between checks for false handles that have not ended
 RELEASE_S = (0, 0.001, 0.03)
 LAST_VALUES = 0.7  # the share of releases that return a last value
 
@@ -39,7 +39,7 @@ class Server(ABC):
     """A server on `loop` whose node is in `process`. `poll_everywhere` makes all servers poll their handles."""
 
     def __init__(
-        self, world: World, process: Process, name: str, loop: SimLoop, look_everywhere: Callable[[], None]
+        self, world: World, process: Process, name: str, loop: SimLoop, poll_everywhere: Callable[[], None]
     ) -> None:
         self.process = process
         self.name = name
@@ -47,11 +47,11 @@ class Server(ABC):
         self.life = loop.life
         self.bad_releases = 0  # how many upcoming releases go wrong; they hang and fail in turn, and the last fails
         self._world = world
-        self._look_everywhere = look_everywhere
+        self._poll_everywhere = poll_everywhere
         self._rng = Random(f"host:{world.plan.seed}:{name}")
         self._all: dict[SessionHandle, Watched] = {}
         self._asked: list[Watched] = []
-        loop.call_later(LOOK_MS / 1_000, self._count_false_time)
+        loop.call_later(POLL_MS / 1_000, self._count_false_time)
 
     @property
     @abstractmethod
@@ -92,7 +92,7 @@ class Server(ABC):
     def _watch(self, handle: SessionHandle) -> Watched:
         """Track a handle. `on_release` may deliver it before the call that opened it returns, or instead of that."""
         if handle not in self._all:
-            self._look_everywhere()
+            self._poll_everywhere()
             watched = self._all[handle] = Watched(handle, f"{self.name}#{len(self._all)}", bool(handle))
             self._asked.append(watched)
             self._record(
@@ -108,7 +108,7 @@ class Server(ABC):
             self.loop.create_task(self._await_end(watched))
         return self._all[handle]
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Poll the handles and record each change. The handles of a dead process count as false."""
         for watched in self._asked:
             is_live = not self.life.is_dead and bool(watched.handle)
@@ -118,7 +118,7 @@ class Server(ABC):
 
     async def _await_end(self, watched: Watched) -> None:
         reason = await watched.handle.wait_ended()
-        self.look()
+        self.poll()
         watched.has_ended = True
         self._world.reached[f"handle {reason}"] += 1
         self._record("handle_ended", watched, reason=reason)
@@ -128,15 +128,15 @@ class Server(ABC):
     def _count_false_time(self) -> None:
         for watched in self._asked:
             if not watched.is_live and not watched.has_ended:
-                watched.false_ms += LOOK_MS
+                watched.false_ms += POLL_MS
                 self._record("handle_lingers", watched, false_ms=watched.false_ms)
-        self.loop.call_later(LOOK_MS / 1_000, self._count_false_time)
+        self.loop.call_later(POLL_MS / 1_000, self._count_false_time)
 
     async def _release(self, handle: SessionHandle) -> bytes | None:
         """Remove the session from the data path. This occasionally fails or times out."""
         watched, rng = self._watch(handle), self._rng
-        self.look()
-        told = self._record("handle_release", watched, outcome=None, until=None, value=None)
+        self.poll()
+        entry = self._record("handle_release", watched, outcome=None, until=None, value=None)
         chance = 1.0 if self._world.is_ending else rng.random()
         if self.bad_releases and not self._world.is_ending:
             self.bad_releases -= 1
@@ -146,11 +146,11 @@ class Server(ABC):
             if chance < 2 * RELEASE_FAILS:
                 raise OSError("the device is busy")
         except (OSError, asyncio.CancelledError):
-            told |= {"outcome": "fail", "until": self._world.scheduler.now}
+            entry |= {"outcome": "fail", "until": self._world.scheduler.now}
             raise
         self._released(handle)
         last_value = f"last-{watched.name}" if rng.random() < LAST_VALUES else None
-        told |= {"outcome": "ok", "until": self._world.scheduler.now, "value": last_value}
+        entry |= {"outcome": "ok", "until": self._world.scheduler.now, "value": last_value}
         return None if last_value is None else last_value.encode()
 
     def _record(self, f: str, watched: Watched, **fields: Any) -> dict[str, Any]:
@@ -162,10 +162,10 @@ class Server(ABC):
 class HostProgram(Server):
     """A server built on `SessionHost`, running in its node's process."""
 
-    def __init__(self, world: World, process: Process, look_everywhere: Callable[[], None]) -> None:
-        super().__init__(world, process, process.name, process.loop, look_everywhere)
+    def __init__(self, world: World, process: Process, poll_everywhere: Callable[[], None]) -> None:
+        super().__init__(world, process, process.name, process.loop, poll_everywhere)
         self._host = SessionHost(process.node, **self._options())
-        process.on_event = self.look
+        process.on_event = self.poll
 
     @property
     def host(self) -> SessionHost:

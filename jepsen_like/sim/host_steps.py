@@ -22,7 +22,7 @@ from raftstore.store.ownership.events import Event, event_as_dict
 from raftstore.types import Session
 
 RECORDED = {"create", *EFFECTS} - {"freeze", "transfer", "thaw", "failover"}  # The model lets nodes move sessions.
-TOLD = ("event", "op", "incarnation", "state_version", "to_state", "detail", "reason")
+RECORDED_FIELDS = ("event", "op", "incarnation", "state_version", "to_state", "detail", "reason")
 
 
 def record_operations(load: SimLoad, process: Process) -> None:
@@ -83,9 +83,9 @@ class Transitions:
             return
         self._last[cluster] = machine.event_seq
         for line in filter(is_transition, map(event_as_dict, events)):
-            told = {name: line[name] for name in TOLD}
+            reported = {name: line[name] for name in RECORDED_FIELDS}
             record = machine.sessions.get(line["session_id"])
             if record is not None and record.state_version == line["state_version"]:  # The entry may change it again.
-                told["value"] = None if record.value is None else record.value.decode()
-            value = {"cluster": cluster, **told}
+                reported["value"] = None if record.value is None else record.value.decode()
+            value = {"cluster": cluster, **reported}
             self._world.record("observer", "info", "transition", key=line["session_id"], value=value, node=line["node"])

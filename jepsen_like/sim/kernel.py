@@ -31,11 +31,11 @@ from raftstore.types import Session
 
 FAILS = 0.02  # probability that a kernel rejects a change
 HANGS = (0.0, 0.005, 0.1)  # probability that a change hangs, in three kinds of kernel
-HANGS_LOOKS = (2, 15, 120)  # how many polls it hangs for, unless all kernels recover first
-HANG_LOOK_S = 0.25
+HANG_POLLS = (2, 15, 120)  # how many polls it hangs for, unless all kernels recover first
+HANG_POLL_S = 0.25
 INSPECT_EVERY_S = (2.0, 4.5)  # the interval between checks of an external host; it differs for each gateway
 INSPECTION_S = 0.3
-TIMEOUT_LOOKS = 60  # A hanging program is killed after this many polls.
+TIMEOUT_POLLS = 60  # A hanging program is killed after this many polls.
 
 
 class Ailment(Enum):
@@ -220,9 +220,9 @@ class Kernel:
         if chance < self.hangs:
             self.has_hung = True
             with self.trouble():
-                for _ in range(self._rng.choice(HANGS_LOOKS)):
+                for _ in range(self._rng.choice(HANG_POLLS)):
                     if not self._kernels.are_healthy:
-                        await asyncio.sleep(HANG_LOOK_S)
+                        await asyncio.sleep(HANG_POLL_S)
         elif chance < self.hangs + FAILS:
             with self.trouble():
                 raise OSError("the device is busy")
@@ -231,9 +231,9 @@ class Kernel:
     async def _fail(self) -> None:
         self.has_hung = True
         with self.trouble():
-            for _ in range(TIMEOUT_LOOKS):
+            for _ in range(TIMEOUT_POLLS):
                 if Ailment.HANGS in self.ailments:
-                    await asyncio.sleep(HANG_LOOK_S)
+                    await asyncio.sleep(HANG_POLL_S)
             raise OSError("the program has failed")
 
 
@@ -342,7 +342,7 @@ class SimGateway(gateway.Gateway, DataPath):
 
     async def endpoints(self) -> Mapping[str, str | None]:
         while Ailment.BUSY in self._kernel.ailments:  # noqa: ASYNC110 - a kernel has no events to wait for
-            await asyncio.sleep(HANG_LOOK_S)
+            await asyncio.sleep(HANG_POLL_S)
         await self._kernel.work()
         if self._heard_at != self._kernel.heard_at:
             self._heard_at = self._kernel.heard_at

@@ -127,13 +127,13 @@ class SimLinks:
 
     def follow(self, addresses: Mapping[str, tuple[Endpoint, ...]]) -> None:
         """Update the set of peers. Simulated nodes are addressed by id, so only the keys matter."""
-        former = self._peers
+        previous = self._peers
         self._peers = dict.fromkeys(peer_id for peer_id in sorted(addresses) if peer_id != self.node_id)
         for end in self._open_ends():
-            if end.peer_id in former and end.peer_id not in self._peers:
+            if end.peer_id in previous and end.peer_id not in self._peers:
                 self._doom(end, LinkEvent.PEER_REMOVED)
         for peer_id in self._peers:
-            if peer_id not in former and self._is_started:
+            if peer_id not in previous and self._is_started:
                 self._dial_first(peer_id)
 
     def greet_again(self) -> None:
@@ -222,7 +222,7 @@ class SimLinks:
         there = 3 * network.delay_ns(self.node_id, peer)  # TCP and TLS before the hello
         network.scheduler.at(network.scheduler.now + there, self._hello_arrives, connection, self._hello(connection))
         timeout = network.scheduler.now + self.limits.handshake_timeout_ms * MS
-        connection.dialer.tell(timeout, self._give_up_dial, connection.dialer)
+        connection.dialer.schedule(timeout, self._give_up_dial, connection.dialer)
 
     def _hello(self, connection: SimConnection) -> Hello:
         return self.local.hello(connection.generation)
@@ -261,7 +261,7 @@ class SimLinks:
         dialer = connection.dialer
         if connection.broken or self.network.is_blocked(self.node_id, dialer.links.node_id):
             return
-        dialer.tell(self.network.scheduler.now, dialer.links.answered, dialer, hello)
+        dialer.schedule(self.network.scheduler.now, dialer.links.answered, dialer, hello)
 
     def answered(self, end: End, hello: Hello) -> None:
         """Handle the acceptor's hello. Runs on this process's loop."""
@@ -289,19 +289,19 @@ class SimLinks:
 
     def _is_better(self, connection: SimConnection, hello: Hello) -> bool:
         """Whether a new connection replaces the current one to that node, if any."""
-        former = self._current.get(hello.node_id)
-        if former is None or former.peer is None or former.doomed:
+        previous = self._current.get(hello.node_id)
+        if previous is None or previous.peer is None or previous.doomed:
             return True
-        return replaces(_origin(connection, hello), _origin(former.connection, former.peer))
+        return replaces(_origin(connection, hello), _origin(previous.connection, previous.peer))
 
     def _give_up_dial(self, end: End) -> None:
         if self._dialing.get(end.connection.target) is end:
             self.close_end(end, LinkEvent.HANDSHAKE_TIMEOUT)
 
     def _admit(self, end: End, hello: Hello) -> None:
-        former = self._current.get(hello.node_id)
-        if former is not None:
-            self.close_end(former, LinkEvent.SUPERSEDED)
+        previous = self._current.get(hello.node_id)
+        if previous is not None:
+            self.close_end(previous, LinkEvent.SUPERSEDED)
         self._backoff_ms.pop(hello.node_id, None)
         end.peer = hello
         end.heard = self.network.scheduler.now

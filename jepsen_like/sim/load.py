@@ -162,12 +162,12 @@ class SimLoad:
             if next_process is not None:
                 self.take_over(next_process, known, rng, tries - 1, spacing_ms)
 
-        def told(kind: str, reason: str | None) -> None:
+        def reported(kind: str, reason: str | None) -> None:
             if tries and kind != "ok":
                 self.world.later(int(rng.uniform(0.2, 1.8) * spacing_ms * MS), again)
 
         if known.session is not None or self.world.clusters_lost:
-            self.do(process, known, "create" if known.session is None else "failover", rng, then=told)
+            self.do(process, known, "create" if known.session is None else "failover", rng, then=reported)
 
     def any_node(self, rng: Random) -> Process | None:
         able = self.world.serving()
@@ -232,10 +232,10 @@ class SimLoad:
 
         def done(outcome: str, reason: str | None, session: Session | None) -> None:
             self._note(known, session, reason, rng)
-            told = None if session is None else session_value(session)
-            if told is not None and self.plan.has_values and _snapshots_installed(process) > snapshots:
-                told["from_snapshot"] = True  # possibly, at least
-            result: Any = told if outcome == "ok" else {"reason": reason, "session": told}
+            reported = None if session is None else session_value(session)
+            if reported is not None and self.plan.has_values and _snapshots_installed(process) > snapshots:
+                reported["from_snapshot"] = True  # possibly, at least
+            result: Any = reported if outcome == "ok" else {"reason": reason, "session": reported}
             more = {"error": reason} if reason else {}
             self.world.record(number, outcome, kind, key=invoke["key"], value=result, node=process.node_id, **more)
             if outcome != "info":
@@ -262,7 +262,7 @@ class SimLoad:
             asked: dict[str, Any] = {field.name: value for field, value in zip(op.fields, fields, strict=True)}
             binding = asked["binding"]
             asked |= {"binding": None if binding is None else binding.transport_id, "timeout_ms": None}
-            asked |= _value_told(asked.pop("value", None))
+            asked |= _value_field(asked.pop("value", None))
             taken, done = self.note_call(process, self.known_as(asked["session_id"]), kind_of(op), asked, rng)
             return await observe(process, op.name, lambda: process.node._do(op, fields, timeout_ms), taken, done)
 
@@ -285,10 +285,10 @@ class SimLoad:
         """After OutcomeUnknown, ask the same process for the outcome of the operation."""
         if process not in self.world.serving():
             return
-        told: dict[str, Any] = {}
-        process.loop.run(lambda: told.update(process.node.outcome(op_id) or {}))
-        if told:
-            value = {"op_id": op_id_text(op_id), "outcome": told["outcome"]}
+        reported: dict[str, Any] = {}
+        process.loop.run(lambda: reported.update(process.node.outcome(op_id) or {}))
+        if reported:
+            value = {"op_id": op_id_text(op_id), "outcome": reported["outcome"]}
             self.world.record("observer", "info", "outcome", key=key, value=value, node=process.node_id)
 
     def _take_process(self) -> int:
@@ -330,7 +330,7 @@ class SimLoad:
             value["ttl_ms"] = ttl = rng.choice((None, None, 4_000, 15_000))
             more: dict[str, Any] = {"ttl_ms": ttl, "policy": rng.choice((None, None, "deny")), **expected}
             more["value"] = self.new_value()
-            value |= _value_told(more["value"])
+            value |= _value_field(more["value"])
             chosen = None if self.plan.is_sticky else key
             return lambda: node.create(chosen, binding=binding, timeout_ms=timeout, **more), value | expected
         if kind in ("get", "get-local"):
@@ -345,7 +345,7 @@ class SimLoad:
             return lambda: node.renew(key, expected_version=version, ttl_ms=ttl, timeout_ms=timeout), value
         if kind == "set_value":
             carried = self.new_value()
-            value |= _value_told(carried)
+            value |= _value_field(carried)
             return lambda: node.set_value(key, expected_version=version, value=carried, timeout_ms=timeout), value
         if kind == "terminate":
             value["operator"] = operator = rng.random() < 0.5
@@ -474,7 +474,7 @@ def _snapshots_installed(process: Process) -> int:
     return 0 if process.core is None else int(process.core.raft.snapshots_installed)
 
 
-def _value_told(value: bytes | None) -> dict[str, str]:
+def _value_field(value: bytes | None) -> dict[str, str]:
     return {} if value is None else {"value": value.decode()}
 
 

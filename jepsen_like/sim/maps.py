@@ -28,7 +28,7 @@ class Maps:
         if cluster_map not in self.proposed and (self.newest is None or cluster_map.version > self.newest.version):
             self.proposed.append(cluster_map)
 
-    def came_into_force(self, cluster_map: ClusterMap) -> bool:
+    def took_effect(self, cluster_map: ClusterMap) -> bool:
         """Record that a node has applied this map, and return whether it was the first to do so."""
         if self.newest is not None and cluster_map.version <= self.newest.version:
             return False
@@ -42,7 +42,7 @@ class Maps:
         """All maps that may be in effect now or soon."""
         return self.proposed if self.newest is None else [self.newest, *self.proposed]
 
-    def may_go_on(self, directories: Collection[tuple[str, int]]) -> bool:
+    def can_continue(self, directories: Collection[tuple[str, int]]) -> bool:
         """Whether these (node, data directory) pairs could keep a cluster running under any map in their logs.
 
         Half of the seats is enough, because a leader may remove one seat.

@@ -30,7 +30,7 @@ CALL_PAUSE_NS = 15_000 * MS
 RECORDED_NS = 2_000 * MS  # After this long, the cluster knows that a client is active.
 
 
-class Told(NamedTuple):
+class Stamp(NamedTuple):
     """When something happened to the client with this entry, on its gateway's clock."""
 
     entry: bytes
@@ -43,9 +43,9 @@ class BalancedGateway(FetchingGateway):
 
     def __init__(self, watch: BalancedWatch, process: Process) -> None:
         super().__init__(watch, process, lambda context: Balanced(context, self))
-        self._proofs: dict[str, Told] = {}
+        self._proofs: dict[str, Stamp] = {}
         self._unused: dict[str, None] = {}  # clients that have given a proof and have not been served here since
-        self._calls: dict[str, Told] = {}
+        self._calls: dict[str, Stamp] = {}
         self._awake = watch.awake
 
     async def listen(self) -> Heard:
@@ -57,14 +57,14 @@ class BalancedGateway(FetchingGateway):
         senders = list(device.senders)
         device.shaken, device.senders = {}, {}
         for client in shaken:
-            self._proofs[client.session_id] = Told(client.entry, self.process.loop.clock())
+            self._proofs[client.session_id] = Stamp(client.entry, self.process.loop.clock())
             self._unused[client.session_id] = None
         return Heard({client.session_id: place for client, place in shaken.items()}, senders)
 
     async def call(self, session_id: str, remote: str) -> None:
         entry = self.clients[session_id]
         epoch = self.process.core.replica.machine.sessions.get(session_id).epoch
-        call, last = Told(entry, self.process.loop.clock(), epoch), self._calls.get(session_id)
+        call, last = Stamp(entry, self.process.loop.clock(), epoch), self._calls.get(session_id)
         if last is not None and (last.entry, last.epoch) == (entry, epoch) and call.at_ns < last.at_ns + CALL_PAUSE_NS:
             self.violation("calls", f"contacts {session_id} again after {(call.at_ns - last.at_ns) // MS} ms")
         if not self.takes_clients:

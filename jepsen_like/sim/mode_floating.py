@@ -221,16 +221,16 @@ class FloatingWatch(ModeWatch):
     def make_gateway(self, process: Process) -> FetchingGateway:
         return FloatingGateway(self, process)
 
-    def _look(self) -> None:
-        super()._look()
+    def _poll(self) -> None:
+        super()._poll()
         world, now = self.world, self.world.scheduler.now
-        former, self._wrong_since = self._wrong_since, {}
+        previous, self._wrong_since = self._wrong_since, {}
         for process in world.serving() if world.plan.is_calm else ():
             gateway, kernel = process.served, process.machine.kernel
             is_undisturbed = process.is_serving and process.has_lease and kernel.troubled_at is None
             if is_undisturbed and isinstance(gateway, FloatingGateway):
                 for client in gateway.wrong_warm_clients():
-                    self._wrong_since[process.name, client] = since = former.get((process.name, client), now)
+                    self._wrong_since[process.name, client] = since = previous.get((process.name, client), now)
                     if now > since + WARM_MAX_NS:
                         gateway.violation("standby", f"is a standby that has been wrong about {client} since {since}")
 

@@ -28,7 +28,7 @@ from raftstore.gateway.modes.mode import ModeMaker
 from raftstore.gateway_names import NOWHERE
 from raftstore.types import Binding, Session
 
-LOOK_NS = 250 * MS
+POLL_NS = 250 * MS
 FETCH_MAX_NS = 2_500 * MS  # covers a reconciler pass, a release, three commits and an election
 
 
@@ -111,7 +111,7 @@ class ModeWatch(ABC):
         self._troubled: set[str] = set()  # nodes that have had a disk fault
         self._due_since: dict[tuple[str, str], int] = {}  # by process and session
         world.make_gateway = self.make_gateway
-        world.later(LOOK_NS, self._look)
+        world.later(POLL_NS, self._poll)
 
     @abstractmethod
     def make_gateway(self, process: Process) -> FetchingGateway:
@@ -133,20 +133,20 @@ class ModeWatch(ABC):
         """Whether the mode justifies this unrequested handover by a healthy gateway."""
         return False
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         world = self.world
         running = [process for process in world.serving() if process.is_serving]
         is_steady = len(running) == len(world.machine_list) and all(process.has_lease for process in running)
         is_steady &= not world.cut_off()  # Leases briefly survive an outage, but no fetch can commit.
         self._troubled.update(machine.node_id for machine in world.machine_list if machine.disk.has_had_trouble)
-        former, self._due_since = self._due_since, {}
+        previous, self._due_since = self._due_since, {}
         for process in running:
             assert isinstance(process.served, FetchingGateway)
             self._judge_health(process.served)
             if world.plan.is_calm and is_steady and not any(kernel.has_hung for kernel in world.kernels.all):
-                process.loop.run(self._judge_delays, process.served, former)
+                process.loop.run(self._judge_delays, process.served, previous)
         if not world.is_ending:
-            world.later(LOOK_NS, self._look)
+            world.later(POLL_NS, self._poll)
 
     def _judge_health(self, gateway: FetchingGateway) -> None:
         trouble = gateway.engine.health.trouble

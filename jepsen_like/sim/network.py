@@ -161,7 +161,7 @@ class End:
         connection = self.connection
         return connection.target if self is connection.dialer else connection.dialer.links.node_id
 
-    def tell(self, when: int, callback: Callable[..., object], *args: object) -> None:
+    def schedule(self, when: int, callback: Callable[..., object], *args: object) -> None:
         """Schedule a callback in the process at this end."""
         loop = self.links.loop
         self.connection.network.scheduler.at(when, loop.run, callback, *args, life=loop.life, on_loop=True)
@@ -215,7 +215,7 @@ class End:
             loop.run(other.links.deliver, other, batch)
             loop.life.watch()
         else:
-            other.tell(now, other.links.deliver, other, batch)
+            other.schedule(now, other.links.deliver, other, batch)
 
     def reset(self, refusal: Refusal | None = None) -> None:
         """Notify this end that the other end has rejected the connection, unless a cut separates them."""
@@ -223,9 +223,9 @@ class End:
         when = network.scheduler.now + network.delay_ns(self.peer_id, self.links.node_id)
         if not network.is_blocked(self.peer_id, self.links.node_id):
             if refusal is not None:
-                self.tell(when, self.links.refused, self, refusal)
+                self.schedule(when, self.links.refused, self, refusal)
             else:
-                self.tell(when, self.links.close_end, self, LinkEvent.PEER_CLOSED)
+                self.schedule(when, self.links.close_end, self, LinkEvent.PEER_CLOSED)
 
     def say_goodbye(self) -> None:
         """Close the connection. The other end sees the close after all sent data, unless a cut separates them."""
@@ -236,7 +236,7 @@ class End:
     def _goodbye_arrives(self) -> None:
         network, other = self.connection.network, self.other
         if other is not None and other.is_open and not network.is_blocked(self.links.node_id, self.peer_id):
-            other.tell(network.scheduler.now, other.links.close_end, other, LinkEvent.PEER_CLOSED)
+            other.schedule(network.scheduler.now, other.links.close_end, other, LinkEvent.PEER_CLOSED)
 
 
 def _size(batch: list[bytes]) -> int:
@@ -270,7 +270,7 @@ class SimConnection:
         for end in (self.dialer, self.acceptor):
             if end is not None and end.is_open and rng.random() < 0.8:
                 when = scheduler.now + int(rng.random() * REPEAT_MAX_NS)
-                end.tell(when, end.links.close_end, end, LinkEvent.PEER_CLOSED)
+                end.schedule(when, end.links.close_end, end, LinkEvent.PEER_CLOSED)
 
     def repeat(self) -> None:
         """Retransmit the data that a cut held back."""

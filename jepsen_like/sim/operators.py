@@ -71,8 +71,8 @@ class Operators:
             reason = str(getattr(problem, "reason", problem))
             self._world.record(caller, outcome, f, value={"reason": reason}, node=node, error=reason)
             return None
-        told = table_value(answer) if isinstance(answer, Table) else {"version": answer}
-        self._world.record(caller, "ok", f, value=told, node=node)
+        reported = table_value(answer) if isinstance(answer, Table) else {"version": answer}
+        self._world.record(caller, "ok", f, value=reported, node=node)
         return answer
 
 
@@ -88,7 +88,7 @@ def _of_clients(table: Table, rng: Random) -> dict[str, bytes | None]:
 
 def _of_guests(table: Table, rng: Random) -> dict[str, bytes | None]:
     """Remove all guests, or add many if there are none."""
-    present = [name for name in sorted(table.entries) if name.startswith("guest-")]
-    if present:
-        return dict.fromkeys(present)
+    current = [name for name in sorted(table.entries) if name.startswith("guest-")]
+    if current:
+        return dict.fromkeys(current)
     return {f"guest-{i}": f"10.0.1.{i}".encode() for i in range(rng.randint(*GUESTS))}

@@ -30,7 +30,7 @@ class Pace:
         self._judged = 0  # the newest entry checked so far
         self._least_ms: int | None = None  # the smallest lead of cluster time over real time at any entry
 
-    def look(self, core: Any) -> None:
+    def poll(self, core: Any) -> None:
         """Record when a leader creates an entry, and check its cluster time when it is first applied."""
         raft, machine = core.raft, core.replica.machine
         if raft.role == LEADER and raft.journal.last_term == raft.term:

@@ -106,7 +106,7 @@ class Moment(NamedTuple):
     salt: int
 
 
-class HostTerms(NamedTuple):
+class HostSettings(NamedTuple):
     """How the servers of a run set up their `SessionHost` or `WorkerHost`."""
 
     ttl_ms: int | None = None
@@ -153,7 +153,7 @@ class Plan:
     releases: bool = True  # whether the programs have an external data path and release sessions
     has_values: bool = False  # whether callers give their sessions values
     follows_recipe: bool = False  # whether the programs follow the manual's recipe
-    host: HostTerms | None = None  # None if the programs call `Node` directly
+    host: HostSettings | None = None  # None if the programs call `Node` directly
     has_promises: bool = False  # whether data paths in other processes request promises
     has_hooks: bool = False  # whether the gateways run `Hook` instead of `Gateway`
     mode: str = SHARED  # how client packets reach the gateways
@@ -233,7 +233,7 @@ class Plan:
     def test(self) -> dict[str, Any]:
         """Return the parameters of the run, for the checkers and the reports."""
         # Gateways' calls to their nodes are not recorded, and a host serves through handles rather than `owns()`.
-        acts_untold = self.has_gateways or self.host is not None
+        acts_unrecorded = self.has_gateways or self.host is not None
         return {
             "name": "sim",
             "seed": self.seed,
@@ -248,7 +248,7 @@ class Plan:
             "records_losses": True,
             "give_up_delay_ms": 5,
             "has_on_release": self.releases,
-            **({"checkers": [name for name in CHECKERS if name != unconfirmed.NAME]} if acts_untold else {}),
+            **({"checkers": [name for name in CHECKERS if name != unconfirmed.NAME]} if acts_unrecorded else {}),
             **self.timing,
             **self.sessions,
         }

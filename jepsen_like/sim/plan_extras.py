@@ -10,7 +10,7 @@ from dataclasses import replace
 from random import Random
 from typing import NamedTuple
 
-from jepsen_like.sim.plan import RESTORE, UPGRADE, HostTerms, Moment, Plan
+from jepsen_like.sim.plan import RESTORE, UPGRADE, HostSettings, Moment, Plan
 from raftstore.members import LEVEL_MAX
 from raftstore.ops import HANDLES_LEVEL
 
@@ -51,10 +51,12 @@ def _with_old_level(plan: Plan, rng: Random) -> Plan:
 
 def _with_host(plan: Plan, rng: Random) -> Plan:
     """The programs are servers built on `SessionHost`."""
-    terms = HostTerms(rng.choice((None, 3_000, 10_000)), rng.random() < 0.5, rng.random() < 0.5)
+    settings = HostSettings(rng.choice((None, 3_000, 10_000)), rng.random() < 0.5, rng.random() < 0.5)
     # Beyond this bound, a late binding remains in place with no node acting for it.
     bounds = {name: bound for name, bound in plan.bounds.items() if not name.endswith("LATE_BINDINGS_MAX")}
-    return replace(plan, host=terms, releases=rng.random() < 0.8, follows_recipe=False, has_values=True, bounds=bounds)
+    return replace(
+        plan, host=settings, releases=rng.random() < 0.8, follows_recipe=False, has_values=True, bounds=bounds
+    )
 
 
 def _with_workers(plan: Plan, rng: Random) -> Plan:

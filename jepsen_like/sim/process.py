@@ -18,7 +18,7 @@ from typing import Any, Protocol
 from jepsen_like.sim.audit import SimAudit
 from jepsen_like.sim.certificates import Certificates
 from jepsen_like.sim.disk import SimDisk, SimWorker
-from jepsen_like.sim.gateway import DataPaths, Gateway
+from jepsen_like.sim.gateway import DataPaths, EmbedderGateway
 from jepsen_like.sim.hooks import SimHook
 from jepsen_like.sim.kernel import Kernel, Kernels, SimGateway
 from jepsen_like.sim.links import SimLinks
@@ -40,7 +40,7 @@ from raftstore.types import OpId, Session
 
 BOOT_MAX_NS = 5_000 * MS  # the highest monotonic clock reading right after boot
 RELEASE_FAILS = 0.02  # probability that an embedder's release fails, and also that it times out
-LATE_LOOK_S = 0.005
+LATE_CHECK_S = 0.005
 FENCE_MAX_NS = 1_000 * MS  # how soon an embedder must be notified of a lost session
 LONE_ANSWER_MAX_NS = 30 * MS  # virtual disks are slow, so with less a leader would rarely defer a follower
 KIND_AT, SESSION_AT = FIELDS.index("event"), FIELDS.index("session_id")
@@ -178,11 +178,11 @@ class SimMachine:
         The machine must be down.
         """
         assert self.process is None
-        former = self.disk
+        previous = self.disk
         self.disk = self.aside or SimDisk(Random(self.rng.getrandbits(64)))
-        self.disk.usual_ns = former.usual_ns
+        self.disk.usual_ns = previous.usual_ns
         self.disk.heal()
-        self.aside = former
+        self.aside = previous
 
 
 class Process:
@@ -230,7 +230,9 @@ class Process:
         )
         # Without `on_release`, the program's data path continues until `on_fenced`, or at most until the lease expires.
         paths = world.data_paths if world.plan.releases else DataPaths(world.violation, lambda: world.scheduler.now)
-        self.gateway = Gateway(paths, self.name, machine.clock, self.node.owns, lambda: self.node.lease_until_ns)
+        self.gateway = EmbedderGateway(
+            paths, self.name, machine.clock, self.node.owns, lambda: self.node.lease_until_ns
+        )
         self.served: SimGateway | SimHook | None = None
         self.is_serving = False  # whether `served` has started
         self.found_deadline_ns = machine.kernel.value  # what the previous process left in the gate
@@ -365,7 +367,7 @@ class Process:
                 return
             self._attach()
         assert self.tracker is not None
-        self.tracker.look()
+        self.tracker.poll()
         self.gateway.renew()
         self.on_event()
         if self.life.is_cut_off:
@@ -380,7 +382,7 @@ class Process:
             self._role_changed(role, is_lost)
         if is_lost:
             return  # The remaining checks concern the current cluster.
-        self.world.pace.look(self.core)
+        self.world.pace.poll(self.core)
         vote = (raft.term, raft.journal.voted_for)
         if vote != self._vote:
             self._vote = vote
@@ -388,12 +390,12 @@ class Process:
                 self.world.on_vote(self)
         maps = (self.core.journal.map, self.core.replica.machine.cluster_map)
         if maps[0] is not self._maps[0] or maps[1] is not self._maps[1]:
-            former, self._maps = self._maps[0], maps
+            previous, self._maps = self._maps[0], maps
             self._maps_changed(*maps)
-            if raft.role == LEADER and former is not None and maps[0].level > former.level:
+            if raft.role == LEADER and previous is not None and maps[0].level > previous.level:
                 self._check_raised(maps[0])
-            if raft.role == LEADER and former is not None and maps[0].version == former.version + 1:
-                self.world.certificates.check_change(former, maps[0])
+            if raft.role == LEADER and previous is not None and maps[0].version == previous.version + 1:
+                self.world.certificates.check_change(previous, maps[0])
         applied = self.core.replica.machine.index
         if applied < self._applied:
             self.world.violation("applied", f"{self.node_id} went back from entry {self._applied} to {applied}")
@@ -491,7 +493,7 @@ class Process:
         self.gateway.end(session.session_id, session.epoch)
         wanted = self.world.late_commit(self, op_id, session)
         if wanted:
-            self.loop.call_later(LATE_LOOK_S, self._begin_late, session)
+            self.loop.call_later(LATE_CHECK_S, self._begin_late, session)
         return wanted
 
     def _begin_late(self, session: Session) -> None:
@@ -551,10 +553,10 @@ class SimWatchdog(Watchdog):
         self._life = life
 
     def start(self) -> None:
-        next_look_ns = self._scheduler.now + self._stall_max_ns // CHECKS_PER_STALL
-        self._scheduler.at(next_look_ns, self._look_again, life=self._life)
+        next_check_ns = self._scheduler.now + self._stall_max_ns // CHECKS_PER_STALL
+        self._scheduler.at(next_check_ns, self._poll_again, life=self._life)
 
-    def _look_again(self) -> None:
+    def _poll_again(self) -> None:
         if not self._stop.is_set():
             self.check()
             self.start()

@@ -25,12 +25,12 @@ from raftstore.store.ownership import to_session
 from raftstore.types import Session, Table
 
 CHANGES_S = (0, 0.001, 0.03)  # how long it takes to add or remove a peer
-LOOK_NS = 250 * MS
+POLL_NS = 250 * MS
 RESIDENT_TRIES = 20
 RESIDENT_TTL_MS = 600_000  # longer than any run
 
 
-class Program:
+class RecipeProgram:
     """The recipe and its data path in one process."""
 
     def __init__(self, load: SimLoad, process: Process) -> None:
@@ -64,10 +64,10 @@ class Program:
         self._wrong_since.pop(session_id, None)
         await asyncio.sleep(self._rng.choice(CHANGES_S))
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Report a violation if a peer stays missing or left over for too long while the process is running."""
         process, now = self._process, self._world.scheduler.now
-        if process.runtime is None or max(process.life.paused_until, process.life.stalled_until) > now - LOOK_NS:
+        if process.runtime is None or max(process.life.paused_until, process.life.stalled_until) > now - POLL_NS:
             self._wrong_since.clear()
             return
         owned = process.runtime.owned
@@ -97,12 +97,12 @@ class RecipeLoad(SimLoad):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._programs: dict[Process, Program] = {}
-        self._look()
+        self._programs: dict[Process, RecipeProgram] = {}
+        self._poll()
 
     def started(self, process: Process) -> None:
         super().started(process)
-        self._programs[process] = Program(self, process)
+        self._programs[process] = RecipeProgram(self, process)
         if process.machine.lives == 1:
             process.loop.run(process.loop.create_task, self._bring_resident(process))
 
@@ -124,12 +124,12 @@ class RecipeLoad(SimLoad):
         """Leave the session to the recipe."""
         self.world.reached["recipe"] += 1
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self._programs = {process: one for process, one in self._programs.items() if not process.life.is_dead}
         for program in self._programs.values():
-            program.look()
+            program.poll()
         if not self.world.is_over:
-            self.world.later(LOOK_NS, self._look)
+            self.world.later(POLL_NS, self._poll)
 
     def unserved(self, table: Table) -> list[str]:
         return [wrong for process in self.world.serving() for wrong in self._programs[process].unserved()]

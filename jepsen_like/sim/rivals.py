@@ -19,8 +19,8 @@ from raftstore.types import SessionState
 
 TRIES_MAX = 90  # attempts to take over one session
 CLOSE_TRIES_MAX = 30  # the same, when starting shortly before the lease expires
-LOOKS_MAX = 80  # polls of a lease while waiting for its expiry
-LOOK_AGAIN_MS = 40
+POLLS_MAX = 80  # polls of a lease while waiting for its expiry
+POLL_MS = 40
 EARLY_READS = 4  # under a new leader
 OLD_LEADER_OPS_MAX = 12  # writes under a new leader while an old one still considers itself leader
 FILLER_SLOT = 1_000  # the first slot for sessions that only fill the log
@@ -64,16 +64,16 @@ class Rivals:
         """Create the cluster's very first session, retrying on failure. `then` receives its owner."""
         process = self.load.any_node(rng)
 
-        def told(kind: str, reason: str | None) -> None:
+        def on_result(kind: str, reason: str | None) -> None:
             if kind == "ok" and process is not None:
                 then(process.node_id)
             elif tries:
                 self.world.later(FOUND_AGAIN_MS * MS, self.found, rng, then, tries - 1)
 
         if process is None:
-            told("fail", None)
+            on_result("fail", None)
         else:
-            self.load.do(process, self.load.known[0], "create", rng, then=told)
+            self.load.do(process, self.load.known[0], "create", rng, then=on_result)
 
     def _owned_by(self, node_id: str) -> list[Known]:
         return [known for known in self.load.known if known.session is not None and known.session.owner == node_id]
@@ -88,7 +88,7 @@ class Rivals:
             self._begin_again(node_id, rng.choice(mine), rng, TRIES_MAX)
             return
         if rng.random() < 0.6 and not self.plan.timing.get("short_lease_ms"):  # An early end is unpredictable.
-            self._await_lapse(node_id, rng.choice(mine), rng, LOOKS_MAX)
+            self._await_lapse(node_id, rng.choice(mine), rng, POLLS_MAX)
             return
         spacing_ms = rng.choice((15, 30, 60))
         others = self._others(node_id)
@@ -103,43 +103,43 @@ class Rivals:
             return
         kind = rng.choice(("create", "revive")) if known.session is None else "terminate"
 
-        def told(outcome: str, reason: str | None) -> None:
+        def on_result(outcome: str, reason: str | None) -> None:
             if outcome != "ok" or kind == "terminate":
                 self.world.later(rng.randint(5, 60) * MS, self._begin_again, node_id, known, rng, tries - 1)
 
-        self.load.do(rng.choice(others), known, kind, rng, then=told)
+        self.load.do(rng.choice(others), known, kind, rng, then=on_result)
 
     def _others(self, node_id: str) -> list[Process]:
         return [process for process in self.world.serving() if process.node_id != node_id]
 
-    def _await_lapse(self, node_id: str, known: Known, rng: Random, looks: int) -> None:
+    def _await_lapse(self, node_id: str, known: Known, rng: Random, polls: int) -> None:
         """Wait until the others' leader is about to consider the lease expired, then retry every few milliseconds."""
-        if looks == 0 or self.world.is_ending or known.session is None or known.session.owner != node_id:
+        if polls == 0 or self.world.is_ending or known.session is None or known.session.owner != node_id:
             return
         others = self._others(node_id)
         leader = next((process for process in others if process.core.raft.is_leader_ready), None)
-        wait_ms = LOOK_AGAIN_MS
+        wait_ms = POLL_MS
         if leader is not None:
             record = leader.core.replica.machine.nodes.get(node_id)
             left_ms = 0 if record is None else record.lease_until_ms - leader.core.cluster_clock.now_ms()
-            if left_ms <= LOOK_AGAIN_MS:
+            if left_ms <= POLL_MS:
                 self.load.take_over(rng.choice(others), known, rng, CLOSE_TRIES_MAX, rng.choice((3, 5, 10)))
                 return
-            wait_ms = left_ms - LOOK_AGAIN_MS // 2
-        self.world.later(wait_ms * MS, self._await_lapse, node_id, known, rng, looks - 1)
+            wait_ms = left_ms - POLL_MS // 2
+        self.world.later(wait_ms * MS, self._await_lapse, node_id, known, rng, polls - 1)
 
     def claim(self, node_id: str, rng: Random, tries: int, spacing_ms: float) -> None:
         """Have the node's new process request a session of its previous process until it succeeds."""
         process, mine = self.world.running(node_id), self._owned_by(node_id)
 
-        def told(kind: str, reason: str | None) -> None:
+        def on_result(kind: str, reason: str | None) -> None:
             if tries and kind != "ok" and not self.world.is_ending:
                 self.world.later(int(spacing_ms * MS), self.claim, node_id, rng, tries - 1, spacing_ms)
 
         if process is None:
-            told("fail", None)
+            on_result("fail", None)
         elif mine:
-            self.load.do(process, rng.choice(mine), "reattach", rng, then=told)
+            self.load.do(process, rng.choice(mine), "reattach", rng, then=on_result)
 
     # --- two leaders -----------------------------------------------------------------------------------------
     def test_leader(self, leader: Process, rng: Random) -> None:
@@ -170,7 +170,7 @@ class Rivals:
         """Create a session on any node that can, and immediately read it on every node."""
         process, known = self.load.any_node(rng), self._filler()
 
-        def told(kind: str, reason: str | None) -> None:
+        def on_result(kind: str, reason: str | None) -> None:
             if kind == "ok":
                 for other in self.world.serving():
                     self.load.do(other, known, "get", rng)
@@ -178,9 +178,9 @@ class Rivals:
                 self.world.later(rng.randint(5, 80) * MS, self.spread, rng, tries - 1)
 
         if process is None:
-            told("fail", None)
+            on_result("fail", None)
         else:
-            self.load.do(process, known, "create", rng, then=told)
+            self.load.do(process, known, "create", rng, then=on_result)
 
     def _old_leaders(self, leader: Process) -> list[Process]:
         running = [machine.process for machine in self.world.machine_list if machine.process is not None]

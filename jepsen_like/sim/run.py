@@ -348,7 +348,7 @@ def _watchdog(world: World) -> Iterator[None]:
     """Interrupt an event that never ends, such as a coroutine that loops without ever yielding."""
     events_done = -1
 
-    def look(_number: int, frame: FrameType | None) -> None:
+    def check_progress(_number: int, frame: FrameType | None) -> None:
         nonlocal events_done
         if events_done == world.scheduler.events_done:
             calls = ", ".join(call.name for call in traceback.extract_stack(frame, limit=6))
@@ -357,13 +357,13 @@ def _watchdog(world: World) -> Iterator[None]:
             raise Spinning(problem)
         events_done = world.scheduler.events_done
 
-    former = signal.signal(signal.SIGVTALRM, look)
+    previous = signal.signal(signal.SIGVTALRM, check_progress)
     signal.setitimer(signal.ITIMER_VIRTUAL, EVENT_MAX_S, EVENT_MAX_S)
     try:
         yield
     finally:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
-        signal.signal(signal.SIGVTALRM, former)
+        signal.signal(signal.SIGVTALRM, previous)
 
 
 def run_seed(seed: int, options: Options = Options()) -> Result:  # noqa: B008 - immutable

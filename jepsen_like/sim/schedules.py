@@ -25,7 +25,7 @@ from jepsen_like.sim.schedules_programs import PROGRAM_SCHEDULES
 from jepsen_like.sim.schedules_restore import RESTORE_SCHEDULES
 from jepsen_like.sim.schedules_short_lease import SHORT, SHORT_LEASE_SCHEDULES
 from jepsen_like.sim.schedules_workers import WORKER_SCHEDULES
-from jepsen_like.sim.script import Operators, Schedule, ScriptedRun, Usual, quiet_plan
+from jepsen_like.sim.script import AsOperator, Schedule, ScriptedRun, Usual, quiet_plan
 from jepsen_like.sim.virtual_time import MS
 from raftstore.errors import RaftstoreError
 from raftstore.gateway.api import Gateway, engine_of
@@ -126,7 +126,7 @@ def voter_with_an_older_clock(run: ScriptedRun) -> None:
     lease = owner.core.lease
     run.until("the owner asks for a new lease", lambda: lease._busy)
     run.until("the owner has it", lambda: not lease._busy)
-    ended = run.ask(leader, "terminate", rng=Operators())
+    ended = run.ask(leader, "terminate", rng=AsOperator())
     run.until("the session has ended", lambda: ended.outcome == "ok")
     heal = run.cut(owner)
     heal_apart()
@@ -176,7 +176,7 @@ def client_that_changes_while_its_gateway_restarts(run: ScriptedRun) -> None:
     run.until("both are served", lambda: sum(len(kernel.peers) for kernel in run.world.kernels.all) == len(NAMES[:2]))
 
 
-def address_of_a_former_process(run: ScriptedRun) -> None:
+def address_of_a_previous_process(run: ScriptedRun) -> None:
     """A gateway restarts on another machine, while its old process serves a client until its lease expires.
 
     That client's address is given to a second client. As soon as all other leases, which were renewed earlier, have
@@ -256,7 +256,7 @@ def gateway_without_a_gate_that_hangs(run: ScriptedRun) -> None:
     run.until("the client is there", lambda: bool(hanging.peers))
     placement = Placement(dict.fromkeys(run.world.node_ids, 1))
     name = next(name for name in NAMES[1:] if placement.preferred_node(name.removeprefix(Gateway.prefix)) != home)
-    with patched(kernel_module, "HANGS_LOOKS", kernel_module.HANGS_LOOKS[-1:]):  # for as long as possible
+    with patched(kernel_module, "HANG_POLLS", kernel_module.HANG_POLLS[-1:]):  # for as long as possible
         hanging.hangs = 1.0
         _change_clients(run, others[0], {NAMES[0]: None, name: ADDRESSES[0]})
         run.wait(10_000)
@@ -275,7 +275,7 @@ def client_that_stays_beyond_an_early_end(run: ScriptedRun) -> None:
     second = next(n for n in NAMES[1:] if placement.preferred_node(n.removeprefix(Gateway.prefix)) == home.node_id)
     _change_clients(run, other, {second: ADDRESSES[1]})
     run.until("the gateway serves both clients", lambda: len(home.peers) > 1)
-    with patched(kernel_module, "HANGS_LOOKS", kernel_module.HANGS_LOOKS[-1:]):
+    with patched(kernel_module, "HANG_POLLS", kernel_module.HANG_POLLS[-1:]):
         home.hangs = 1.0
         former = owner.core.lease.logged
         run.until("the lease is renewed", lambda: owner.core.lease.logged != former)
@@ -316,7 +316,7 @@ def end_that_a_snapshot_hides(run: ScriptedRun) -> None:
     owner = run.others(leader)[0]
     run.do(owner, "create")
     heal = run.cut(owner)
-    ended = run.ask(leader, "terminate", rng=Operators())
+    ended = run.ask(leader, "terminate", rng=AsOperator())
     run.until("the session has ended", lambda: ended.outcome == "ok")
     run.wait(500)
     heal()
@@ -367,7 +367,7 @@ SCHEDULES: dict[str, Schedule] = {
         replace(SHORT_GATEWAYS, snapshot_every_entries=1, keep_entries=0), client_that_stays_beyond_an_early_end
     ),
     "entry-bound-where-stored": Schedule(quiet_plan(), old_entry_beyond_a_lowered_bound),
-    "former-gateway-forgotten": Schedule(GATEWAYS, address_of_a_former_process),
+    "former-gateway-forgotten": Schedule(GATEWAYS, address_of_a_previous_process),
     "goodbye-with-an-open-gate": Schedule(GATEWAYS, stop_of_a_gateway_that_hangs),
     "living-gateway-trusted": Schedule(GATEWAYS, gateway_without_a_gate_that_hangs),
     "owned-across-snapshot": Schedule(

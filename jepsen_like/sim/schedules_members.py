@@ -127,12 +127,12 @@ def raised_timeout_just_heard(run: ScriptedRun) -> None:
     """
     run.until_ready()
     old = run.leader
-    impatient = run.others(old)[0]
+    isolated = run.others(old)[0]
     version = run.ask_for_map(old, lambda now: now.with_settings({**SLOW, "timing.lease_ttl_ms": 12_000}))
     run.until("the map is in the log", lambda: old.core.journal.map.version == version)
     # With the new leases, nothing is written for a while, so the isolated node can still win an election.
     run.until("all have long leases", lambda: all(p.core.lease.remaining_ms() > 10_000 for p in run.others()))
-    connect = run.cut(impatient)
+    connect = run.cut(isolated)
     run.wait(SLOW_MS / 2)
     run.until("the leader has a read lease", old.core.may_read_now)
     heal = run.cut(old)

@@ -36,16 +36,16 @@ def _back_up(run: ScriptedRun) -> Source:
     return read_backup(files[0], began)
 
 
-def former_owner_goes_on(run: ScriptedRun) -> None:
+def old_owner_keeps_running(run: ScriptedRun) -> None:
     """A session's owner is isolated and the third node is lost. The survivor recovers and requests the session."""
     run.until_ready()
     owner = run.leader
     run.do(owner, "create")
     run.wait(500)
-    _go_on_beside(run, owner, run.others(owner)[0].machine, run.cut(owner), "failover")
+    _recover_beside(run, owner, run.others(owner)[0].machine, run.cut(owner), "failover")
 
 
-def owner_of_an_unknown_session_goes_on(run: ScriptedRun) -> None:
+def owner_of_an_unknown_session_keeps_running(run: ScriptedRun) -> None:
     """The same, but the survivor does not know the session. A client arrives there and creates it again."""
     run.until_ready()
     owner = run.leader
@@ -55,10 +55,12 @@ def owner_of_an_unknown_session_goes_on(run: ScriptedRun) -> None:
     heal_owner = run.cut(owner)
     heal()
     run.known.session = None
-    _go_on_beside(run, owner, survivor.machine, heal_owner, "create")
+    _recover_beside(run, owner, survivor.machine, heal_owner, "create")
 
 
-def _go_on_beside(run: ScriptedRun, owner: Process, survivor: SimMachine, heal: Callable[[], None], kind: str) -> None:
+def _recover_beside(
+    run: ScriptedRun, owner: Process, survivor: SimMachine, heal: Callable[[], None], kind: str
+) -> None:
     """Recover the cluster from the survivor while the old owner is still active, and try to acquire its session."""
     run.world.kill(survivor)
     source = read_survivor(survivor)
@@ -138,7 +140,7 @@ def backup_on_two_nodes(run: ScriptedRun) -> None:
     run.do(run.process(second.node_id), "create")
 
 
-def former_majority_returns(run: ScriptedRun) -> None:
+def old_majority_returns(run: ScriptedRun) -> None:
     """Two nodes were only powered off. One contacts the successor. Later both start, and cannot reach it."""
     run.until_ready()
     run.do(run.leader, "create")
@@ -167,9 +169,9 @@ def former_majority_returns(run: ScriptedRun) -> None:
 
 RESTORE_SCHEDULES: dict[str, Schedule] = {
     "audit-trail-overlaps": Schedule(quiet_plan(), log_behind_the_audit_trail),
-    "former-owners-forgotten": Schedule(quiet_plan(), former_owner_goes_on),
-    "joins-beside-former-owners": Schedule(quiet_plan(), owner_of_an_unknown_session_goes_on),
-    "replaced-cluster-goes-on": Schedule(quiet_plan(), former_majority_returns),
-    "replacement-forgotten": Schedule(quiet_plan(), former_majority_returns),
+    "former-owners-forgotten": Schedule(quiet_plan(), old_owner_keeps_running),
+    "joins-beside-former-owners": Schedule(quiet_plan(), owner_of_an_unknown_session_keeps_running),
+    "replaced-cluster-goes-on": Schedule(quiet_plan(), old_majority_returns),
+    "replacement-forgotten": Schedule(quiet_plan(), old_majority_returns),
     "restored-node-leads-alone": Schedule(quiet_plan(), backup_on_two_nodes),
 }

@@ -44,8 +44,8 @@ def _begin(run: ScriptedRun) -> Cast:
 
 
 def _await_renewal(run: ScriptedRun, holder: Process) -> None:
-    former = holder.core.lease.logged
-    run.until("the lease is renewed", lambda: holder.core.lease.logged != former)
+    previous = holder.core.lease.logged
+    run.until("the lease is renewed", lambda: holder.core.lease.logged != previous)
     run.wait(120)  # until all nodes have applied the renewal
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from jepsen_like.sim.plan import HostTerms
+from jepsen_like.sim.plan import HostSettings
 from jepsen_like.sim.script import Schedule, ScriptedRun, Usual, quiet_plan
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.worker_clients import WorkerLoad
@@ -121,12 +121,12 @@ def killed_worker(run: ScriptedRun) -> None:
     """Two workers each serve a client, and one of them is killed."""
     stage = Stage(run)
     stage.serve(stage.sibling, "login", slot=1)
-    stage.load.watch.stands_still(stage.worker)
+    stage.load.watch.expect_stop(stage.worker)
     stage.worker.kill()
-    run.wait(stage.load.watch.patience_ns / MS + 1)
+    run.wait(stage.load.watch.timeout_ns / MS + 1)
 
 
-WORKERS = replace(quiet_plan(lease_ttl_ms=LEASE_MS), host=HostTerms(workers=2), keys=2, packets_per_s=0.1)
+WORKERS = replace(quiet_plan(lease_ttl_ms=LEASE_MS), host=HostSettings(workers=2), keys=2, packets_per_s=0.1)
 DRIFTING = replace(WORKERS, timing=WORKERS.timing | {"max_clock_drift_ppm": DRIFT_PPM})
 WORKER_SCHEDULES: dict[str, Schedule] = {
     "deadline-counts-from-the-answer": Schedule(WORKERS, late_answer_and_a_pause),

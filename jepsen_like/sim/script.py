@@ -74,7 +74,7 @@ class Usual(Random):
         return seq[0]
 
 
-class Operators(Usual):
+class AsOperator(Usual):
     """Like `Usual`, but the caller is an operator, who may use any node."""
 
     def random(self) -> float:
@@ -146,10 +146,10 @@ class ScriptedRun:
         """Request an operation on this node, with the newest version that the callers know."""
         asked = Asked()
 
-        def told(outcome: str, reason: str | None) -> None:
+        def reported(outcome: str, reason: str | None) -> None:
             asked.outcome, asked.reason = outcome, reason
 
-        self.load.do(process, self.known, kind, rng or Usual(), then=told, to=to)
+        self.load.do(process, self.known, kind, rng or Usual(), then=reported, to=to)
         return asked
 
     def do(self, process: Process, kind: str, *, to: str | None = None) -> None:
@@ -159,11 +159,11 @@ class ScriptedRun:
 
     def create_at_once(self, process: Process, count: int) -> None:
         """Create `count` other sessions concurrently, and wait until all of them exist."""
-        told: list[str] = []
+        reported: list[str] = []
         for slot in range(1, count + 1):
             known = Known(slot)
-            self.load.do(process, known, "create", Usual(), then=lambda outcome, reason: told.append(outcome))
-        self.until("all sessions are created", lambda: told == ["ok"] * count)
+            self.load.do(process, known, "create", Usual(), then=lambda outcome, reason: reported.append(outcome))
+        self.until("all sessions are created", lambda: reported == ["ok"] * count)
 
     def restart_all(self, config: ClusterConfig) -> None:
         """Restart all nodes at the same time with a different `cluster.conf`."""

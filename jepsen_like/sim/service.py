@@ -26,7 +26,7 @@ from raftstore.gateway import Gateway
 from raftstore.gateway.api import engine_of
 from raftstore.store.ownership.events import Event, event_as_dict
 
-LOOK_NS = 500 * MS
+POLL_NS = 500 * MS
 # A check may take 5 s, a gateway must keep its fitness for 10 s, and a lease must expire. If the network chooses the
 # gateway, a client may take 20 s to initiate a handshake, and a late request may divert the virtual IP for 30 s.
 BOUNDS_MS = {SHARED: 25_000, BALANCED: 45_000, FLOATING: 55_000}
@@ -44,19 +44,19 @@ class Service:
         self._unserved_since: dict[bytes, int] = {}  # by entry
         self._events_seen = 0
         world.on_events.append(self._judge_hand_overs)
-        world.later(LOOK_NS, self._look)
+        world.later(POLL_NS, self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         world = self._world
         if world.is_ending:
             return
         news, self._events_seen = world.history[self._events_seen :], len(world.history)
-        former, self._unserved_since = self._unserved_since, {}
+        previous, self._unserved_since = self._unserved_since, {}
         if self._is_promised() and not any(event["process"] == "nemesis" for event in news):
-            self._judge_clients(former)
+            self._judge_clients(previous)
         for process in world.serving():
             self._judge_busy(process)
-        world.later(LOOK_NS, self._look)
+        world.later(POLL_NS, self._poll)
 
     def _is_promised(self) -> bool:
         world = self._world

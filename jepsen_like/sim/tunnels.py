@@ -29,7 +29,7 @@ UNANSWERED_NS = 15_000 * MS  # A sender initiates a handshake after this long wi
 UNUSED_KEYS_NS = 10_000 * MS  # how long a device keeps the keys of a client that it does not serve
 INITIATIONS = 18  # how many a device sends to a client that it serves before giving up
 CALL_INITIATIONS = 2  # the same for a client that it does not serve
-STRANGER = "203.0.113.66:6666"
+ATTACKER = "203.0.113.66:6666"
 
 
 class Habit(Enum):
@@ -207,10 +207,10 @@ class Tunnels:
 
     def replay(self, device: Device, client: Client) -> None:
         """Deliver a replayed handshake initiation. The device responds to the attacker, who cannot continue."""
-        device.note_sender(STRANGER)
+        device.note_sender(ATTACKER)
         peer = device.peers.get(client.entry)
         if peer is not None and not peer.keys and device.knows(client):
-            peer.endpoint = STRANGER
+            peer.endpoint = ATTACKER
 
     # --- what gateways do ------------------------------------------------------------------------------------
     def carry(self, device: Device, session_id: str, entry: bytes, remote: str | None) -> None:
@@ -237,15 +237,15 @@ class Tunnels:
         peer.endpoint = remote
         peer.initiations_left = max(tries, peer.initiations_left)
         if not is_under_way:
-            self._world.later(ROUND_TRIP_NS, self._go_on_with_round, device, entry, peer)
+            self._world.later(ROUND_TRIP_NS, self._continue_round, device, entry, peer)
         elif at_once:
             self._world.later(ROUND_TRIP_NS, self._initiate, device, entry, peer)
 
-    def _go_on_with_round(self, device: Device, entry: bytes, peer: Peer) -> None:
+    def _continue_round(self, device: Device, entry: bytes, peer: Peer) -> None:
         if device.peers.get(entry) is peer and device.kernel in self._world.kernels.all:
             peer.initiations_left -= 1
             if peer.initiations_left:
-                self._world.later(REKEY_TIMEOUT_NS, self._go_on_with_round, device, entry, peer)
+                self._world.later(REKEY_TIMEOUT_NS, self._continue_round, device, entry, peer)
             self._initiate(device, entry, peer)
 
     def _initiate(self, device: Device, entry: bytes, peer: Peer) -> None:

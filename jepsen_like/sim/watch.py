@@ -147,12 +147,12 @@ class OtherThreads:
     """
 
     def __init__(
-        self, owned: Any, held: Held, told_yes: Callable[[str, int], None], told_wrongly: Callable[[str], None]
+        self, owned: Any, held: Held, on_owned: Callable[[str, int], None], on_torn: Callable[[str], None]
     ) -> None:
         self._owned = owned
         self._owns = type(owned).owns
-        self._told_yes = told_yes
-        self._told_wrongly = told_wrongly
+        self._on_owned = on_owned
+        self._on_torn = on_torn
         self._now = self._note()
         # The values before each recent change, and the sessions that were owned at any instant since.
         self._before: deque[tuple[Values, set[str]]] = deque(maxlen=SPANNED_CHANGES)
@@ -160,29 +160,29 @@ class OtherThreads:
 
         def kept(until_ns: int) -> None:
             keep_until(until_ns)
-            self.look()
+            self.poll()
 
         owned.keep_until = kept
-        held.on_change = self.look
+        held.on_change = self.poll
 
     def _note(self) -> Values:
         owned = self._owned
         return Values(dict(owned._held), owned._own_until_ns, owned._now_ns())
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Check `owns()` right after a change to its inputs."""
         now = self._note()
         before = self._now
         before.now_ns = now.now_ns  # a call that started before the change may have started just before it
         owned = {session_id for session_id in now._held if self._owns(now, session_id)}
         for session_id in owned:
-            self._told_yes(session_id, now._held[session_id] & EPOCH_MASK)
+            self._on_owned(session_id, now._held[session_id] & EPOCH_MASK)
         self._before.append((before, {session_id for session_id in before._held if self._owns(before, session_id)}))
-        for former, since in self._before:
+        for previous, since in self._before:
             since |= owned
-            for session_id in (former._held.keys() | now._held.keys()) - since:
-                if any(self._owns(TornValues(former, now, early), session_id) for early in range(1, READS)):
-                    self._told_wrongly(session_id)
+            for session_id in (previous._held.keys() | now._held.keys()) - since:
+                if any(self._owns(TornValues(previous, now, early), session_id) for early in range(1, READS)):
+                    self._on_torn(session_id)
         self._now = now
 
 
@@ -212,9 +212,9 @@ class Tracker:
         self._owner_of = owner_of  # according to this node's own replica
         self._held = owned._held = Held(owned._held)
         if has_other_threads and not IS_COMPILED:
-            OtherThreads(owned, self._held, self._told_yes, self._told_wrongly)
+            OtherThreads(owned, self._held, self._on_owned, self._on_torn)
 
-    def _told_yes(self, session_id: str, epoch: int) -> None:
+    def _on_owned(self, session_id: str, epoch: int) -> None:
         """Check a session for which `owns()` would currently return true on another thread."""
         owner = self._owner_of(session_id)
         if owner is not None and owner != self._node_id:
@@ -222,11 +222,11 @@ class Tracker:
             self._promise.violation("dual_owner", f"{detail}, at {self._promise.scheduler.now}")
         self._promise.check(self._name, session_id, self._node_id, epoch)
 
-    def _told_wrongly(self, session_id: str) -> None:
+    def _on_torn(self, session_id: str) -> None:
         detail = f"a thread may see that {self._node_id} owns {session_id}, which was never true during its call"
         self._promise.violation("torn_answer", f"{detail}, at {self._promise.scheduler.now}")
 
-    def look(self) -> None:
+    def poll(self) -> None:
         owned, held = self._owned, self._held
         if held.is_changed or owned._own_until_ns != self._until:
             held.is_changed = False
@@ -274,7 +274,7 @@ class Tracker:
     def rate_changed(self) -> None:
         """Recompute the ends of all intervals after a change in the clock's rate."""
         self._held.is_changed = True
-        self.look()
+        self.poll()
 
     def die(self) -> None:
         """Close all intervals, because the process has exited."""

@@ -45,7 +45,7 @@ class WorkerLoad(HostLoad):
         """Start another worker on this process's machine."""
         workers = self._workers.setdefault(process.node_id, [])
         name = f"{process.node_id}/worker-{len(workers) + 1}"
-        workers.append(WorkerProgram(self.world, process, name, self._look, self.watch.lapsed))
+        workers.append(WorkerProgram(self.world, process, name, self._poll, self.watch.lapsed))
         self._servers.append(workers[-1])
 
     def _node_ended(self, process: Process) -> None:

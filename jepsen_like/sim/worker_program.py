@@ -26,12 +26,12 @@ PROMPT_REFUSALS = 5
 REFUSAL_DELAY_NS = 180 * MS
 
 
-class _Host(WorkerHost):
+class _SimHost(WorkerHost):
     def __init__(self, worker: WorkerClient) -> None:
         self._worker = worker
 
 
-class _Link(WorkerLink):
+class _SimLink(WorkerLink):
     def __init__(self, process: Process, name: str) -> None:
         super().__init__(process.node.asked_by(name))
         self._process = process
@@ -60,14 +60,14 @@ class WorkerProgram(Server):
         world: World,
         process: Process,
         name: str,
-        look_everywhere: Callable[[], None],
+        poll_everywhere: Callable[[], None],
         on_lapse: Callable[[WorkerProgram], None],
     ) -> None:
         rng, bound = Random(f"worker:{world.plan.seed}:{name}"), world.plan.drift_ppm
         self.clock = SimClock(world.scheduler, rng.randrange(10**12), rng.choice((-bound, 0, bound)))
         loop = SimLoop(world.scheduler, Life(), lambda text: world.violation("exception", f"{name}: {text}"))
-        loop.rate, loop.clock, loop.life.watch = self.clock.rate, self.clock.now_ns, self.look
-        super().__init__(world, process, name, loop, look_everywhere)
+        loop.rate, loop.clock, loop.life.watch = self.clock.rate, self.clock.now_ns, self.poll
+        super().__init__(world, process, name, loop, poll_everywhere)
         self.socket: SocketEnd | None = None
         self.troubled_until = 0  # when this worker's last fault ends
         self.stopped_at = 0  # when it was last paused or killed
@@ -84,7 +84,7 @@ class WorkerProgram(Server):
         """The worker's host. It requires a connection, because the history must name the cluster of each call."""
         if not self.is_connected:
             raise Unavailable(Reason.NODE_STOPPING, f"{self.name} is not connected")
-        return _Host(self._worker)
+        return _SimHost(self._worker)
 
     @property
     def is_connected(self) -> bool:
@@ -107,8 +107,8 @@ class WorkerProgram(Server):
         process, scheduler = self.process.machine.process, self._world.scheduler
         if process is None or process not in self._world.serving():
             raise ConnectionRefusedError("the node is not running")
-        links: list[_Link] = []
-        process.loop.run(lambda: links.append(_Link(process, self.name)))
+        links: list[_SimLink] = []
+        process.loop.run(lambda: links.append(_SimLink(process, self.name)))
         self.process, self.socket = process, SocketEnd(scheduler, self.loop, protocol)
         join(self.socket, SocketEnd(scheduler, process.loop, links[0]))
 
@@ -118,8 +118,8 @@ class WorkerProgram(Server):
         self._opened_at[watched.handle.session_id] = self._world.scheduler.now
         return {"worker": self.name, "life": watched.handle.session.created_at_ms}
 
-    def look(self) -> None:
-        super().look()
+    def poll(self) -> None:
+        super().poll()
         link, now_ns = self._worker._link, self.clock.now_ns()
         until_ns = 0 if link is None or self.life.is_dead else link._until_ns
         if self._until_ns and min(until_ns, self._until_ns) <= now_ns:
@@ -133,7 +133,7 @@ class WorkerProgram(Server):
     def pause(self, lasts_ns: int) -> None:
         self.stopped_at = self._world.scheduler.now
         self.life.paused_until = self._trouble(lasts_ns)
-        self._world.scheduler.at(self.deadline_at, self.look)
+        self._world.scheduler.at(self.deadline_at, self.poll)
 
     def read_slowly(self, lag_ns: int, lasts_ns: int) -> None:
         if self.socket is not None:
@@ -164,7 +164,7 @@ class WorkerProgram(Server):
             self.socket.abort()
         self.stopped_at = self._trouble(0)
         self.loop.die()
-        self.look()
+        self.poll()
 
     def _trouble(self, lasts_ns: int) -> int:
         until = self._world.scheduler.now + lasts_ns

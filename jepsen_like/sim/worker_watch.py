@@ -26,9 +26,9 @@ class NodeHealth:
         self._process = process
         self._until_ns = 0
         self._strained_at = 0
-        process.on_event = self._look
+        process.on_event = self._poll
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         process = self._process
         previous_ns, self._until_ns = self._until_ns, process.runtime.owned.own_until_ns
         if min(previous_ns, self._until_ns) < process.loop.clock() + MARGIN_NS:
@@ -38,7 +38,7 @@ class NodeHealth:
         process, life = self._process, self._process.life
         if life.is_dead or process.is_stopping or process.runtime is None:
             return False
-        self._look()
+        self._poll()
         return max(self._strained_at, life.paused_until, life.stalled_until) < since
 
 
@@ -58,7 +58,7 @@ class WorkerWatch:
         return self._world.slowest_timing["loop_stall_max_ms"] * MS
 
     @property
-    def patience_ns(self) -> int:
+    def timeout_ns(self) -> int:
         """How long a worker's sessions may wait after its death."""
         return self._deadline_max_ns + COMMIT_LEASES * self._world.slowest_timing["lease_ttl_ms"] * MS
 
@@ -69,7 +69,7 @@ class WorkerWatch:
         if not has_cause and self._health[worker.process].is_good_since(since):
             self._world.violation("workers", f"{worker.name} lost its deadline, although it and its node are healthy")
 
-    def stands_still(self, worker: WorkerProgram) -> None:
+    def expect_stop(self, worker: WorkerProgram) -> None:
         """Schedule checks of the sessions of a worker that is about to be killed or paused."""
         process, now = worker.process, self._world.scheduler.now
         if process.runtime is None:
@@ -77,7 +77,7 @@ class WorkerWatch:
         for served in worker.live_handles():
             handle = process.runtime.bindings.current(served.session_id)
             if handle is not None and handle.binding == served.binding:
-                self._world.later(self.patience_ns, self._check_taken, worker, handle, now)
+                self._world.later(self.timeout_ns, self._check_taken, worker, handle, now)
 
     def _check_taken(self, worker: WorkerProgram, handle: BaseHandle, since: int) -> None:
         """Check that the session was taken away. `handle` is the node's copy; skip it if something else ended it."""

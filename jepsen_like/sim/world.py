@@ -264,7 +264,7 @@ class World:
 
     def map_applied(self, cluster_map: ClusterMap) -> None:
         """Record that a node has applied a cluster map. Faults and callers use the timing of the newest one."""
-        if cluster_map.seats and self.maps.came_into_force(cluster_map):
+        if cluster_map.seats and self.maps.took_effect(cluster_map):
             self.plan = self.plan.with_settings(cluster_map)
             self.note_reach()
 

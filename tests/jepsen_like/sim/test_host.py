@@ -6,7 +6,7 @@ from functools import cache
 import pytest
 
 from jepsen_like.sim.defects_host import HOST_MUTANTS
-from jepsen_like.sim.plan import UPGRADE, HostTerms, Moment
+from jepsen_like.sim.plan import UPGRADE, HostSettings, Moment
 from jepsen_like.sim.run import Options, plan_of, run_plan
 from jepsen_like.sim.script import quiet_plan
 
@@ -34,7 +34,7 @@ def busy_servers(seed):
     ops = tuple(Moment(at_ms, "op", seed * 100_000 + at_ms) for at_ms in range(1_500, SECONDS * 1_000, 150))
     faults = (Moment(5_000, "pause", seed), Moment(9_000, "isolate", seed), Moment(11_000, "short_stall", seed))
     plan = replace(quiet_plan(lease_ttl_ms=1_200), seed=seed, time_limit_ms=SECONDS * 1_000, ops=ops, faults=faults)
-    host = HostTerms(keep_alive=True, has_on_arrival=seed % 2 == 0)
+    host = HostSettings(keep_alive=True, has_on_arrival=seed % 2 == 0)
     return replace(plan, host=host, keys=3, has_values=True, packets_per_s=1.0, takeover="auto")
 
 

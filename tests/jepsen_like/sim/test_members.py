@@ -67,11 +67,11 @@ def test_a_member_without_a_seat_counts_as_lost() -> None:
 def test_every_map_in_a_log_may_come_into_force() -> None:
     """It is forgotten when a newer one is in force."""
     maps, second, other = Maps(), FIRST.without_member("n3"), FIRST.without_member("n2")
-    maps.came_into_force(FIRST)
+    maps.took_effect(FIRST)
     maps.appended(second)
     maps.appended(other)
     assert maps.possible == [FIRST, second, other]
-    maps.came_into_force(other)
+    maps.took_effect(other)
     assert maps.possible == [other]
     assert maps.was_removed("n2", since=1)
     assert not maps.was_removed("n2", since=2)

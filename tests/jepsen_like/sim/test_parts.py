@@ -13,7 +13,7 @@ import pytest
 
 from jepsen_like.sim import mutants
 from jepsen_like.sim.disk import SimDisk
-from jepsen_like.sim.gateway import DataPaths, Gateway
+from jepsen_like.sim.gateway import DataPaths, EmbedderGateway
 from jepsen_like.sim.network import SimNetwork
 from jepsen_like.sim.plan import FAULT_KINDS, FOUNDING, RARE_FAULTS, RESTORE, REVOKE, UPGRADE, draw, shrink
 from jepsen_like.sim.virtual_time import MS, Life, Scheduler, SimClock, SimLoop, Spinning
@@ -249,14 +249,14 @@ def test_two_owners_are_seen_at_once() -> None:
     scheduler, lists, trackers = watched_lists(found)
     lists[0].grant("s", 1, 10**12)
     lists[0].keep_until(100)
-    trackers[0].look()
+    trackers[0].poll()
     scheduler.now = 100
     lists[1].grant("s", 2, 10**12)
     lists[1].keep_until(300)
-    trackers[1].look()
+    trackers[1].poll()
     assert found == []
     lists[0].keep_until(200)
-    trackers[0].look()
+    trackers[0].poll()
     assert set(found) == {"dual_owner"}
 
 
@@ -267,11 +267,11 @@ def test_a_second_owner_is_seen_within_an_event() -> None:
     _, lists, trackers = watched_lists(found)
     lists[0].grant("s", 1, 10**12)
     lists[0].keep_until(100)
-    trackers[0].look()
+    trackers[0].poll()
     lists[1].keep_until(100)
     lists[1].grant("s", 2, 10**12)
     lists[1].strike("s")
-    trackers[1].look()
+    trackers[1].poll()
     assert found == ["dual_owner"]
 
 
@@ -319,8 +319,8 @@ def test_a_data_path_outlives_its_process_until_the_lease_ends() -> None:
     found: list[tuple[str, str]] = []
     paths = DataPaths(lambda kind, detail: found.append((kind, detail)), lambda: scheduler.now)
     clock = SimClock(scheduler, 0, 0)
-    first = Gateway(paths, "n1/1", clock, lambda *_: True, lambda: 100)
-    second = Gateway(paths, "n2/1", clock, lambda *_: True, lambda: 1_000)
+    first = EmbedderGateway(paths, "n1/1", clock, lambda *_: True, lambda: 100)
+    second = EmbedderGateway(paths, "n2/1", clock, lambda *_: True, lambda: 1_000)
     first.begin("s", 1)
     scheduler.now += 99
     second.begin("s", 2)

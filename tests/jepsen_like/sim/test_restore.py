@@ -35,10 +35,10 @@ def test_half_of_the_seats_may_go_on() -> None:
     """A leader may take the seat of a lost disk away, and then the other half is a majority."""
     maps = Maps()
     maps.appended(FIRST)
-    assert not maps.may_go_on([("n1", 1), ("n2", 9)])
-    assert maps.may_go_on([("n1", 1), ("n2", 2)])
+    assert not maps.can_continue([("n1", 1), ("n2", 9)])
+    assert maps.can_continue([("n1", 1), ("n2", 2)])
     maps.appended(FIRST.without_member("n3"))
-    assert maps.may_go_on([("n1", 1)])
+    assert maps.can_continue([("n1", 1)])
 
 
 def test_a_directory_can_be_copied_to_an_empty_disk() -> None:
