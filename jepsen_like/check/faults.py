@@ -31,7 +31,7 @@ class InjectedFault:
     end_ns: int | None = None
 
 
-class Faults:
+class FaultInjector:
     """Injects and heals faults, and records each one."""
 
     def __init__(self, gateways: Gateways, accounts: Mapping[str, Account], clients: Sequence[str]) -> None:

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from jepsen_like.check import hints
 from jepsen_like.check.account import Account
 from jepsen_like.check.clients import HookClients, TableClients
-from jepsen_like.check.faults import Faults
+from jepsen_like.check.faults import FaultInjector
 from jepsen_like.check.findings import LINGERED, Finding, Judge, Removal
 from jepsen_like.check.gateways import NODES, Gateways, home_of, journal_of
 from jepsen_like.check.journal import JournalReader, now_ns, sum_of
@@ -52,7 +52,7 @@ class Check:
         self.findings: list[Finding] = []
         self.remarks: list[str] = []
         self.was_served = False
-        self.faults = Faults(self.gateways, self.accounts, self.clients)
+        self.faults = FaultInjector(self.gateways, self.accounts, self.clients)
         self._table = TableClients(self.gateways)
         self._hook = HookClients(self.gateways)
         self._judge = Judge(list(self.accounts.values()), self.removals, subject.lease_ms)

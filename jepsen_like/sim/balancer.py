@@ -14,7 +14,7 @@ from jepsen_like.sim.world import World
 CHECK_EVERY_MS = (200, 1_000, 1_000, 5_000)  # four kinds of balancer; calm runs are too short for the last
 
 
-class Balancer:
+class SimBalancer:
     """Polls the gateways until the run is over. Two consecutive equal results change a gateway's state."""
 
     def __init__(self, world: World, is_ready: Callable[[Process], bool]) -> None:

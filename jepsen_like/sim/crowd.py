@@ -20,7 +20,7 @@ CHANGES_AT_ONCE = 32
 STEADY = 0.7  # the share of scripts that pause between two removals
 
 
-class Crowd(Clients):
+class SimCrowd(Clients):
     """The clients, and the scripts that add and remove many of them."""
 
     def __init__(self, world: World, mode: ModeWatch | None) -> None:

@@ -7,7 +7,7 @@ from itertools import permutations
 from random import Random
 
 from jepsen_like.sim.clients import Clients
-from jepsen_like.sim.crowd import Crowd
+from jepsen_like.sim.crowd import SimCrowd
 from jepsen_like.sim.faults_machine import SHORT_BYTES
 from jepsen_like.sim.faults_members import MemberFaults
 from jepsen_like.sim.modes import ModeWatch
@@ -38,8 +38,8 @@ class GatewayFaults(MemberFaults):
     """What happens to gateways in calm runs."""
 
     @property
-    def _clients(self) -> Crowd | Visitors:
-        assert isinstance(self.rivals.load, Crowd | Visitors)
+    def _clients(self) -> SimCrowd | Visitors:
+        assert isinstance(self.rivals.load, SimCrowd | Visitors)
         return self.rivals.load
 
     @property

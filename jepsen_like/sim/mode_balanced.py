@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from jepsen_like.sim.attaches import Attaches
-from jepsen_like.sim.balancer import Balancer
+from jepsen_like.sim.balancer import SimBalancer
 from jepsen_like.sim.modes import FetchingGateway, ModeWatch
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.tunnels import Habit
@@ -109,7 +109,7 @@ class BalancedWatch(ModeWatch):
     """Runs the load balancer and checks the gateways behind it."""
 
     def __init__(self, world: World, attaches: Attaches) -> None:
-        self.balancer = Balancer(world, self._is_ready)
+        self.balancer = SimBalancer(world, self._is_ready)
         super().__init__(world, attaches, self.balancer.route)
         self.awake: dict[str, bool] = {}  # whether each client was using its tunnel when it was last released
 

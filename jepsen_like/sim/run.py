@@ -27,7 +27,7 @@ from jepsen_like.sim.attaches import Attaches
 from jepsen_like.sim.bounds import small_bounds
 from jepsen_like.sim.causes import Causes
 from jepsen_like.sim.clients import Clients
-from jepsen_like.sim.crowd import Crowd
+from jepsen_like.sim.crowd import SimCrowd
 from jepsen_like.sim.ending import Ending
 from jepsen_like.sim.evidence import Evidence
 from jepsen_like.sim.faults import Faults
@@ -76,7 +76,7 @@ def _watched_clients(world: World) -> SimLoad:
         return Visitors(world, attaches)
     Service(world, mode)
     Evidence(world, mode)
-    return Crowd(world, mode) if world.plan.is_calm else Clients(world, mode)
+    return SimCrowd(world, mode) if world.plan.is_calm else Clients(world, mode)
 
 
 def _callers(world: World) -> SimLoad:

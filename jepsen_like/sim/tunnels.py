@@ -55,7 +55,7 @@ class Client:
 
 
 @dataclass(eq=False)
-class Peer:
+class DevicePeer:
     """What a device knows about one client."""
 
     endpoint: str | None = None
@@ -69,7 +69,7 @@ class Device:
 
     kernel: Kernel
     guests: Mapping[str, bytes] = field(default_factory=dict)  # clients that may handshake without being served
-    peers: dict[bytes, Peer] = field(default_factory=dict)  # by entry
+    peers: dict[bytes, DevicePeer] = field(default_factory=dict)  # by entry
     shaken: dict[Client, str] = field(default_factory=dict)  # guests with a completed handshake, and their endpoints
     senders: dict[str, None] = field(default_factory=dict)  # the sources of packets that it could not decrypt
 
@@ -188,14 +188,14 @@ class Tunnels:
         """Complete a handshake between the client and this device. The client's previous keys become invalid."""
         client.keys = next(self._handshakes)
         client.unanswered_since = None
-        peer = device.peers[client.entry] = Peer(client.place, client.keys)
+        peer = device.peers[client.entry] = DevicePeer(client.place, client.keys)
         if device.serves(client):
             device.kernel.hear(client.session_id, client.place)
         else:
             device.shaken[client] = client.place
             self._world.later(UNUSED_KEYS_NS, self._drop_if_unused, device, client, peer)
 
-    def _drop_if_unused(self, device: Device, client: Client, peer: Peer) -> None:
+    def _drop_if_unused(self, device: Device, client: Client, peer: DevicePeer) -> None:
         if device.peers.get(client.entry) is peer and device.kernel.peers.get(client.session_id) != client.entry:
             del device.peers[client.entry]
             device.shaken.pop(client, None)
@@ -232,7 +232,7 @@ class Tunnels:
             self._begin_round(device, entry, remote, CALL_INITIATIONS, at_once=True)
 
     def _begin_round(self, device: Device, entry: bytes, remote: str, tries: int, *, at_once: bool = False) -> None:
-        peer = device.peers.setdefault(entry, Peer())
+        peer = device.peers.setdefault(entry, DevicePeer())
         is_under_way = peer.initiations_left > 0
         peer.endpoint = remote
         peer.initiations_left = max(tries, peer.initiations_left)
@@ -241,14 +241,14 @@ class Tunnels:
         elif at_once:
             self._world.later(ROUND_TRIP_NS, self._initiate, device, entry, peer)
 
-    def _continue_round(self, device: Device, entry: bytes, peer: Peer) -> None:
+    def _continue_round(self, device: Device, entry: bytes, peer: DevicePeer) -> None:
         if device.peers.get(entry) is peer and device.kernel in self._world.kernels.all:
             peer.initiations_left -= 1
             if peer.initiations_left:
                 self._world.later(REKEY_TIMEOUT_NS, self._continue_round, device, entry, peer)
             self._initiate(device, entry, peer)
 
-    def _initiate(self, device: Device, entry: bytes, peer: Peer) -> None:
+    def _initiate(self, device: Device, entry: bytes, peer: DevicePeer) -> None:
         client = self.clients.get(entry)
         if client is None or client.habit is Habit.IS_OFF or client.place != peer.endpoint:
             return

@@ -18,7 +18,7 @@ from raftstore.wireguard.resolver import BackgroundResolver
 REPORTED_ADDRESSES_MAX = 8
 
 
-class Membership(NamedTuple):
+class KnownGateways(NamedTuple):
     """The cluster as a data path sees it."""
 
     # Until the node belongs to a cluster, the virtual IP may be the address of the server that is about to be replaced.
@@ -41,7 +41,7 @@ class MembershipWatch:
         self._store = store
         self._names = BackgroundResolver()
 
-    def poll(self) -> Membership:
+    def poll(self) -> KnownGateways:
         """Return what is known now. This never blocks, so a new host name takes effect in a later call."""
         node = self._store.node
         cluster_map = None
@@ -54,7 +54,7 @@ class MembershipWatch:
         self._names.keep_only(places.values())
         named = (address for place in places.values() for address in self._names.addresses(place))
         reported = (address for node_id in places for address in self._reported_by(node_id))
-        return Membership(cluster_map is not None, frozenset((*named, *reported)))
+        return KnownGateways(cluster_map is not None, frozenset((*named, *reported)))
 
     def _reported_by(self, node_id: str) -> Iterator[kernel.Address]:
         with contextlib.suppress(Unavailable, ValueError):  # A newer release may report something that we cannot parse.

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from jepsen_like.check.account import Account
-from jepsen_like.check.faults import Faults, InjectedFault
+from jepsen_like.check.faults import FaultInjector, InjectedFault
 from jepsen_like.check.gateways import SESSIONS, STORAGE, Gateways, UsersProgram, home_of
 from jepsen_like.check.journal import now_ns
 from jepsen_like.check.nodes.commands import Command, NodeSubject
@@ -56,7 +56,7 @@ class Nodes(Gateways):
         return public_address(self.hosts, node)
 
 
-class NodeFaults(Faults):
+class NodeFaults(FaultInjector):
     """The faults of a gateway's check, and an outage of the whole cluster."""
 
     def __init__(self, nodes: Nodes) -> None:

@@ -49,7 +49,7 @@ _HEADER = struct.Struct("!II")  # the number of the client, and that of its requ
 
 
 @dataclass(frozen=True)
-class Habit:
+class TrafficPattern:
     """How a client behaves. While it is awake, it sends requests to the server by UDP and over one TCP connection."""
 
     wakes_s: float = -math.inf  # since the start of the row
@@ -60,7 +60,7 @@ class Habit:
 class TunnelClient:
     """One WireGuard device on the clients' host, and what it has seen."""
 
-    def __init__(self, host: Namespace, number: int, habit: Habit) -> None:
+    def __init__(self, host: Namespace, number: int, habit: TrafficPattern) -> None:
         self.number = number
         self.name = f"client-{number}"
         self.habit = habit

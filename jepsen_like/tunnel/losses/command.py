@@ -22,7 +22,7 @@ from jepsen_like.commands import CRASH, UNKNOWN
 from jepsen_like.store import make_directory, write_json
 from jepsen_like.tunnel.losses import trial
 from jepsen_like.tunnel.losses.machines import cgroup_version
-from jepsen_like.tunnel.losses.results import RESULT_NAME, Result, markdown
+from jepsen_like.tunnel.losses.results import RESULT_NAME, RowResult, markdown
 from jepsen_like.tunnel.losses.rows import ROWS
 from jepsen_like.tunnel.losses.sites import timing_for
 from jepsen_like.tunnel.user import why_no_laboratory
@@ -106,7 +106,7 @@ def losses_command(
         click.echo("interrupted; nothing is left running", err=True)
         sys.exit(CRASH)
     failed = [name for name in chosen if not (directory / name / RESULT_NAME).exists()]
-    results = [Result.read(directory / name / RESULT_NAME) for name in chosen if name not in failed]
+    results = [RowResult.read(directory / name / RESULT_NAME) for name in chosen if name not in failed]
     summary = {
         "machine": {"cpus": os.cpu_count(), "load_average": os.getloadavg()[1], "wireguard": implementation()},
         "version": installation.version if installation else raftstore.__version__,

@@ -23,7 +23,7 @@ _HEADINGS = (
 
 
 @dataclass(frozen=True)
-class Result:
+class RowResult:
     """What one row has measured."""
 
     row: str
@@ -38,13 +38,13 @@ class Result:
     resolver_answers: int  # that the cluster's clients got
 
     @classmethod
-    def read(cls, path: Path) -> Result:
+    def read(cls, path: Path) -> RowResult:
         """Read what `write_json` has written."""
         fields = json.loads(path.read_text())
         return cls(**{**fields, "cluster": Loss(**fields["cluster"]), "plain": Loss(**fields["plain"])})
 
 
-def markdown(results: Iterable[Result]) -> str:
+def markdown(results: Iterable[RowResult]) -> str:
     """Return the table. "down" marks clients that had not recovered when their row ended."""
     lines = [_line(_HEADINGS), "|---" * len(_HEADINGS) + "|"]
     for result in results:

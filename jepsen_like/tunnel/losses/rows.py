@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from jepsen_like.tunnel.losses.clients import NOBODY, RESOLVER, SINK, Habit
+from jepsen_like.tunnel.losses.clients import NOBODY, RESOLVER, SINK, TrafficPattern
 from jepsen_like.tunnel.losses.disturbances import (
     Disturbance,
     announces_slowly,
@@ -34,12 +34,16 @@ from jepsen_like.tunnel.losses.sites import Layout
 
 Step = tuple[float, Disturbance]  # and when it happens, in seconds since the start of the row
 
-ACTIVE = (Habit(),) * 3
-IDLE = (Habit(wakes_s=30),) * 3
-LATE = (Habit(wakes_s=30, is_late=True),) * 3
-RESOLVING = (Habit(also_sends_to=RESOLVER),) * 3
-ONE_WAY = (Habit(wakes_s=45, also_sends_to=SINK),) * 3
-ONE_CALLS_A_DEAD_HOST = (Habit(wakes_s=45, also_sends_to=NOBODY), Habit(wakes_s=45), Habit(wakes_s=45))
+ACTIVE = (TrafficPattern(),) * 3
+IDLE = (TrafficPattern(wakes_s=30),) * 3
+LATE = (TrafficPattern(wakes_s=30, is_late=True),) * 3
+RESOLVING = (TrafficPattern(also_sends_to=RESOLVER),) * 3
+ONE_WAY = (TrafficPattern(wakes_s=45, also_sends_to=SINK),) * 3
+ONE_CALLS_A_DEAD_HOST = (
+    TrafficPattern(wakes_s=45, also_sends_to=NOBODY),
+    TrafficPattern(wakes_s=45),
+    TrafficPattern(wakes_s=45),
+)
 
 USUAL = Layout()
 HEALTH_ADDRESS = Layout(has_health_address=True)
@@ -60,7 +64,7 @@ class Row:
     name: str
     what: str
     steps: Sequence[Step]
-    clients: Sequence[Habit] = ACTIVE
+    clients: Sequence[TrafficPattern] = ACTIVE
     layout: Layout = USUAL
     watch_s: float = 45
 

@@ -25,7 +25,7 @@ from jepsen_like.tunnel.losses.clients import Conversations, TunnelClient
 from jepsen_like.tunnel.losses.counting import ANSWER_WITHIN_S, moves
 from jepsen_like.tunnel.losses.machines import SmallMachine
 from jepsen_like.tunnel.losses.network import LossesNetwork
-from jepsen_like.tunnel.losses.results import RESULT_NAME, Result
+from jepsen_like.tunnel.losses.results import RESULT_NAME, RowResult
 from jepsen_like.tunnel.losses.rows import ROWS, Row
 from jepsen_like.tunnel.losses.sites import GATEWAY_IDS, NUMBERS, ClusterSite, PlainServer, Site
 from jepsen_like.tunnel.waiting import TrialError, until
@@ -41,7 +41,7 @@ async def run(
     timing: Mapping[str, int],
     installation: Installation | None = None,
     settle_s: float = SETTLE_S,
-) -> Result:
+) -> RowResult:
     """Measure one row, and copy the logs of the nodes into `logs`. Raises TrialError if the row cannot start."""
     async with contextlib.AsyncExitStack() as stack:
         cluster_machines = _machines(stack, row, len(GATEWAY_IDS))  # first, because they must outlast their processes
@@ -71,7 +71,7 @@ async def run(
         await asyncio.sleep(ANSWER_WITHIN_S)
         for machine in (*cluster_machines, *plain_machines):
             machine.check_load()
-        return Result(
+        return RowResult(
             row=row.name,
             what=row.what,
             watch_s=row.watch_s,

@@ -40,7 +40,7 @@ from raftstore.wireguard.kernel.return_path import ReturnPathWatch
 from raftstore.wireguard.kernel.source_routes import source_routes_of
 from raftstore.wireguard.kernel.state import Address
 from raftstore.wireguard.kernel.tunnel_addresses import restore_tunnel_addresses
-from raftstore.wireguard.other_gateways import Membership
+from raftstore.wireguard.other_gateways import KnownGateways
 
 Step = Callable[[], list[str]]  # fixes one part, and returns what it changed
 
@@ -81,7 +81,7 @@ class KernelPath:
         self.sockets: list[socket.socket] = []
         self._source_routes = source_routes_of(settings)
         self._gating = Gating(settings, node_id, None)
-        self.membership = Membership()  # Any thread may read this.
+        self.membership = KnownGateways()  # Any thread may read this.
         self.own_addresses: list[Address] = []  # that the other gateways must know. Any thread may read this.
         self.lans: list[ExtraLan] = []  # Any thread may read this.
         self._has_leftovers = True  # whether a previous configuration may have left something behind
@@ -183,7 +183,7 @@ class KernelPath:
         if self._answers is not None:
             self._answers.close()
 
-    def follow(self, membership: Membership) -> None:
+    def follow(self, membership: KnownGateways) -> None:
         """Add the virtual IP once the node has joined a cluster, and keep it out of packets to other gateways."""
         if membership != self.membership:
             self.membership = membership

@@ -17,18 +17,18 @@ from jepsen_like.commands import UNKNOWN
 from jepsen_like.store import write_json
 from jepsen_like.tunnel.command import tunnel_command
 from jepsen_like.tunnel.losses import command, trial
-from jepsen_like.tunnel.losses.clients import SINK, Habit
+from jepsen_like.tunnel.losses.clients import SINK, TrafficPattern
 from jepsen_like.tunnel.losses.counting import Loss, Request, moves, outages
 from jepsen_like.tunnel.losses.long_link import LongLink
 from jepsen_like.tunnel.losses.network import OUTER, LossesNetwork, address_of, port_of
-from jepsen_like.tunnel.losses.results import RESULT_NAME, Result, markdown
+from jepsen_like.tunnel.losses.results import RESULT_NAME, RowResult, markdown
 from jepsen_like.tunnel.losses.rows import ROWS
 from jepsen_like.tunnel.losses.sites import timing_for
 from jepsen_like.tunnel.user import received, udp, why_no_laboratory
 from raftstore.config.timings import DEDICATED, GATEWAY_DEFAULT
 from raftstore.testing.files import write_config
 
-RESULT = Result(
+RESULT = RowResult(
     row="holder-off",
     what="The holder loses power.",
     watch_s=45,
@@ -170,7 +170,7 @@ def test_a_long_link_delays_frames_or_loses_them(loss: float) -> None:
 def test_a_power_failure_ends_the_plain_server_and_moves_the_virtual_ip(tmp_path: Path) -> None:
     if why := why_no_laboratory():
         pytest.skip(why)
-    habits = (Habit(), Habit(wakes_s=8, is_late=True), Habit(wakes_s=8, also_sends_to=SINK))
+    habits = (TrafficPattern(), TrafficPattern(wakes_s=8, is_late=True), TrafficPattern(wakes_s=8, also_sends_to=SINK))
     row = replace(ROWS["holder-off"], clients=habits, watch_s=16)
     result = asyncio.run(trial.run(row, tmp_path, timing_for(2_000), settle_s=0))
 
