@@ -1,7 +1,7 @@
 """Settings for all tests: which of them run, in how many processes and in what order, skips, and common fixtures.
 
-Plain `pytest` leaves out the tests with the marker `slow`. It leaves out none if files or folders are named, or if
-`-m` chooses. So `pytest tests` runs all, and `pytest -m slow` runs the rest.
+Plain `pytest` skips the tests marked `slow`. It runs them if files or folders are named, or if `-m` selects them. So
+`pytest tests` runs all, and `pytest -m slow` runs the rest.
 """
 
 import functools
@@ -22,23 +22,24 @@ from raftstore import IS_COMPILED, calm_collector
 from raftstore.errors import RaftstoreError
 from raftstore.system.log_queue import LOG_QUEUE
 
-# Some environments forbid Python to keep compiled modules. Each node that a test starts would then compile all of
-# raftstore again, which takes longer than the rest of its start.
+# Some environments forbid Python to cache bytecode. Each node that a test starts would then recompile all of raftstore,
+# which takes longer than the rest of its startup.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# An import of aiohttp reads the certificates of all public authorities, which takes a third of the time in which a node
-# starts. No test talks to a public server, so the tests and the nodes that they start find none.
+# Importing aiohttp loads all public CA certificates, which takes a third of a node's startup time. No test talks to a
+# public server, so the tests and the nodes that they start get an empty trust store.
 os.environ["SSL_CERT_FILE"] = os.environ["SSL_CERT_DIR"] = os.devnull
 
 calm_collector()  # This makes the imports of all tests faster.
 
 TESTS = Path(__file__).parent
-# These run only if they are named. Those of what was released take minutes, and the others need tests/systemd/run.
+# These run only if they are named. The tests against released versions take minutes, and the others need
+# tests/systemd/run.
 collect_ignore = ["released", "systemd"]
-PROCESSES_MAX = 12  # More would not help, because the slowest file then decides how long all tests take.
-# These files and folders take long, so they come first. Files that mostly wait for real nodes take turns with files
-# that only compute. If all processes waited at the same time, the processors would have nothing to do.
+PROCESSES_MAX = 12  # More would not help, because the slowest file then determines the total time.
+# These files and folders are slow, so they run first. Files that mostly wait for real nodes alternate with files that
+# only compute. If all processes waited at the same time, the CPUs would be idle.
 FIRST = (
     "gateway/test_clients.py",
     "jepsen_like/sim/test_mutants.py",
@@ -62,9 +63,10 @@ FIRST = (
     "examples",
     "integration",
 )
-# The tests in these folders never wait, and each of their files is done quickly.
+# The tests in these folders never wait, and each of their files finishes quickly.
 QUICK = {"codec", "config", "ownership", "raft", "routing", "storage"}
-# The tests of one file run in one process, because they may share fixtures. Those of these files are dealt out singly.
+# The tests of one file run in one process, because they may share fixtures. The tests in these files are distributed
+# individually.
 DEALT_OUT = ("sim/test_pinned_seeds.py",)
 SLOW_AS_A_WHOLE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
 
@@ -80,7 +82,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Turn a skip into a failure if `--fail-skipped` says so."""
+    """Turn a skip into a failure if `--fail-skipped` requires it."""
     report = yield
     pattern = item.config.getoption("fail_skipped")
     if pattern and report.skipped and isinstance(report.longrepr, tuple):  # An expected failure has no such tuple.
@@ -98,7 +100,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 
 
 class Scheduling(LoadFileScheduling):
-    """Gives each process whole files, except those of `DEALT_OUT`."""
+    """Gives each process whole files, except those in `DEALT_OUT`."""
 
     def _split_scope(self, nodeid: str) -> str:
         file = super()._split_scope(nodeid)
@@ -118,7 +120,7 @@ def leaves_out_slow(config: pytest.Config) -> bool:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not even import a file if none of its tests would run, because each process imports all the others."""
+    """Skip importing a file if none of its tests would run, because every process imports every collected file."""
     if not (names_nothing(config) and collection_path.match("test_*.py")):
         return None
     text = collection_path.read_text()
@@ -133,9 +135,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
-    """Let each process import the files from another one on, if they import all.
+    """Make each process start importing at a different file, if all files are collected.
 
-    In a fresh checkout, each file must be compiled. Then the processes share this work instead of doing the same.
+    In a fresh checkout, every file must be compiled. This way the processes share that work instead of repeating it.
     """
     config = session.config
     name, count = os.environ.get("PYTEST_XDIST_WORKER"), os.environ.get("PYTEST_XDIST_WORKER_COUNT")
@@ -147,7 +149,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out the slow tests, begin with the long files, and skip tests that patch a class that is compiled."""
+    """Deselect the slow tests, run the long files first, and skip tests that patch a compiled class."""
 
     @functools.cache
     def place(file: Path) -> tuple[int, bool, Path]:
@@ -164,19 +166,19 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    """Let the garbage collector run as seldom as in a node. Otherwise it takes a tenth of the processor time."""
+    """Run the garbage collector as rarely as a node does. Otherwise it takes a tenth of the CPU time."""
     calm_collector()
 
 
 @pytest.fixture(scope="session", autouse=True)
 def fast_starts() -> Iterator[None]:
-    """Let the nodes of local clusters start faster."""
+    """Speed up the start of nodes in local clusters."""
     from raftstore.testing.files import SMALL_DISK  # not at the top, because aiohttp needs the settings above
     from tests.support.effort import SMALL_LOG
     from tests.support.prepared import PreparedProcess
 
-    # The process that makes the copies has its socket in a temporary directory. Make that directory now, because some
-    # tests change where temporary files go, and remove that place afterwards.
+    # The fork server keeps its socket in a temporary directory. Create that directory now, because some tests redirect
+    # temporary files and delete the new location afterwards.
     multiprocessing.util.get_temp_dir()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftstore.testing.processes.ChildProcess", PreparedProcess)
@@ -195,7 +197,7 @@ def without_the_machines_config(tmp_path_factory: pytest.TempPathFactory) -> Ite
 
 @pytest.fixture(autouse=True)
 def restored_logging() -> Iterator[None]:
-    """Restore the logging after each test, because some tests run the command line, which configures it."""
+    """Restore the logging setup after each test, because some tests run the command line, which changes it."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     yield
@@ -206,7 +208,7 @@ def restored_logging() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def flushed_caplog() -> Iterator[None]:
-    """Let `caplog` wait for the records that nodes have queued, so that a test can look right after a call."""
+    """Make `caplog` wait for the records that nodes have queued, so that a test can check them right after a call."""
     handler_of = vars(pytest.LogCaptureFixture)["handler"].fget
 
     def flushed(caplog: pytest.LogCaptureFixture) -> Any:
@@ -230,7 +232,7 @@ def no_node_answers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def addresses(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The addresses of the host gateway.example. While the list is empty, the name server does not answer."""
+    """The addresses of the host gateway.example. While the list is empty, the name server does not respond."""
     lookup = socket.getaddrinfo
     known: list[str] = []
 
@@ -261,9 +263,9 @@ def bare_host() -> Iterator[Any]:
 
 @pytest.fixture
 def without_tls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the nodes of `local_cluster` talk without TLS, for tests that do not look at the connections.
+    """Run the nodes of `local_cluster` without TLS, for tests that do not inspect the connections.
 
-    TLS would take a quarter of the processor time of these tests. Nodes of `LocalProcesses` still use it.
+    TLS would take a quarter of the CPU time of these tests. Nodes of `LocalProcesses` still use it.
     """
     from raftstore.local import LocalNode  # not at the top, because aiohttp needs the settings above
 
@@ -271,7 +273,7 @@ def without_tls(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _speak_up_to(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the nodes of this process say that they speak no higher protocol level. So their clusters begin at it."""
+    """Cap the protocol level that the nodes of this process advertise, so that their clusters start at that level."""
     from raftstore.store.node.runtime import Runtime  # not at the top, because aiohttp needs the settings above
 
     make_links = Runtime._make_links
@@ -292,6 +294,6 @@ def level(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> in
 
 @pytest.fixture
 def forgetful_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the cluster forget ended sessions of a gateway without a gate, as under a leader of protocol level 1."""
+    """Make the cluster forget ended sessions of a gateway without a gate, as under a leader of protocol level 1."""
     _speak_up_to(1, monkeypatch)
     monkeypatch.setattr("raftstore.store.ownership.sweep.is_held", lambda machine, record: False)

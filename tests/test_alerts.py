@@ -1,6 +1,6 @@
-"""The packaged alert rules agree with `raftstore status`, wake somebody for an outage, and not for less.
+"""The packaged alert rules agree with `raftstore status`, and page for an outage but not for anything less.
 
-Each case changes the statuses of real nodes. The verdict and the metrics are then made from the same statuses. A
+Each case changes the statuses of real nodes. The verdict and the metrics are then derived from the same statuses. A
 second cluster, which is always healthy, shares the job in Prometheus.
 """
 
@@ -23,7 +23,7 @@ NODES = ("vpn-1", "vpn-2", "vpn-3")
 PAGES = 'severity="page"'
 PAGE_WITHIN_S = 40
 UNANSWERED_PAGE_WITHIN_S = 90
-DEPARTED_COUNT_S = 60  # For so long a gateway counts clients that have left as unanswered.
+DEPARTED_COUNT_S = 60  # How long a gateway counts departed clients as unanswered.
 LONGEST_WAIT_S = 320  # of any rule
 SCRAPES = 8  # of each case. More would only cost time.
 PASSING = {"handshake": "passes", "tunnel": "passes", "forwarding": "passes"}
@@ -40,7 +40,7 @@ GATEWAY = {
 }
 NEW_METRICS = re.compile(r"raftstore_(ready|draining|gateway_|virtual_ip|sessions_waiting|\w+(?<!node)_info).*\n")
 
-AWAY = None  # in the place of the changes to a node's status
+AWAY = None  # used instead of the changes to a node's status
 ALONE = {"quorum": False, "role": "candidate", "ready": False, "lease_remaining_ms": 0}
 NEW = ALONE | {"role": "new", "cluster_id": "", "peers": [], "nodes": [], "fitness": "unable"}
 UNABLE = {"fitness": "unable", "trouble": "it is broken", "warnings": ["it goes on"]}
@@ -68,7 +68,7 @@ def apart_from(node_id):
 
 
 def without(node_id, sessions):
-    """What the others say of a node that is gone."""
+    """What the others report about a node that is gone."""
     peers = [{"node": node_id, "connected": False}]
     return {"peers": peers, "nodes": [{"node": node_id, "live": False, "draining": False, "sessions": sessions}]}
 
@@ -108,7 +108,7 @@ def pages_of(views):
 
 
 def recorded(directory, before, after, duration_s):
-    """One scrape of `before`, and then `after` for so long."""
+    """One scrape of `before`, and then `after` for the given time."""
     other = {f"other-{name}": status | {"cluster": "other", "cluster_id": "1"} for name, status in before.items()}
     recording = Recording(directory, interval_s=duration_s // SCRAPES)
     for views in (before, after):
@@ -130,7 +130,7 @@ def test_the_alerts_name_exactly_the_causes_of_the_verdict():
 
 
 def test_every_metric_in_the_rules_exists():
-    """A rule with a misspelt metric would never fire."""
+    """A rule with a misspelled metric would never fire."""
     suffixes = {"counter": "_total", "histogram": "_bucket"}
     known = {metric.name + suffixes.get(metric.type, "") for metric in describe_metrics()}
     assert len(METRICS_IN_RULES) > 20

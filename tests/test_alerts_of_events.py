@@ -1,4 +1,4 @@
-"""Alerts for events go by their severity and their time, also for nodes of c71e050, which export only counters."""
+"""Alerts for events depend on their severity and their time, also for nodes of c71e050, which export only counters."""
 
 import re
 from collections import Counter
@@ -20,7 +20,7 @@ GRAVE_ALERTS = ["RaftstoreHistoriesDiffer", "RaftstoreSecurityEvent", "Raftstore
 
 
 class Scraped:
-    """One node under the eyes of Prometheus."""
+    """One node scraped by Prometheus."""
 
     def __init__(self, directory, is_earlier_release):
         self.recording = Recording(directory, INTERVAL_S)

@@ -14,7 +14,7 @@ MODULES: list[str] = BUILD["targets"]["wheel"]["hooks"]["custom"]["include"]
 
 
 def names_of_two_exceptions(source: str) -> list[str]:
-    """The names that one function gives to exceptions of different types."""
+    """The names that one function binds to exceptions of different types."""
     found = []
     for function in ast.walk(ast.parse(source)):
         if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):

@@ -17,7 +17,7 @@ UNIT = deploy.path(deploy.UNIT)
 
 
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
-    """It only warns of keys that it does not know, so it must not say anything."""
+    """It only warns about unknown keys, so its output must be empty."""
     if shutil.which("systemd-analyze") is None:
         pytest.skip("not installed: systemd-analyze (Debian: systemd)")
     unit = tmp_path / "raftstore@vpn-1.service"
@@ -31,7 +31,7 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     ("typed", "offered"), [("audit o", "owner"), ("cert client alice --role g", "gateway"), ("status --wi", "--wide")]
 )
 def test_bash_completes_commands_and_options(typed: str, offered: str) -> None:
-    """This line from docs/commands.md loads the completion, also for commands whose modules are not imported yet."""
+    """This line from docs/commands.md loads the completion, even for commands whose modules are not imported yet."""
     load = 'eval "$(_RAFTSTORE_COMPLETE=bash_source raftstore)"'
     assert load in (ROOT / "docs" / "commands.md").read_text()
     words = ["raftstore", *typed.split(" ")]

@@ -33,7 +33,7 @@ def test_the_readme_shows_an_example() -> None:
     assert program == (ROOT / "examples" / "first_steps.py").read_text()
 
 
-# The units of docs/limits.md and the endings of names in the code, each in seconds, bytes or pieces.
+# The units of docs/limits.md and the name suffixes in the code, each in seconds, bytes or items.
 UNITS = {"ms": 0.001, "s": 1, "minutes": 60, "day": 86_400, "days": 86_400, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
 ENDINGS = {"ns": 1e-9, "ms": 0.001}
 
@@ -51,7 +51,7 @@ def quantities(text: str) -> Iterator[float]:
 
 
 def defined_values(name: str, sources: dict[str, str]) -> list[float]:
-    """Return the value of each constant and the default of each field that has this name. A series counts its items."""
+    """Return the value of each constant and the default of each field with this name. A sequence gives its length."""
     values = []
     for module_name, source in sources.items():
         if name not in source or not re.search(rf"^ *{name}(: [^=\n]+)? = ", source, re.MULTILINE):
@@ -75,7 +75,7 @@ def test_every_limit_that_is_described_exists() -> None:
     }
     limits = described_limits()
     first_section = (ROOT / "docs" / "limits.md").read_text().partition("\n## ")[0]
-    assert len(limits) == first_section.count("\n| ") - 1 > 0  # all rows but the head
+    assert len(limits) == first_section.count("\n| ") - 1 > 0  # all rows but the header
     wrong = []
     for names, text in limits:
         stated = quantities(text)
@@ -87,7 +87,7 @@ def test_every_limit_that_is_described_exists() -> None:
 
 
 def test_the_list_of_constants_has_their_values_and_comments() -> None:
-    """The site generates it. A comment may stand above its constant or beside it."""
+    """The site generates it. A comment may be above its constant or beside it."""
     source = "# One,\n# two.\nA_MAX: int = 1  # Three.\nB_MAX = '#'\n\n# not of C\n\nC_S = 2  # four\n"
     assert list(LISTS["commented_names"](source)) == [("A_MAX", "One, two. Three."), ("C_S", "four")]
     values = {constant.name: constant.value for constant in LISTS["constants"]()}
@@ -120,7 +120,7 @@ def test_every_planted_defect_names_a_check_that_exists() -> None:
 
 
 def test_the_map_shows_each_part_on_the_floor_that_the_import_contract_gives_it() -> None:
-    """Whoever looks for something begins there. So it also names nothing that is gone, and fits on one screen."""
+    """Readers start there, so it must also name nothing that was removed, and fit on one screen."""
     section = (ROOT / "docs" / "architecture.md").read_text().partition("## Where things are")[2].partition("\n## ")[0]
     assert len(section.splitlines()) <= 36
     drawn = re.split(r"\n(?=\w)", section.partition("```text\n")[2].partition("```")[0])
@@ -133,7 +133,7 @@ def test_the_map_shows_each_part_on_the_floor_that_the_import_contract_gives_it(
 
 
 def test_the_code_names_only_files_that_exist() -> None:
-    """Comments say in which file to read on."""
+    """Comments refer readers to other files."""
     files = {path.name for part in ("raftstore", "jepsen_like", "examples") for path in (ROOT / part).rglob("*.py")}
     assert set(re.findall(r"\b(?!_)\w+\.py\b", code())) - files == set()
 
@@ -158,7 +158,7 @@ PAGES = [
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_every_file_that_is_named_exists(page: Path) -> None:
-    """Pages say in which file to read on."""
+    """Pages refer readers to files."""
     named = re.findall(r"(?<![\w/])(?:raftstore|jepsen_like|tests|examples)/[\w./*-]+", page.read_text())
     assert [name for name in named if not any(ROOT.glob(name.rstrip("./")))] == []
 
@@ -187,7 +187,7 @@ def test_every_command_that_is_shown_can_be_typed(page: Path, tmp_path: Path, mo
 
 @pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"])
 def test_links_between_files_lead_somewhere(name: str) -> None:
-    """Sphinx checks the links of the site. People also read these files outside of the site."""
+    """Sphinx checks the links of the site. People also read these files outside the site."""
     for target in re.findall(r"\]\(([^)]+)\)", (ROOT / name).read_text()):
         path, _, section = target.partition("#")
         page = ROOT / path

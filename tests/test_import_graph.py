@@ -1,4 +1,4 @@
-"""Checks what the import contracts in pyproject.toml cannot say."""
+"""Checks what the import contracts in pyproject.toml cannot express."""
 
 import ast
 import tomllib
@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[1]
 
 
 def run_time_imports(node):
-    """Yield each name that this code may import, also inside functions. `from a import b` yields a.b."""
+    """Yield each name that this code may import, including inside functions. `from a import b` yields a.b."""
     if isinstance(node, ast.Import):
         yield from (alias.name for alias in node.names)
     elif isinstance(node, ast.ImportFrom):
@@ -23,7 +23,7 @@ def run_time_imports(node):
 
 
 def import_graph():
-    """Return for each module of raftstore the ones that it imports."""
+    """Return the modules that each raftstore module imports."""
     files = {
         ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
         for path in (ROOT / "raftstore").rglob("*.py")
@@ -36,7 +36,7 @@ def import_graph():
 
 
 def test_no_files_import_each_other_in_a_circle():
-    """The contracts look at whole packages, and cannot leave out the imports that are only for annotations."""
+    """The contracts look at whole packages, and cannot ignore the imports that are only for annotations."""
     try:
         TopologicalSorter(import_graph()).prepare()
     except CycleError as error:
@@ -44,7 +44,7 @@ def test_no_files_import_each_other_in_a_circle():
 
 
 def test_each_module_of_compat_stands_on_a_floor():
-    """The contract of the floors is exhaustive only for the top-level names."""
+    """The layers contract is exhaustive only for the top-level names."""
     floors = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"][0]["layers"]
     listed = {name.strip() for floor in floors for name in floor.split(":")}
     assert {f"compat.{path.stem}" for path in (ROOT / "raftstore" / "compat").glob("[!_]*.py")} - listed == set()

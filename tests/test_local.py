@@ -1,4 +1,4 @@
-"""Local clusters that cannot start say why, and leave no files behind. At their end they wait for nothing in vain."""
+"""Local clusters that cannot start say why, and leave no files behind. They do not wait needlessly at shutdown."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def temporary(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 async def test_a_setting_that_cannot_work_is_named(temporary: Path) -> None:
-    """This holds for nodes in this process and for nodes in processes of their own."""
+    """This holds for nodes in this process and for nodes in separate processes."""
     with pytest.raises(ConfigError, match="lease_ttl_ms"):
         async with local_cluster(1, timing={"lease_ttl_ms": 1}):
             pass
@@ -35,7 +35,7 @@ async def test_a_setting_that_cannot_work_is_named(temporary: Path) -> None:
 
 @pytest.mark.parametrize("size", [2, 4])
 async def test_nodes_that_are_never_ready_say_why(temporary: Path, monkeypatch: pytest.MonkeyPatch, size: int) -> None:
-    """All nodes give up at the same time, and no error of their stops hides the reason."""
+    """All nodes give up at the same time, and no shutdown error hides the reason."""
     monkeypatch.setattr("raftstore.local.START_TIMEOUT_MS", 200)
     with pytest.raises(RaftstoreError, match="Use 1, 3, 5 or 7"):
         async with local_cluster(size):
@@ -55,7 +55,7 @@ async def test_a_node_that_ends_at_its_start_is_named_with_its_log(temporary: Pa
 
 @pytest.fixture
 def goodbyes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """What has become of each goodbye. Each has so much time that it fails only if it has no majority."""
+    """The outcome of each goodbye. The timeout is so long that one fails only if it has no majority."""
     outcomes = []
     execute = runtime.Runtime.execute
 

@@ -1,4 +1,4 @@
-"""The example of docs/other-languages.md, as it stands there, against nodes of `raftstore run`."""
+"""The example of docs/other-languages.md, verbatim, against nodes of `raftstore run`."""
 
 import asyncio
 import re

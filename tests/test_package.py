@@ -1,4 +1,4 @@
-"""Somebody who has only the wheel has every file that raftstore needs, and every file that it tells of."""
+"""The wheel alone contains every file that raftstore needs or mentions."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def is_command(node):
 
 
 def shown_strings(source):
-    """Return the strings of a Python file that a user may get to see. Comments and docstrings are for developers."""
+    """Return the strings of a Python file that a user may see. Comments and docstrings are for developers."""
     nodes = list(ast.walk(ast.parse(source)))
     helps = {node.body[0] for node in nodes if is_command(node)}
     docstrings = {node.value for node in nodes if isinstance(node, ast.Expr) and node not in helps}
@@ -55,7 +55,7 @@ def shown_strings(source):
 
 @pytest.fixture(scope="module")
 def shown():
-    """Each text that a user may get to see, with its file. Pages and files to copy count as a whole."""
+    """Each text that a user may see, with its file. Pages and files to copy count as a whole."""
     texts = []
     for path in SOURCES:
         source = (ROOT / path).read_text()
@@ -117,7 +117,7 @@ def test_the_released_paths_lead_to_the_files_of_the_package():
 
 
 def build(target, source, folder):
-    """Return the one file that the build backend makes. It needs no network."""
+    """Return the one file that the build backend produces. It needs no network."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("HATCH_")}
     command = [sys.executable, "-m", "hatchling", "build", "--target", target, "--directory", str(folder / target)]
     subprocess.run(command, cwd=source, env=environment, check=True)

@@ -1,6 +1,6 @@
 """`Node`, `BlockingNode`, `Client` and the HTTP API have the same methods with the same arguments.
 
-So whoever knows one of them knows all. Each intended difference is listed here with its reason.
+Learning one of them is enough to use all. Each intended difference is listed here with its reason.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ OTHER_ARGUMENTS = {
     "events": "a client may end at the present, with follow=False",
     "cluster_map": "a client may wait for the newest map, which the node's plain function cannot",
 }
-ALSO_BY_POSITION = {"get", "list_sessions"}  # Released programs call these methods of a client so.
+ALSO_BY_POSITION = {"get", "list_sessions"}  # Released programs call these client methods this way.
 
 
 def methods(door: type) -> dict[str, Any]:
@@ -80,7 +80,7 @@ def test_clients_have_the_methods_of_a_node() -> None:
 
 
 def test_the_api_takes_the_arguments_of_the_methods() -> None:
-    """A field of the request is required exactly if the argument has no default."""
+    """A field of the request is required if and only if the argument has no default."""
     node = methods(Node)
     for op, route in OPS.items():
         expected = {name: default is inspect.Parameter.empty for name, _, default in arguments(node[op])[2:]}

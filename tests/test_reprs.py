@@ -1,4 +1,4 @@
-"""No `repr` holds a private or preshared key, because programs log results and tracebacks show local variables."""
+"""No `repr` contains a private or preshared key, because programs log results and tracebacks show local variables."""
 
 from pathlib import Path
 

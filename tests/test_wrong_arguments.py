@@ -1,4 +1,4 @@
-"""A value that no operation takes is refused with its cause, and with a form that works."""
+"""An invalid argument is refused with the cause and a valid suggestion."""
 
 import re
 import time

@@ -22,7 +22,7 @@ Batch = Sequence[dict[str, Any]]
 def event(
     minute: int, kind: str, session: str, owner: str | None, epoch: int, state: int, **more: Any
 ) -> dict[str, Any]:
-    """An event that many minutes after EVENING_MS."""
+    """An event `minute` minutes after EVENING_MS."""
     wall_ms = EVENING_MS + 60_000 * minute
     return {
         "wall_ms": wall_ms,

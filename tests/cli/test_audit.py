@@ -1,4 +1,4 @@
-"""`raftstore audit`: who owned a session at a moment, and the proof of it."""
+"""`raftstore audit`: who owned a session at a given time, with proof."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A cluster.conf, and a clock on the wall that shows the time of Berlin."""
+    """A cluster.conf, with Berlin as the local time zone."""
     monkeypatch.setenv("TZ", "Europe/Berlin")
     time.tzset()
     path = tmp_path / "cluster.conf"
@@ -41,7 +41,7 @@ def owner(config: Path, at: str, *more: str, session: str = "alice") -> str:
 
 
 def test_the_owner_at_a_moment_is_one_sentence(config: Path) -> None:
-    """Times are local. The sentence tells since when, why and for whom, and names the event and the chain head."""
+    """Times are local. The sentence says since when, why and for whom, and names the event and the chain head."""
     heads = [head.hex() for head in write(config.parent / "data/vpn-1/audit")]
     assert owner(config, "21:05") == (
         "vpn-1 owned alice at 2025-12-17 21:05:00 CET, since 2025-12-17 21:00:00 CET, because it was created there, "
@@ -60,7 +60,7 @@ def test_the_owner_at_a_moment_is_one_sentence(config: Path) -> None:
 
 
 def test_between_two_owners_the_answer_says_so(config: Path) -> None:
-    """During a move, and between the death of an owner and the failover, perhaps nobody could act for the session."""
+    """During a move, and between an owner's death and the failover, the session may have no acting owner."""
     write(config.parent / "data/vpn-1/audit")
     assert owner(config, "21:11").endswith(" It was being moved at that moment, so no node could act for it.")
     dead = "vpn-3 took it over at 2025-12-17 21:30:00 CET, because vpn-2 had stopped some time earlier."
@@ -77,7 +77,7 @@ def test_nobody_owns_a_session_in_the_future(config: Path) -> None:
 
 
 def test_what_the_files_do_not_hold_is_named(config: Path) -> None:
-    """Such are times before the first event and after the last one, and a file that is lost."""
+    """This covers times before the first event, times after the last one, and a lost file."""
     directory = config.parent / "data/vpn-1/audit"
     write(directory)
     assert owner(config, "21:55").endswith(" The files end with event 9, at 2025-12-17 21:50:00 CET.")
@@ -105,7 +105,7 @@ def test_what_the_files_do_not_hold_is_named(config: Path) -> None:
 
 
 def test_another_node_fills_a_gap(config: Path) -> None:
-    """The node that knows more gives the answer. Files that were copied here need no cluster.conf."""
+    """The node with the more complete trail answers. Files that were copied here need no cluster.conf."""
     write(config.parent / "data/vpn-1/audit", skipped=[5])
     assert "vpn-2 owned alice" in owner(config, "21:35")
     assert "Events 7 to 8 are missing here" in owner(config, "21:35")
@@ -119,7 +119,7 @@ def test_another_node_fills_a_gap(config: Path) -> None:
 
 @pytest.mark.slow
 def test_a_search_finds_the_same_in_blocks_of_any_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A block can end within a batch, before a gap, or in half a line that a crash has left."""
+    """A block can end within a batch, before a gap, or in a partial line left by a crash."""
     write(tmp_path, skipped=[5], file_bytes_max=100_000)
     [path] = tmp_path.iterdir()
     with path.open("a") as newest:
@@ -173,7 +173,7 @@ def contents(directory: Path) -> dict[str, bytes]:
 
 
 def test_archived_files_still_answer(config: Path) -> None:
-    """`owner`, `verify` and `tail` find them in `audit.archive`. Only the two newest files stay."""
+    """`owner`, `verify` and `tail` find them in `audit.archive`. Only the two newest files remain."""
     directory = config.parent / "data/vpn-1/audit"
     write(directory)
     before, answer = contents(directory), owner(config, "21:05")
@@ -194,7 +194,7 @@ def test_archived_files_still_answer(config: Path) -> None:
     for command in ("verify", "archive"):
         result = cli("audit", command, "-c", str(config))
         assert (result.exit_code, f"{damaged}: this archived file is damaged" in result.stderr) == (1, True)
-        (directory / damaged.stem).write_bytes(before[damaged.stem])  # as an archiving that was interrupted leaves it
+        (directory / damaged.stem).write_bytes(before[damaged.stem])  # as left by an interrupted archive run
 
 
 def test_another_archive_must_be_written_down(config: Path) -> None:
@@ -209,7 +209,7 @@ def test_another_archive_must_be_written_down(config: Path) -> None:
 
 @pytest.mark.parametrize("step", ["open", "rename", "sync_dir"])
 def test_an_interrupted_archive_loses_nothing(config: Path, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
-    """Wherever the command ends, no event is lost, and the next call does the rest."""
+    """Wherever the command is interrupted, no event is lost, and the next run finishes the job."""
     directory = config.parent / "data/vpn-1/audit"
     write(directory)
     answer = owner(config, "21:05")
@@ -235,7 +235,7 @@ def test_an_interrupted_archive_loses_nothing(config: Path, monkeypatch: pytest.
 
 
 def test_an_archive_is_never_overwritten(config: Path) -> None:
-    """A node that was replaced begins with new files, perhaps with the names of old ones. Both stay."""
+    """A node that was replaced starts with new files, perhaps with the names of old ones. Both are kept."""
     directory, archive = config.parent / "data/vpn-1/audit", config.parent / "archive/vpn-1"
     write(directory)
     cli("audit", "archive", "-c", str(config))
@@ -250,7 +250,7 @@ def test_an_archive_is_never_overwritten(config: Path) -> None:
 
 
 def remove_event(directory: Path, name: bytes) -> None:
-    """Replace the batch of one event with a gap that states the true chain head, as somebody with the files could."""
+    """Replace the batch of one event with a gap that states the true chain head, as anyone with file access could."""
     path = next(path for path in directory.iterdir() if name in path.read_bytes())
     lines = path.read_bytes().splitlines(keepends=True)
     at = next(at for at, line in enumerate(lines) if name in line)
@@ -260,7 +260,7 @@ def remove_event(directory: Path, name: bytes) -> None:
 
 
 def test_a_gap_fails_unless_another_node_fills_it(config: Path) -> None:
-    """Otherwise somebody could remove an event from all trails, and they would still count as whole."""
+    """Otherwise an attacker could remove an event from all trails, and they would still pass as intact."""
     directories = [config.parent / f"data/vpn-{i}/audit" for i in (1, 2)]
     for i, directory in enumerate(directories, start=1):
         write(directory, node=f"vpn-{i}")
@@ -276,7 +276,7 @@ def test_a_gap_fails_unless_another_node_fills_it(config: Path) -> None:
 
 
 def test_a_trail_may_begin_late(config: Path) -> None:
-    """A node that began with a snapshot has a gap before its first event. This is as if old files had been removed."""
+    """A node that started from a snapshot has a gap before its first event, as if old files had been removed."""
     write(config.parent / "data/vpn-1/audit", skipped=[1, 2], file_bytes_max=10_000)
     result = cli("audit", "verify", "-c", str(config), "-o", "json")
     trail = json.loads(result.stdout)["trails"][0]
@@ -298,7 +298,7 @@ def signed(config: Path) -> tuple[Path, Path]:
 
 
 def test_a_signed_head_proves_that_history_was_not_rewritten(signed: tuple[Path, Path]) -> None:
-    """Whoever rewrites the trails of all nodes can make them consistent, but not equal to what was signed before."""
+    """An attacker can rewrite all nodes' trails consistently, but cannot make them match what was signed earlier."""
     config, heads = signed
     against = ("-c", str(config), "--against", str(heads))
     result = cli("audit", "verify", *against)
@@ -317,7 +317,7 @@ def test_a_signed_head_proves_that_history_was_not_rewritten(signed: tuple[Path,
 
 
 def test_only_heads_that_a_node_has_signed_count(signed: tuple[Path, Path]) -> None:
-    """A changed line is refused, and one that another cluster or a user has signed. An old CA can be named."""
+    """An edited line is rejected, as is one signed by another cluster or by a user. An old CA can be specified."""
     config, heads = signed
     line = heads.read_text().splitlines()[0]
     for wrong in (
@@ -348,7 +348,7 @@ def test_only_heads_that_a_node_has_signed_count(signed: tuple[Path, Path]) -> N
     for name in ("pem", "key"):
         shutil.copy(config.parent / f"other/vpn-1.{name}", config.parent)
     heads.write_text(line + "\n" + cli("audit", "head", "-c", str(config), "--node", "vpn-1").stdout)
-    assert cli("audit", "verify", *against, "--ca", str(config.parent / "old.pem")).exit_code == 0  # Both CAs count.
+    assert cli("audit", "verify", *against, "--ca", str(config.parent / "old.pem")).exit_code == 0  # Both are trusted.
 
     for name in ("pem", "key"):
         shutil.copy(config.parent / f"operator.{name}", config.parent / f"vpn-1.{name}")
@@ -357,7 +357,7 @@ def test_only_heads_that_a_node_has_signed_count(signed: tuple[Path, Path]) -> N
 
 
 def test_sticky_nodes_answer_only_for_themselves(config: Path) -> None:
-    """Each has a trail of its own. So another trail neither fills a gap nor contradicts a signed head."""
+    """Each has its own trail, so another trail neither fills a gap nor contradicts a signed head."""
     config.unlink()
     cli("init", str(config.parent), "--cluster", "test", "--strategy", "sticky")
     write(config.parent / "data/vpn-1/audit")
@@ -375,7 +375,7 @@ def test_sticky_nodes_answer_only_for_themselves(config: Path) -> None:
     ("true", "false"), [(b'"vpn-2"', b'"vpn-9"'), (b'"OwnerChanged","alice"', b'"OwnerChanged","alicia"')]
 )
 def test_an_edited_trail_gives_no_answer(config: Path, true: bytes, false: bytes) -> None:
-    """Somebody has changed the owner, or has hidden a move from the search."""
+    """The owner was changed, or a move was hidden from the search."""
     write(config.parent / "data/vpn-1/audit")
     assert owner(config, "21:15").startswith("vpn-2 owned alice")
     files = [path for path in config.parent.rglob("audit-*.jsonl") if true in path.read_bytes()]

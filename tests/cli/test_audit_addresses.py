@@ -20,7 +20,7 @@ HOME = NOWHERE._replace(remote="198.51.100.7:51820")
 AWAY = NOWHERE._replace(remote="[fd00:a:b:cd::1]:443")
 KNOWN = "The last known address of its client was"
 UNKNOWN = "No address of its client is recorded for that moment, because"
-# One entry of the log for each minute: a level with settings, or an operation. Then what is known after it.
+# One log entry per minute: a level with settings, or an operation, followed by the expected result.
 MINUTES = [
     ((1, {}), None),
     ((ops.join,), None),
@@ -50,7 +50,7 @@ def entry_of(minute, first, *rest):
 
 @pytest.fixture
 def events(tmp_path):
-    """The events that a machine makes of MINUTES. Their audit files are in `tmp_path`."""
+    """The events that a state machine generates from MINUTES. Their audit files are in `tmp_path`."""
     trail = AuditTrail(tmp_path, cluster="test", node_id="vpn-1", bounds=AuditTable(), on_trouble=print)
     trail.open(start_writer=False)
     machine, made = StateMachine(), []

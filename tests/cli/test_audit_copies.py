@@ -1,4 +1,4 @@
-"""Copies of audit files that were converted, packed or renamed, and trails that are too long to keep in memory."""
+"""Copies of audit files that were converted, compressed or renamed, and trails that are too long to keep in memory."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def tail(cluster, *options: str) -> list[dict]:
 @pytest.mark.parametrize("options", [("--since", "2025-01-01"), ("--session", "alice")])
 def test_tail_needs_no_memory_for_the_events_that_it_prints(cluster, monkeypatch, options):
     [path] = write(cluster.config.node("vpn-1").audit_dir, 2_500, file_bytes_max=1 << 24)
-    tail(cluster, "--lines", "0")  # This imports all that the command needs.
+    tail(cluster, "--lines", "0")  # This imports everything the command needs.
     printed = 0
 
     def count(line):
@@ -153,7 +153,7 @@ def test_tail_needs_no_memory_for_the_events_that_it_prints(cluster, monkeypatch
 @pytest.mark.parametrize(("second", "gaps"), [(1, [24, 44]), (6, [24, 44]), (8, [44]), (12, [44]), (13, [])])
 def test_tail_begins_at_the_time_and_shows_the_gaps_since(cluster, second, gaps):
     paths = write(cluster.config.node("vpn-1").audit_dir, 12, skipped=(5, 10))  # A gap includes the next batch.
-    paths[-1].with_name("audit-0000000000000049.jsonl").touch()  # The node has only just made it.
+    paths[-1].with_name("audit-0000000000000049.jsonl").touch()  # The node has only just created it.
     events = tail(cluster, "--since", format_timestamp(BEGIN_MS + 1_000 * second))
     expected = [number for number in range(4 * second - 3, 49) if (number + 3) // 4 not in (5, 6, 10, 11)]
     assert [event["number"] for event in events if event["event"] != "AuditGap"] == expected

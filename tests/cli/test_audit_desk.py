@@ -28,7 +28,7 @@ MOVED_ELSEWHERE = (*HISTORY[:2], [HISTORY[2][0] | {"owner": "vpn-3"}, *HISTORY[2
 
 
 class Desk:
-    """A directory with nothing but cluster.conf and the authority, and the three nodes that it reaches."""
+    """A directory with nothing but cluster.conf and the CA, and the three nodes that it reaches."""
 
     def __init__(self, cluster, directory):
         self.cluster = cluster
@@ -75,7 +75,7 @@ def desk(cluster, tmp_path):
 
 
 def test_all_nodes_agree_although_one_has_archived_and_one_has_a_gap(desk, monkeypatch):
-    monkeypatch.setattr(audit_trails, "PIECE_BYTES", 300)  # Lines and archives then span several pieces.
+    monkeypatch.setattr(audit_trails, "PIECE_BYTES", 300)  # Lines and archives then span several chunks.
     desk.rewrite("vpn-3", skipped=[6])
     assert desk.archive("vpn-1") > 0
     result = desk.audit("verify")
@@ -201,7 +201,7 @@ def test_a_node_is_asked_only_once_for_each_piece(desk, monkeypatch):
 
 def test_heads_from_the_nodes_prove_that_history_was_not_rewritten(desk):
     with desk.files("vpn-1")[-1].open("a") as newest:
-        newest.write("[10,8,0,17660")  # as a running writer leaves it
+        newest.write("[10,8,0,17660")  # as left by a running writer
     result = desk.audit("head")
     assert (result.exit_code, result.stderr) == (0, "vpn-1, vpn-2, vpn-3 agree.\n")
     heads = desk.path.with_name("heads")

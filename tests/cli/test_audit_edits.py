@@ -1,4 +1,4 @@
-"""However somebody edits a line of the trail, `audit owner` tells the truth, says what is missing, or refuses."""
+"""However a line of the trail is edited, `audit owner` answers correctly, reports what is missing, or refuses."""
 
 import gzip
 import json
@@ -31,7 +31,7 @@ def assert_true_or_refused(directory, minute, truth):
 
 
 def edits_of(line, chance):
-    """The line removed, cut, doubled, with odd values, and moved to a later time with and without its chain head."""
+    """The line deleted, truncated, duplicated, with odd values, and postdated with and without its chain head."""
     yield from (b"", line[: len(line) // 2], line * 2)
     values = json.loads(line)
     if isinstance(values, list):
@@ -106,7 +106,7 @@ def test_an_archive_cannot_take_all_memory_or_time(tmp_path, monkeypatch):
 
 
 def test_copies_of_sticky_trails_need_no_configuration(tmp_path):
-    """They differ, and that is no contradiction. Only its own node acts in each."""
+    """They differ without contradicting each other, because each trail records only its own node."""
     write(tmp_path / "1", history=HISTORY[:1])
     write(
         tmp_path / "2", node="vpn-2", history=[[event(0, "SessionCreated", "bob", "vpn-2", 1, ATTACHED, node="vpn-2")]]

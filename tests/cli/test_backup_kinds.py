@@ -1,4 +1,4 @@
-"""Backups that are compressed or go through pipes, and other files that are given in place of a backup."""
+"""Backups that are compressed or go through pipes, and other files that are passed instead of a backup."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def in_zip(data: bytes) -> bytes:
 @pytest.fixture(autouse=True)
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(recovery, "_accepts_connections", lambda address: False)  # Others may use these ports.
+    monkeypatch.setattr(recovery, "_accepts_connections", lambda address: False)  # These ports may be in use.
     Path("own.conf").write_text(CONFIG + "\n[storage]\nwal_segment_bytes = 4194304\n")
 
 

@@ -1,4 +1,4 @@
-"""`raftstore run` on a machine that is not ready yet, and the exit statuses by which systemd decides on a restart."""
+"""`raftstore run` on a machine that is not ready yet, and the exit statuses that tell systemd whether to restart it."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ WAIT_S = 60
 
 
 class Machine(LocalProcesses):
-    """The files of a cluster of one node, which runs on `host` if there is one."""
+    """The files of a single-node cluster, which runs on `host` if there is one."""
 
     def __init__(self, host: Namespace | None = None, keys: dict[str, str] | None = None, **settings) -> None:
         super().__init__({"vpn-1": keys or {"peer": f"127.0.0.1:{free_ports(1)[0]}"}}, **settings)
@@ -84,7 +84,7 @@ def machine() -> Iterator[type[Machine]]:
 
 
 def is_restarted(exit_status: int) -> bool:
-    """Return whether the unit starts a node again that has ended by itself."""
+    """Return whether the unit restarts a node that has exited on its own."""
     unit = configparser.ConfigParser(interpolation=None, strict=False)
     unit.read(UNIT)
     assert unit["Service"]["Restart"] == "on-abnormal"
@@ -156,7 +156,7 @@ def test_a_wireguard_gateway_waits_for_its_devices_but_not_for_its_key(bare_host
 
 
 def test_a_node_waits_until_its_certificate_is_valid(machine) -> None:
-    """That is how a clock that NTP has not set yet looks."""
+    """This is what happens before NTP has set the clock."""
     node = machine()
     files = node.config.node("vpn-1")
     ca = Issued.read(node.directory / "ca.pem", node.directory / "ca.key")
@@ -213,7 +213,7 @@ def test_signals_of_other_tools_end_no_node_and_sighup_reloads_its_certificates(
         return "reloaded the certificate files" in node.log("vpn-1")
 
     wait_until(is_running_python_code)
-    wait_until(has_reloaded, within_s=WAIT_S)  # The signals keep arriving during the whole start.
+    wait_until(has_reloaded, within_s=WAIT_S)  # The signals keep arriving throughout startup.
     assert "ignores SIGUSR1" in node.log("vpn-1")
     assert node.stop() == 0
 
@@ -233,7 +233,7 @@ async def test_attempts_that_fail_alike_are_logged_once_and_come_ever_more_seldo
 
 
 def test_a_command_that_hangs_counts_as_a_problem_that_may_pass(monkeypatch) -> None:
-    """A gateway that gave up because its data path hung would otherwise end for good at its next start."""
+    """A gateway that gave up because its data path hung would otherwise fail permanently at its next start."""
     monkeypatch.setattr(programs, "COMMAND_TIMEOUT_S", 0.01)
     with pytest.raises(programs.NotReadyYet, match="did not finish"):
         programs.run("sleep", "60")
@@ -251,7 +251,7 @@ def test_a_gateway_that_gives_up_is_restarted(machine) -> None:
 
     asyncio.run(attach_a_client())
     node.freeze("vpn-1")
-    time.sleep(1.2)  # The session expires, because nobody renews it.
+    time.sleep(1.2)  # The session expires, because nothing renews it.
     node.thaw("vpn-1")
     assert node.exit_status() == 75 and is_restarted(75)
     assert "alice cannot be released" in node.log("vpn-1").splitlines()[-1]

@@ -1,4 +1,4 @@
-"""`raftstore cert`: new certificates from the authority that `init` created."""
+"""`raftstore cert`: new certificates from the CA that `init` created."""
 
 import ssl
 from datetime import UTC, datetime, timedelta
@@ -29,7 +29,7 @@ def cluster(tmp_path: Path) -> Path:
 
 
 def test_a_renewed_certificate_fits_its_node(cluster: Path) -> None:
-    """The new files belong to the same node and are signed by the same authority."""
+    """The new files belong to the same node and are signed by the same CA."""
     config = ClusterConfig.load(cluster)
     node = config.node("vpn-2")
     before = node.cert.read_bytes(), node.key.read_bytes()
@@ -43,7 +43,7 @@ def test_a_renewed_certificate_fits_its_node(cluster: Path) -> None:
 @pytest.mark.parametrize(("api_host", "more"), [("api.example", ["api.example"]), ("0.0.0.0", []), ("gw1.example", [])])
 @pytest.mark.usefixtures("no_node_answers")
 def test_a_certificate_names_the_host_of_the_api(cluster, api_host, more):
-    """Prometheus and curl compare it with the host that they have asked."""
+    """Prometheus and curl compare it with the host that they requested."""
     cluster.write_text(f'cluster = "c"\n[[node]]\nid = "a"\npeer = "gw1.example:7400"\napi = "tcp:{api_host}:7500"\n')
     assert cli("cert", "renew", "-c", str(cluster), "a").exit_code == 0
     issued = x509.load_pem_x509_certificate((cluster.parent / "a.pem").read_bytes())
@@ -63,7 +63,7 @@ def test_the_certificate_of_operators_is_renewed_like_that_of_a_node(cluster: Pa
 
 
 def test_revoking_an_unknown_name_says_so(cluster: Path, tmp_path: Path) -> None:
-    """It is revoked all the same, because the files of its holder may be elsewhere."""
+    """It is revoked anyway, because its holder's files may be elsewhere."""
     assert cli("cert", "client", "-c", str(cluster), "alice", str(tmp_path / "people")).exit_code == 0
     assert cli("cert", "revoke", "-c", str(cluster), "alice", "vpn-1").stderr == ""
     result = cli("cert", "revoke", "-c", str(cluster), "alcie")
@@ -83,7 +83,7 @@ def test_a_client_certificate_is_usable_and_overwrites_nothing(cluster: Path, tm
 
 
 def test_a_client_certificate_has_its_role(cluster: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without --role the holder may only read. The certificate of `init` is for everything."""
+    """Without --role the holder may only read. The certificate from `init` has full access."""
     monkeypatch.chdir(tmp_path)
     for arguments in (["alice"], ["bob", "--role", "operator"], ["vpn", "--role", "gateway", "--node", "vpn-1"]):
         assert cli("cert", "client", *arguments).exit_code == 0
@@ -103,7 +103,7 @@ def test_a_client_certificate_has_its_role(cluster: Path, tmp_path: Path, monkey
 
 
 def test_a_revoked_name_gets_a_newer_certificate(cluster: Path, tmp_path: Path) -> None:
-    """What the node had before is refused, and the new certificate is not."""
+    """The node's previous certificate is refused, and the new one is accepted."""
     config = ClusterConfig.load(cluster)
     result = cli("cert", "revoke", "-c", str(cluster), "vpn-2", "alice")
     assert f"{tmp_path / 'revoked'} names vpn-2, alice. Copy it to all nodes" in result.stdout
@@ -124,7 +124,7 @@ def test_a_revoked_name_gets_a_newer_certificate(cluster: Path, tmp_path: Path) 
 
 
 def test_an_authority_that_has_ended_can_be_replaced(cluster: Path, tmp_path: Path) -> None:
-    """New certificates would end with it, so `cert renew` names the command that helps. No node can answer that one."""
+    """New certificates would expire with it, so `cert renew` names the fix. That command can reach no node."""
     past = datetime.now(UTC) - timedelta(days=3_651)
     create_ca("vpn", now=past).write(tmp_path / "ca.pem", tmp_path / "ca.key", overwrite=True)
     renewed = cli("cert", "renew", "-c", str(cluster), "vpn-1")
@@ -140,7 +140,7 @@ def test_an_authority_that_has_ended_can_be_replaced(cluster: Path, tmp_path: Pa
 
 
 def test_every_command_uses_the_certificate_of_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also those that ask a node only if they can, and have no options for it."""
+    """This includes commands that contact a node only if they can, and have no certificate options."""
     cli("init", str(tmp_path), *(part for i in (1, 2, 3) for part in ("--host", f"10.0.0.{i}")))
     first, second = (Target(tmp_path / "cluster.conf") for _ in range(2))
     first.client(first.nodes[0])
@@ -150,7 +150,7 @@ def test_every_command_uses_the_certificate_of_the_environment(tmp_path: Path, m
 
 
 def test_what_cannot_be_issued_is_said_in_one_line(cluster: Path, tmp_path: Path) -> None:
-    """Tries an unknown node, and an authority whose key is missing."""
+    """Tries an unknown node, and a CA whose key is missing."""
     unknown = cli("cert", "renew", "-c", str(cluster), "vpn-9")
     assert (unknown.exit_code, "no node 'vpn-9'" in unknown.stderr) == (2, True)
     (tmp_path / "ca.key").unlink()
@@ -187,7 +187,7 @@ def test_config_check_says_who_is_revoked_and_which_line_is_unclear(cluster: Pat
 
 
 def test_a_pod_with_the_keys_of_all_nodes_uses_one_of_them(tmp_path: Path) -> None:
-    """One secret is often mounted in all pods. It has neither the operator's key nor that of the CA."""
+    """One secret is often mounted in all pods. It has neither the operator's key nor the CA key."""
     assert cli("init", str(tmp_path)).exit_code == 0
     for name in ("operator.pem", "operator.key", "ca.key"):
         (tmp_path / name).unlink()

@@ -14,7 +14,7 @@ from tests.support.fake_node import FakeNode
 
 
 async def test_the_api_of_a_new_cluster_answers_in_a_deep_directory(tmp_path):
-    """Only its user can open the socket, and a second process of the node does not take it away."""
+    """Only its user can open the socket, and a second process of the node does not remove it."""
     directory = tmp_path / ("deep" * 30) / "mycluster"
     assert cli("init", str(directory)).exit_code == 0
     node = FakeNode()

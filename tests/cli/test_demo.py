@@ -45,7 +45,7 @@ def test_wireguard(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_wireguard_without_its_programs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The message says what to install, and names nothing that is there."""
+    """The message says what to install, and names nothing that is already installed."""
     monkeypatch.setenv(devices.FORCE_WIREGUARD_GO, "1")
     monkeypatch.setattr(devices, "which", lambda program: None if program.startswith("w") else program)
     result = CliRunner().invoke(main, ["demo", "--wireguard"])
@@ -107,7 +107,7 @@ async def test_failed_scene() -> None:
 
 # --- the watcher -----------------------------------------------------------------------------------------------------
 class FakeCluster:
-    """Nodes that answer from a script which epoch of a session they own."""
+    """Fake nodes that report their session epoch from a script."""
 
     def __init__(self, owned: dict[str, Callable[[], int | None]]) -> None:
         self._owned = owned
@@ -125,7 +125,7 @@ class FakeCluster:
 
 
 def answers(*values: int | None) -> Callable[[], int | None]:
-    """Returns each value once, and then the last one for ever."""
+    """Returns each value once, and then the last one forever."""
     left = list(values)
     return lambda: left.pop(0) if len(left) > 1 else left[0]
 
@@ -134,12 +134,12 @@ def answers(*values: int | None) -> Callable[[], int | None]:
     ("first", "second", "seen"),
     [
         (answers(1), answers(2), True),
-        (answers(1, None), answers(2), False),  # The session was handed over between the two questions.
+        (answers(1, None), answers(2), False),  # The session was handed over between the two queries.
         (answers(1), answers(None), False),
     ],
 )
 async def test_watcher(first: Callable[[], int | None], second: Callable[[], int | None], seen: bool) -> None:
-    """The watcher notices two owners at the same moment. A handover between its questions is not such a case."""
+    """The watcher notices two owners at the same moment. A handover between its queries does not count."""
     watcher = Watcher(FakeCluster({"vpn-1": first, "vpn-2": second}))  # type: ignore[arg-type]
     await watcher.look("alice")
     assert bool(watcher.overlaps) is seen

@@ -35,7 +35,7 @@ from raftstore.testing.waiting import until
 from tests.support.effort import SMALL_LOG
 from tests.support.fake_cluster import cli
 
-WAIT_S = 30.0  # The longest that a test waits. It is generous, because machines are shared.
+WAIT_S = 30.0  # Upper bound on any wait. It is generous, because machines are shared.
 VALUE = b"the key of a session"
 
 
@@ -43,7 +43,7 @@ VALUE = b"the key of a session"
 
 
 def commands(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], click.Command]]:
-    """The command and all commands below it, each with the words that call it."""
+    """The command and all its subcommands, each with the words that invoke it."""
     if isinstance(command, LazyCommand):
         command = command.load()
     yield path, command
@@ -96,7 +96,7 @@ def test_init_makes_a_cluster_that_can_run(tmp_path: Path) -> None:
 
 
 def test_init_spreads_nodes_over_hosts(tmp_path: Path) -> None:
-    """Every node gets the same ports on its own host, also for its API. The output says which files each host needs."""
+    """Every node gets the same ports on its own host, API included. The output lists the files that each host needs."""
     hosts = [part for host in ("10.0.0.1", "vpn.example", "::1") for part in ("--host", host)]
     result = cli("init", str(tmp_path), *hosts)
     assert (
@@ -136,7 +136,7 @@ def test_init_makes_a_sticky_cluster_of_any_size(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])
 def test_config_check_shows_the_strategy(tmp_path: Path, strategy: str) -> None:
-    """People and programs can see the strategy of a file before they start anything."""
+    """Users and programs can see the strategy of a file before they start anything."""
     cli("init", str(tmp_path), "--strategy", strategy, "--nodes", "1")
     path = tmp_path / "cluster.conf"
     result = cli("config", "check", str(path))
@@ -209,7 +209,7 @@ def one_node(directory: Path) -> ClusterConfig:
 
 
 async def begin(client: Client) -> None:
-    """Begin the cluster as soon as the node answers."""
+    """Bootstrap the cluster as soon as the node responds."""
 
     async def has_begun() -> bool:
         await client.bootstrap()
@@ -219,7 +219,7 @@ async def begin(client: Client) -> None:
 
 
 async def run_for_a_while(config: ClusterConfig) -> list[str]:
-    """Run a node, create two sessions and stop it by SIGTERM. Returns what the service manager was told."""
+    """Run a node, create two sessions and stop it with SIGTERM. Return what the service manager received."""
     manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     manager.setblocking(False)
     manager.bind(os.environ["NOTIFY_SOCKET"])
@@ -234,7 +234,7 @@ async def run_for_a_while(config: ClusterConfig) -> list[str]:
                 await client.create("b", value=VALUE)
                 assert (await client.status())["sessions_total"] == 2
             os.kill(os.getpid(), signal.SIGTERM)
-            # The second signal comes if the whole process group and the process itself are signalled. It must not
+            # The second signal arrives if both the process group and the process itself are signalled. It must not
             # matter.
             os.kill(os.getpid(), signal.SIGTERM)
             assert await running is None
@@ -246,12 +246,12 @@ async def run_for_a_while(config: ClusterConfig) -> list[str]:
 
 @pytest.fixture(scope="module")
 def ran(tmp_path_factory: pytest.TempPathFactory) -> ClusterConfig:
-    """The configuration of a node that has run and was stopped in good order."""
+    """The configuration of a node that has run and shut down gracefully."""
     directory = tmp_path_factory.mktemp("ran")
     config = one_node(directory)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("NOTIFY_SOCKET", str(directory / "notify"))
-        patch.setenv("WATCHDOG_USEC", "7200000000")  # two hours, so that only the first message comes
+        patch.setenv("WATCHDOG_USEC", "7200000000")  # two hours, so that only the first message arrives
         told = asyncio.run(run_for_a_while(config))
     assert told == ["WATCHDOG=1", "READY=1", "STOPPING=1"]
     return config
@@ -263,14 +263,14 @@ def copied(config: ClusterConfig, directory: Path) -> Path:
 
 
 def test_run_serves_until_a_signal_and_tells_the_service_manager(ran: ClusterConfig) -> None:
-    """The fixture checks what the service manager was told. No socket is left behind."""
+    """The fixture checks the notifications. No socket is left behind."""
     path = ran.node("vpn-1").api.path
     assert path is not None
     assert not path.exists()
 
 
 async def test_run_serves_operators_over_tcp(tmp_path: Path) -> None:
-    """With the operator's certificate that `init` created, all commands work over TCP. Without it none does."""
+    """With the operator's certificate that `init` created, all commands work over TCP. Without it none do."""
     config = one_node(tmp_path)
     path = tmp_path / "cluster.conf"
     path.write_text(path.read_text().replace("unix:api.sock", f"tcp:127.0.0.1:{free_ports(1)[0]}"))
@@ -299,7 +299,7 @@ async def test_run_serves_operators_over_tcp(tmp_path: Path) -> None:
 
 
 def test_run_says_in_one_line_why_it_cannot_start(tmp_path: Path) -> None:
-    """A missing certificate and an unknown node give a line and no traceback."""
+    """A missing certificate and an unknown node each produce one line and no traceback."""
     config = one_node(tmp_path)
     config.node("vpn-1").key.unlink()
     result = cli("run", "-c", config.source, "--node", "vpn-1", "--log-level", "error")
@@ -337,7 +337,7 @@ def test_run_refuses_the_data_of_the_other_strategy(tmp_path: Path, before: str,
 
 
 def test_wal_commands_show_a_whole_log(ran: ClusterConfig) -> None:
-    """`verify` finds every part of the directory good, and `dump` shows operations by name."""
+    """`verify` finds every part of the directory intact, and `dump` shows operations by name."""
     directory = str(ran.node("vpn-1").data_dir)
     result = cli("wal", "verify", directory)
     assert result.exit_code == 0, result.output
@@ -352,7 +352,7 @@ def test_wal_commands_show_a_whole_log(ran: ClusterConfig) -> None:
 
 
 def test_wal_dump_shows_values_only_when_asked(ran: ClusterConfig) -> None:
-    """Without --values they are zeros, and all other bytes are those of the log."""
+    """Without --values they are zeros, and all other bytes are as in the log."""
     dump = ("wal", "dump", str(ran.node("vpn-1").data_dir), "-o", "json")
     hidden = [json.loads(line) for line in cli(*dump).stdout.splitlines()]
     assert not any(VALUE.hex() in record["payload"] for record in hidden)
@@ -363,7 +363,7 @@ def test_wal_dump_shows_values_only_when_asked(ran: ClusterConfig) -> None:
 
 
 def test_wal_verify_finds_a_changed_byte(ran: ClusterConfig, tmp_path: Path) -> None:
-    """So an operator can find damage before the node refuses to start."""
+    """This lets an operator find damage before the node refuses to start."""
     data = copied(ran, tmp_path)
     segment = next((data / "wal").iterdir())
     raw = bytearray(segment.read_bytes())
@@ -383,7 +383,7 @@ def test_wal_commands_need_a_directory(tmp_path: Path, command: str) -> None:
 
 
 def test_audit_verify_proves_the_chain(ran: ClusterConfig) -> None:
-    """The configuration, the directory and the single files all lead to the same complete trail."""
+    """The configuration, the directory and the single files all yield the same complete trail."""
     directory = ran.node("vpn-1").audit_dir
     for arguments in (["-c", ran.source], [str(directory)], [str(p) for p in directory.iterdir()]):
         result = cli("audit", "verify", *arguments, "-o", "json")
@@ -429,7 +429,7 @@ async def test_a_node_that_is_not_ready_soon_says_why(
 
 
 def test_a_reader_that_leaves_early_gets_no_complaint(tmp_path: Path) -> None:
-    """That is usual for `raftstore ... | head`."""
+    """This is normal for `raftstore ... | head`."""
     reading, writing = os.pipe()
     os.close(reading)
     with open(writing, "wb") as pipe:

@@ -1,4 +1,4 @@
-"""A command in a hint can be pasted into a shell, whatever the names and paths in it hold."""
+"""A command in a hint can be pasted into a shell, whatever the names and paths in it contain."""
 
 import re
 import subprocess
@@ -15,7 +15,7 @@ each_id = pytest.mark.parametrize("name", ["o'neil$HOME;x", "$(id)", "*", "--hel
 
 
 def pasted(text):
-    """Return the words that a shell makes of the text."""
+    """Return the words into which a shell splits the text."""
     done = subprocess.run(["sh", "-c", f"printf '%s\\n' {text}"], capture_output=True, text=True, check=True)
     return done.stdout.splitlines()
 

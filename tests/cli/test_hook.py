@@ -1,4 +1,4 @@
-"""`raftstore run --hook`: mistakes in the options are named before anything starts."""
+"""`raftstore run --hook`: mistakes in the options are reported before anything starts."""
 
 from __future__ import annotations
 

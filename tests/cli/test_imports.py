@@ -1,4 +1,4 @@
-"""A command imports what it needs and nothing else, because imports are most of the time that a short command takes."""
+"""A command imports what it needs and nothing else, because imports dominate the run time of a short command."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ print(*set(sys.modules) - before)
 
 
 def imported_by(*arguments: str) -> set[str]:
-    """The top-level modules that `raftstore ARGUMENTS` imports in a process of its own."""
+    """The top-level modules that `raftstore ARGUMENTS` imports in a separate process."""
     command = [sys.executable, "-c", PROGRAM, *arguments]
     done = subprocess.run(
         command, capture_output=True, text=True, check=True, env=dict(os.environ, PYTHONPATH=":".join(sys.path))
@@ -36,7 +36,7 @@ def imported_by(*arguments: str) -> set[str]:
 
 
 def libraries(modules: set[str]) -> set[str]:
-    """Those that belong neither to Python nor to raftstore."""
+    """The modules that belong neither to Python nor to raftstore."""
     return modules - sys.stdlib_module_names - {"raftstore"}
 
 

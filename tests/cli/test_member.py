@@ -1,4 +1,4 @@
-"""`raftstore bootstrap`, `member` and `config set` at nodes that only keep a cluster map.
+"""`raftstore bootstrap`, `member` and `config set` against nodes that only keep a cluster map.
 
 `tests/integration/test_members.py` does the same with real nodes.
 """
@@ -34,7 +34,7 @@ NEW = "127.0.0.1:7409"
 
 @pytest.fixture
 def begun(cluster: FakeCluster) -> FakeCluster:
-    """A cluster that has begun. vpn-1 leads."""
+    """A bootstrapped cluster, with vpn-1 as the leader."""
     cluster.maps.append(first_map())
     return cluster
 
@@ -54,11 +54,11 @@ def said(cluster: FakeCluster, *arguments: str, status: int = 1) -> str:
     return line
 
 
-# --- the beginning
+# --- bootstrap
 
 
 def test_a_cluster_begins_once(cluster: FakeCluster) -> None:
-    """Until then every command says what to do, and a second beginning says that it has no effect."""
+    """Until then every command says what to do, and a second bootstrap reports that it has no effect."""
     cluster.nodes["vpn-1"].extra_status = {
         "role": "new",
         "not_ready": "NO_QUORUM: vpn-1 waits for 'raftstore bootstrap'",
@@ -72,7 +72,7 @@ def test_a_cluster_begins_once(cluster: FakeCluster) -> None:
 
 
 def test_status_says_that_the_nodes_wait(cluster: FakeCluster) -> None:
-    """One sentence names the command to type. It takes the place of the one about a lost majority."""
+    """One sentence names the command to run. It replaces the one about a lost majority."""
     for node in cluster.nodes.values():
         node.leader, node.extra_status = None, {"role": "new"}
     result = cluster.run("status")
@@ -83,7 +83,7 @@ def test_status_says_that_the_nodes_wait(cluster: FakeCluster) -> None:
 
 
 def test_status_compares_the_members_with_cluster_conf(begun: FakeCluster) -> None:
-    """A node that was removed may be silent. A member without a [[node]] table cannot be asked."""
+    """A removed node may be unreachable. A member without a [[node]] table cannot be queried."""
     begun.maps.append(now(begun).without_member("vpn-3").with_member(Member("vpn-4", NEW)))
     begun.stop("vpn-3")
     shown = begun.run("status").stdout
@@ -93,7 +93,7 @@ def test_status_compares_the_members_with_cluster_conf(begun: FakeCluster) -> No
 
 
 def test_status_shows_a_dead_member_that_was_added_from_another_machine(begun: FakeCluster) -> None:
-    """cluster.conf of this machine does not name the member. Its sessions wait all the same."""
+    """This machine's cluster.conf does not list the member, but its sessions are still waiting."""
     begun.stop("vpn-3")
     forget(Target(begun.path), "vpn-3")
     result = begun.run("status")
@@ -105,7 +105,7 @@ def test_status_shows_a_dead_member_that_was_added_from_another_machine(begun: F
 
 
 def test_a_new_member_comes_with_instructions(begun: FakeCluster) -> None:
-    """Typed again, the command changes nothing and says the same, because somebody may have interrupted it."""
+    """A rerun changes nothing and prints the same output, because the first run may have been interrupted."""
     result = begun.run("member", "add", "vpn-4", NEW, "--role", "learner", "--weight", "3")
     assert result.exit_code == 0, result.output
     assert "raftstore cert renew vpn-4" in result.stdout and "raftstore run --node vpn-4" in result.stdout
@@ -118,7 +118,7 @@ def test_a_new_member_comes_with_instructions(begun: FakeCluster) -> None:
 
 @pytest.mark.usefixtures("no_node_answers")
 def test_a_new_member_gets_its_files_where_the_authority_is(tmp_path: Path) -> None:
-    """Its API is on a TCP port if the others have one. Files that exist stay as they are."""
+    """Its API is on a TCP port if the others have one. Existing files are left unchanged."""
     cli("init", str(tmp_path), *(part for i in (1, 2, 3) for part in ("--host", f"10.0.0.{i}")))
     file = tmp_path / "cluster.conf"
     target = Target(file)
@@ -137,7 +137,7 @@ def test_a_new_member_gets_its_files_where_the_authority_is(tmp_path: Path) -> N
 
 
 def test_a_removed_member_leaves_cluster_conf(tmp_path: Path) -> None:
-    """All else in the file stays, with its comments. A table that cannot be cut out safely stays too."""
+    """The rest of the file is kept, with its comments. So is a table that cannot be removed safely."""
     file = tmp_path / "cluster.conf"
     tables = [f'# about {i}\n[[node]]\nid = "vpn-{i}"\n# its host\npeer = "h{i}:1"\n\n' for i in (1, 2, 3)]
     file.write_text("".join(['cluster = "c"\n\n', *tables, "[timing]\nlease_ttl_ms = 2000\n"]))
@@ -162,7 +162,7 @@ def test_a_removed_member_leaves_cluster_conf(tmp_path: Path) -> None:
 )
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_a_table_with_comments_is_commented_out(tmp_path: Path, table: str, left: str, newline: str) -> None:
-    """So no text of the user is lost, and none seems to be about the next node."""
+    """This way none of the user's text is lost, and none appears to describe the next node."""
     file = tmp_path / "cluster.conf"
     around = 'cluster = "c"\n[[node]]\nid = "a"\npeer = "a:1"\n\n{}[[node]]\nid = "c"\npeer = "c:1"\n'
     file.write_text(around.format(table), newline=newline)
@@ -172,7 +172,7 @@ def test_a_table_with_comments_is_commented_out(tmp_path: Path, table: str, left
 
 
 def test_a_file_that_cannot_be_written_becomes_a_step(tmp_path: Path) -> None:
-    """Somebody else may look after cluster.conf."""
+    """cluster.conf may be managed by someone else."""
     cli("init", str(tmp_path))
     target = Target(tmp_path / "cluster.conf")
     assert target.config.node_ids == ("vpn-1", "vpn-2", "vpn-3")
@@ -183,7 +183,7 @@ def test_a_file_that_cannot_be_written_becomes_a_step(tmp_path: Path) -> None:
 
 
 def test_a_member_that_cannot_be_added_is_refused(begun: FakeCluster) -> None:
-    """The reason names the member that is in the way, or says how an id and an address look."""
+    """The reason names the conflicting member, or describes the format of an id and an address."""
     there = said(begun, "member", "add", "vpn-1", NEW)
     assert "vpn-1 already belongs to the cluster, as voter at 127.0.0.1:7401" in there
     assert "Write HOST:PORT" in said(begun, "member", "add", "vpn-4", "127.0.0.1", status=2)
@@ -192,7 +192,7 @@ def test_a_member_that_cannot_be_added_is_refused(begun: FakeCluster) -> None:
 
 
 def test_a_member_that_would_spoil_cluster_conf_is_refused(begun: FakeCluster) -> None:
-    """Otherwise neither a command nor a node could read the file any more."""
+    """Otherwise no command or node could read the file."""
     with begun.path.open("a") as file:
         file.write('[wireguard]\naddress = "198.51.100.10"\nclients = ["10.0.0.128/25"]\n')
     line = said(begun, "member", "add", "vpn-4", "10.0.0.200:7400", status=2)
@@ -201,7 +201,7 @@ def test_a_member_that_would_spoil_cluster_conf_is_refused(begun: FakeCluster) -
 
 
 def test_a_learner_is_promoted_and_a_witness_is_not(begun: FakeCluster) -> None:
-    """Promoting a voter changes nothing, so that the command can be typed again."""
+    """Promoting a voter changes nothing, so the command is idempotent."""
     for node_id, role in (("vpn-4", LEARNER), ("vpn-5", WITNESS)):
         begun.maps.append(now(begun).with_member(Member(node_id, f"{node_id}:1", role)))
     assert begun.run("member", "promote", "vpn-4").stdout == "vpn-4 gets its vote when it has caught up.\n"
@@ -213,7 +213,7 @@ def test_a_learner_is_promoted_and_a_witness_is_not(begun: FakeCluster) -> None:
 
 
 def test_one_field_of_a_member_changes(begun: FakeCluster) -> None:
-    """The seat stays."""
+    """The member keeps its seat."""
     result = begun.run("member", "update", "vpn-2", "--address", NEW, "--weight", "0")
     assert result.stdout.startswith(f"vpn-2 has the weight 0 and the address {NEW} now. ")
     assert now(begun).member("vpn-2") == Member("vpn-2", NEW, VOTER, 0, 2)
@@ -224,7 +224,7 @@ def test_one_field_of_a_member_changes(begun: FakeCluster) -> None:
 
 
 def test_a_member_that_leaves_gives_everything_away_first(begun: FakeCluster) -> None:
-    """It is drained and hands the leadership over. Then another node is asked to remove it."""
+    """It is drained and transfers leadership. Then another node is asked to remove it."""
     assert begun.run("session", "create", "s").exit_code == 0
     result = begun.run("member", "remove", "vpn-1")
     assert result.exit_code == 0, result.output
@@ -239,7 +239,7 @@ def test_a_member_that_leaves_gives_everything_away_first(begun: FakeCluster) ->
 
 
 def test_a_dead_member_is_removed_only_if_somebody_says_that_it_is_lost(begun: FakeCluster) -> None:
-    """And a member that answers is not lost."""
+    """A member that responds is not lost."""
     assert "vpn-3 is still running, so it is not lost" in said(begun, "member", "remove", "vpn-3", "--lost")
     begun.stop("vpn-3")
     begun.gone.add("vpn-3")
@@ -249,7 +249,7 @@ def test_a_dead_member_is_removed_only_if_somebody_says_that_it_is_lost(begun: F
 
 
 def test_a_member_on_another_machine_must_be_emptied_there(begun: FakeCluster) -> None:
-    """Its API cannot be reached from here, but the other nodes are connected to it. So it may own sessions."""
+    """Its API cannot be reached from here, but the other nodes are connected to it, so it may own sessions."""
     begun.stop("vpn-3")
     row = {"node": "vpn-3", "live": True, "draining": False, "left": False, "sessions": 7}
     begun.nodes["vpn-1"].extra_status = {"nodes": [row]}
@@ -261,11 +261,11 @@ def test_a_member_on_another_machine_must_be_emptied_there(begun: FakeCluster) -
 
 
 def test_a_removal_that_would_cost_the_majority_is_refused_before_anything_moves(begun: FakeCluster) -> None:
-    """Two of three members run. Without one of them the other is half of two."""
+    """Two of three members are running. Removing either leaves one of two, which is not a majority."""
     begun.gone.add("vpn-3")
     assert "Bring them back, or remove them first with --lost" in said(begun, "member", "remove", "vpn-2")
     assert begun.nodes["vpn-2"].calls == []
-    begun.gone.add("vpn-2")  # Now neither can be removed, so it would not help to begin with the other one.
+    begun.gone.add("vpn-2")  # Now neither can be removed, so it would not help to start with the other one.
     assert "Bring them back." in said(begun, "member", "remove", "vpn-2", "--lost")
     alone = now(begun).without_member("vpn-2").without_member("vpn-3")
     begun.maps.append(alone)
@@ -273,7 +273,7 @@ def test_a_removal_that_would_cost_the_majority_is_refused_before_anything_moves
 
 
 def test_a_sticky_node_is_not_removed_here(begun: FakeCluster) -> None:
-    """It is no member of the node that is asked, and that must not look like the end of an earlier try."""
+    """It is not in the queried node's cluster map, which must not be mistaken for an earlier removal."""
     begun.path.write_text(CONFIG.replace('cluster = "test"', 'cluster = "test"\nstrategy = "sticky"'))
     before = begun.path.read_text()
     assert "each sticky node is a separate cluster" in said(begun, "member", "remove", "vpn-2")
@@ -313,7 +313,7 @@ def test_sessions_that_cannot_move_keep_their_node(begun: FakeCluster) -> None:
 
 
 def test_a_new_member_takes_the_place_of_an_old_one(begun: FakeCluster) -> None:
-    """The old one leaves when the new one has its vote. Typed again after that, the command changes nothing."""
+    """The old one leaves once the new one votes. Rerunning the command after that changes nothing."""
     begun.nodes["vpn-1"].gives_seats = True
     for _ in range(2):
         result = begun.run("member", "replace", "vpn-3", "vpn-4", NEW)
@@ -332,18 +332,18 @@ def test_a_replacement_that_makes_no_sense_is_refused(begun: FakeCluster) -> Non
     assert "vpn-9 does not belong to the cluster" in said(begun, "member", "replace", "vpn-9", "vpn-2", NEW)
 
 
-# --- several changes at once, and answers that do not come
+# --- concurrent changes, and missing answers
 
 
 def test_a_change_survives_a_seat_that_the_leader_gives_meanwhile(begun: FakeCluster) -> None:
-    """Only the version has changed since the command has read the map, and nobody has decided anything else."""
+    """Only the version has changed since the command read the map. No other operator has made a change."""
     begun.nodes["vpn-1"].before_change = lambda: begun.maps.append(now(begun)._replace(version=now(begun).version + 1))
     assert begun.run("member", "update", "vpn-1", "--weight", "2").exit_code == 0
     assert now(begun).version == 3
 
 
 def test_of_two_operators_the_slower_one_decides_again(begun: FakeCluster) -> None:
-    """What the other one has done may be a reason to do something else."""
+    """The other operator's change may call for a different decision."""
     begun.nodes["vpn-1"].before_change = lambda: begun.maps.append(now(begun).without_member("vpn-3"))
     result = begun.run("member", "remove", "vpn-2")
     assert result.exit_code == 1
@@ -365,14 +365,14 @@ def test_an_unknown_outcome_says_where_to_look(begun: FakeCluster) -> None:
 
 
 def test_a_command_that_waits_says_for_what(begun: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise people would think that it hangs."""
+    """Otherwise users would think that it has hung."""
     monkeypatch.setattr(progress, "REPORT_EVERY_S", 0.001)
     node = begun.nodes["vpn-1"]
     hold = node.hold = asyncio.Event()
     status = node.status
 
     def asked() -> dict[str, Any]:
-        if node.running:  # The change waits already, so the command asks because it wants to tell something.
+        if node.running:  # The change is already pending, so the command asks only to report progress.
             hold.set()
         return status() | {"not_ready": "NO_QUORUM: vpn-1 has no leader"}
 
@@ -385,7 +385,7 @@ def test_a_command_that_waits_says_for_what(begun: FakeCluster, monkeypatch: pyt
 
 
 def test_programs_get_the_map_and_the_reason(begun: FakeCluster) -> None:
-    """Every command prints the cluster map as it is then. A refusal is an object as well."""
+    """Every command prints the cluster map in its current state. A refusal is an object as well."""
     shown = begun.json("member", "add", "vpn-4", NEW)
     assert shown["version"] == 2 and shown["members"][3]["node_id"] == "vpn-4"
     assert begun.json("member", "list") == shown | {"lags": {"vpn-1": 0, "vpn-2": 1, "vpn-3": 1, "vpn-4": 1}}
@@ -394,7 +394,7 @@ def test_programs_get_the_map_and_the_reason(begun: FakeCluster) -> None:
 
 
 def test_an_even_number_of_votes_is_reported(begun: FakeCluster) -> None:
-    """It is allowed, because a cluster grows and shrinks by one. The fourth vote alone makes nothing safer."""
+    """It is allowed, because members are added and removed one at a time. The fourth vote alone adds no safety."""
     begun.stop("vpn-3")
     begun.gone.add("vpn-3")
     assert "survive no more failures" not in begun.run("member", "list").stderr
@@ -415,7 +415,7 @@ def test_people_see_who_votes(begun: FakeCluster) -> None:
 
 
 def test_settings_change_together(begun: FakeCluster) -> None:
-    """Each of these values alone would not fit to the others."""
+    """None of these values would be consistent with the others if changed alone."""
     pairs = {"timing.election_timeout_min_ms": 1_000, "timing.election_timeout_max_ms": 1_400}
     result = begun.run("config", "set", *(str(part) for pair in pairs.items() for part in pair))
     assert result.exit_code == 0, result.output
@@ -431,7 +431,7 @@ def test_a_setting_in_milliseconds_takes_a_duration(begun: FakeCluster) -> None:
 
 
 def test_settings_that_cannot_work_are_refused(begun: FakeCluster) -> None:
-    """The messages are those of `config check`, and nothing is sent."""
+    """The messages are the same as for `config check`, and nothing is sent."""
     for pair, problem in {
         ("timing.lease_ttl_ms", "1"): "the value 1 is not allowed. Use a whole number from 60",
         ("timing.lease_ttl_ms", "long"): "timing.lease_ttl_ms: 'long' is not a duration",
@@ -443,9 +443,9 @@ def test_settings_that_cannot_work_are_refused(begun: FakeCluster) -> None:
 
 
 def test_the_level_rises_when_all_nodes_run_a_newer_release(begun: FakeCluster) -> None:
-    """`status` says so, and what to type. The leader decides whether it may rise."""
+    """`status` reports this and names the command. The leader decides whether the level may be raised."""
     for level_max, says_so in ((1, False), (2, True)):
-        for node in begun.nodes.values():  # Until the last one has the newer release, there is nothing to say.
+        for node in begun.nodes.values():  # There is nothing to report until the last node is upgraded.
             assert "config set level" not in begun.run("status").stdout
             node.extra_status = {"level": 1, "level_max": level_max}
         shown = " ".join(begun.run("status").stdout.split())
@@ -459,7 +459,7 @@ def test_the_level_rises_when_all_nodes_run_a_newer_release(begun: FakeCluster) 
 
 
 async def test_a_witness_is_ready_without_a_lease() -> None:
-    """Otherwise its service manager would wait for ever, because a witness never gets a lease."""
+    """Otherwise its service manager would wait forever, because a witness never gets a lease."""
     status = {"ready": False, "not_ready": "it never is", "is_witness": True}
     answers = [status | {"quorum": False}, status | {"quorum": True}]
     node: Any = SimpleNamespace(node_id="vpn-3", status=lambda: answers.pop(0))

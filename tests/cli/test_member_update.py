@@ -1,4 +1,4 @@
-"""`raftstore member update` keeps cluster.conf in step, and `config check` reports what is left to do."""
+"""`raftstore member update` keeps cluster.conf in sync, and `config check` reports what is left to do."""
 
 import pytest
 

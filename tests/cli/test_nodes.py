@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 def test_status_fits_into_80_columns(cluster: FakeCluster) -> None:
-    """A row shows six things about a node. `--wide` adds what the leader knows about it, and the chain head."""
+    """A row shows six fields of a node. `--wide` adds what the leader knows about it, and the chain head."""
     result = cluster.run("status")
     assert result.exit_code == 0
     lines = result.stdout.splitlines()
@@ -45,7 +45,7 @@ def test_status_fits_into_80_columns(cluster: FakeCluster) -> None:
 
 
 def test_status_says_what_to_type_for_the_sessions_of_a_dead_node(cluster: FakeCluster) -> None:
-    """They stay in the table. The exit status is 6, because the cluster serves and still needs somebody."""
+    """They stay in the table. The exit status is 6, because the cluster is serving but needs attention."""
     cluster.stop("vpn-3")
     result = cluster.run("status")
     assert result.exit_code == 6
@@ -61,7 +61,7 @@ def test_status_says_what_to_type_for_the_sessions_of_a_dead_node(cluster: FakeC
 
 
 def test_a_node_may_serve_although_it_cannot_be_asked_from_here(cluster: FakeCluster) -> None:
-    """Its API may be a Unix socket on another machine. The others know that it serves."""
+    """Its API may be a Unix socket on another machine. The others know that it is serving."""
     cluster.stop("vpn-2")
     result = cluster.run("status")
     assert result.exit_code == 0
@@ -88,7 +88,7 @@ def test_status_tells_lost_quorum_and_silence_apart(cluster: FakeCluster) -> Non
 
 
 def test_status_says_whom_each_node_refuses(cluster: FakeCluster) -> None:
-    """The file has not reached all nodes, and one has a line that is unclear."""
+    """The file has not reached all nodes, and one copy has an ambiguous line."""
     for node in cluster.nodes.values():
         node.extra_status = {"revoked": []}
     assert "Revoked" not in cluster.run("status").stdout
@@ -98,7 +98,7 @@ def test_status_says_whom_each_node_refuses(cluster: FakeCluster) -> None:
 
 
 def test_a_revoked_operator_is_not_told_to_start_nodes(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The nodes run, and have said what is wrong."""
+    """The nodes are running and have reported what is wrong."""
     monkeypatch.setattr(Client, "status", Mock(side_effect=Forbidden("this certificate is revoked")))
     for command in (["status"], ["member", "list"]):
         result = cluster.run(*command)
@@ -137,14 +137,14 @@ def test_status_is_silent_about_what_every_new_node_reports(cluster: FakeCluster
 
 
 def test_status_is_silent_about_a_node_that_was_removed(cluster: FakeCluster) -> None:
-    """The others know for a while that it was drained before."""
+    """The other nodes remember for a while that it was drained."""
     rows = [*cluster.nodes["vpn-1"].status()["nodes"], {"node": "vpn-4", "live": True, "draining": True}]
     cluster.nodes["vpn-2"].extra_status = {"nodes": rows}
     assert "vpn-4" not in cluster.run("status").stdout
 
 
 def test_status_warns_long_before_there_is_no_room_for_sessions(cluster: FakeCluster) -> None:
-    """Only living sessions count, because the cluster forgets ended ones in time. One warning is enough."""
+    """Only live sessions count, because the cluster forgets ended ones eventually. One warning is enough."""
     for node in cluster.nodes.values():
         node.extra_status = {"sessions_total": 90, "sessions_ended": 20, "sessions_max": 100}
     assert "sessions_max" not in cluster.run("status").stdout
@@ -198,7 +198,7 @@ def test_when_nobody_answers_all_are_named(cluster: FakeCluster) -> None:
 def test_a_stolen_node_key_deceives_no_operator(
     cluster: FakeCluster, tmp_path: Path, asked: str, revoked: str, problem: str
 ) -> None:
-    """Somebody answers with the key of vpn-1. That works only in its own name, and only until the key is revoked."""
+    """An impostor uses the key of vpn-1. That works only under that name, and only until the key is revoked."""
     thief = FakeNode(asked)
     api = Api(thief, ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), Pki(tmp_path).server())
     cluster.on_loop(api.start())
@@ -212,7 +212,7 @@ def test_a_stolen_node_key_deceives_no_operator(
 def test_programs_learn_that_the_role_does_not_allow_it(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The outcome has the same name as in the answer of the API."""
+    """The outcome has the same name as in the API response."""
     pki = Pki(tmp_path)
     api = Api(FakeNode("vpn-1"), ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server())
     cluster.on_loop(api.start())
@@ -288,7 +288,7 @@ def test_failover_waits_for_the_end_of_the_lease(cluster: FakeCluster) -> None:
 
 
 def test_leadership_is_asked_of_the_leader(cluster: FakeCluster) -> None:
-    """The command asks any node who leads, and sends the request to the leader."""
+    """The command asks any node for the leader, and sends the request there."""
     for node in cluster.nodes.values():
         node.leader = "vpn-3"
     assert cluster.run("leader", "transfer", "--to", "vpn-2").stdout == "vpn-2 leads\n"
@@ -301,7 +301,7 @@ def test_leadership_is_asked_of_the_leader(cluster: FakeCluster) -> None:
 
 
 def test_the_outcome_of_an_operation_is_asked_of_its_node(cluster: FakeCluster) -> None:
-    """The id, which the error "outcome unknown" shows, says which node to ask."""
+    """The id in the "outcome unknown" error identifies the node to ask."""
     op_id = OpId("vpn-2", 0xA1, 7)
     cluster.nodes["vpn-2"].outcomes[op_id] = {"outcome": "committed", "reason": None, "session": None}
     assert cluster.json("outcome", str(op_id))["outcome"] == "committed"
@@ -313,7 +313,7 @@ def test_the_outcome_of_an_operation_is_asked_of_its_node(cluster: FakeCluster) 
 
 
 def test_audit_tail_shows_the_last_events(cluster: FakeCluster) -> None:
-    """People get readable lines, and programs get JSON lines. A gap is shown as a gap."""
+    """Users get readable lines, and programs get JSON lines. A gap is shown as a gap."""
     node = cluster.nodes["vpn-1"]
     for session in ("a", "b", "c"):
         fields = {"session_id": session, "from_state": "ATTACHED", "to_state": "RECOVERING", "wall_ms": 0, "epoch": 2}
@@ -355,7 +355,7 @@ def test_a_bad_configuration_is_one_line_and_status_2(tmp_path: Path, command: s
 def test_an_answer_of_another_release_is_one_sentence(
     cluster: FakeCluster, command: tuple[str, ...], field: str, value: Any
 ) -> None:
-    """A field is missing (None here) or has another type. The error names the field and the node."""
+    """A field is missing (None here) or has the wrong type. The error names the field and the node."""
     assert cluster.run("session", "create", "s").exit_code == 0
     node = cluster.nodes["vpn-1"]
     answer = {k: v for k, v in node.status().items() if k != field} | ({} if value is None else {field: value})
@@ -394,7 +394,7 @@ def test_status_shows_the_problems_of_a_link(cluster: FakeCluster) -> None:
 
 
 def test_a_node_that_was_added_and_never_started_is_not_gone(cluster: FakeCluster) -> None:
-    """It has no vote yet, and the cluster has never heard of it. A witness that is gone has a vote."""
+    """It has no vote yet, and the cluster has never heard from it. A witness that is gone has a vote."""
     cluster.stop("vpn-3")
     status = cluster.nodes["vpn-1"].status()
     away = {"node": "vpn-3", "connected": False, "voter": False}
@@ -407,7 +407,7 @@ def test_a_node_that_was_added_and_never_started_is_not_gone(cluster: FakeCluste
 
 
 def test_certificates_that_have_ended_are_named(cluster: FakeCluster, tmp_path: Path) -> None:
-    """Their nodes run, so it would not help to start them."""
+    """Their nodes are running, so advice to start them would not help."""
     ended_ms = (time.time() - 86_400) * 1_000
     cluster.nodes["vpn-2"].extra_status = {"certificate_end_ms": ended_ms}
     result = cluster.run("status")
@@ -437,7 +437,7 @@ def test_certificates_that_have_ended_are_named(cluster: FakeCluster, tmp_path: 
 
 
 def test_a_follower_learns_that_its_node_has_gone_away(cluster: FakeCluster) -> None:
-    """The message has the number with which it can go on."""
+    """The message includes the event number to resume from."""
     node = cluster.nodes["vpn-1"]
     cluster.call(node.add_event)
 

@@ -1,4 +1,4 @@
-"""Certificates that the user has made with other tools work in all commands, or the cause is named."""
+"""Certificates created with other tools work in all commands, or the error names the cause."""
 
 import shutil
 from types import SimpleNamespace
@@ -142,7 +142,7 @@ def test_a_rotation_that_an_earlier_release_has_begun_is_finished(here):
 
 
 def test_a_certificate_that_is_only_for_servers_is_named(here, caplog):
-    """Many authorities issue such ones by default. Other nodes would refuse each call of this one."""
+    """Many CAs issue these by default. Other nodes would reject every connection from this node."""
     root = authority("root")
     root.save(here, "ca")
     holder(root, URI, "p384", x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])).save(here, "vpn-1")

@@ -14,7 +14,7 @@ from tests.support.fake_cluster import cli
 
 @pytest.fixture
 def places(tmp_path, monkeypatch):
-    """A working directory, a home, and a stand-in for /etc/raftstore. All are empty."""
+    """A working directory, a home directory, and a stand-in for /etc/raftstore. All are empty."""
     for name in ("here", "home", "etc"):
         (tmp_path / name).mkdir()
     monkeypatch.chdir(tmp_path / "here")
@@ -57,7 +57,7 @@ def test_a_file_that_was_meant_is_never_replaced_by_that_of_the_machine(places):
 
 
 def test_a_file_in_a_closed_directory_is_named_as_unreadable(places, monkeypatch):
-    """Permissions do not bind root, so the test refuses in their place."""
+    """Permissions do not apply to root, so the test simulates the denial."""
     file = places / "etc" / "cluster.conf"
 
     def closed(function):

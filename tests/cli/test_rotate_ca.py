@@ -1,4 +1,4 @@
-"""`raftstore cert rotate-ca` replaces the authority. All nodes accept each other after each file that is copied."""
+"""`raftstore cert rotate-ca` replaces the CA. All nodes keep accepting each other after every copied file."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Machines:
         self.check()
 
     def check(self) -> None:
-        """Let each node connect with each other one, and tell the command what the nodes say of themselves."""
+        """Connect every pair of nodes, and pass their reported status to the command."""
         for name, contexts in self.contexts.items():
             contexts.look_again()
             known = contexts.checked
@@ -71,7 +71,7 @@ class Machines:
 
 @cache  # A node keeps its contexts until its files change.
 def shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
-    """Connect two sides in memory. Raises SSLError if one does not accept the certificate of the other."""
+    """Connect two sides in memory. Raises SSLError if one does not accept the other's certificate."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     sides = [client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True)]
     while sides:
@@ -88,7 +88,7 @@ def machines(cluster: FakeCluster) -> Machines:
 
 
 def test_the_nodes_never_lose_each_other(machines: Machines) -> None:
-    """The command refuses to go on before all nodes have their files. Each step may be typed again."""
+    """The command refuses to continue until all nodes have their files. Each step is idempotent."""
     nodes, old = machines.cluster.nodes, short(certificates_in(machines.here / "ca.pem")[0])
     assert machines.type() == (0, "Step 1 of 3")
     code, said = machines.type()
@@ -105,14 +105,14 @@ def test_the_nodes_never_lose_each_other(machines: Machines) -> None:
         machines.copy(name, "ca.pem")
     (new,) = certificates_in(machines.here / "ca.pem")
     assert {contexts.checked.trusted for contexts in machines.contexts.values()} == {(short(new),)} != {(old,)}
-    # The authority's key belongs to the new certificate, so it can sign more.
+    # The CA key matches the new certificate, so it can keep signing.
     issue_node(Issued.read(machines.here / "ca.pem", machines.here / "ca.key"), "test", "vpn-9")
     assert not list(Path(machines.here).glob("ca-new*"))
 
 
 @pytest.mark.parametrize("written", [1, 2, 3, 7, 13])
 def test_an_interrupted_step_is_typed_again(machines: Machines, monkeypatch: pytest.MonkeyPatch, written: int) -> None:
-    """Steps 1 and 2 write 14 files. Somebody presses Ctrl-C after so many of them, and types the command again."""
+    """Steps 1 and 2 write 14 files. The operator presses Ctrl-C after this many of them, and reruns the command."""
     old, left, write = certificates_in(machines.here / "ca.pem")[0], [written], certs._write
 
     def interrupted(path: Path, content: bytes, mode: int) -> None:
@@ -143,7 +143,7 @@ def test_without_the_old_key_nothing_begins(machines: Machines) -> None:
 
 
 def test_a_member_that_was_added_from_another_machine_is_not_left_behind(machines: Machines) -> None:
-    """cluster.conf of this machine does not name the member. It would refuse the new certificates of the others."""
+    """This machine's cluster.conf does not list the member. It would refuse the new certificates of the others."""
     machines.cluster.maps.append(first_map())
     forget(Target(machines.cluster.path), "vpn-3")
     assert machines.type() == (0, "Step 1 of 3")

@@ -1,4 +1,4 @@
-"""`raftstore route`: computes from the nodes and their weights which one to ask."""
+"""`raftstore route`: computes which node to ask from the nodes and their weights."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_route_follows_the_weights_of_the_configuration(tmp_path: Path) -> None:
 
 
 def test_route_follows_the_weights_of_the_running_cluster(cluster: FakeCluster) -> None:
-    """They may have changed since somebody wrote cluster.conf. The command says which ones it has taken."""
+    """They may have changed since cluster.conf was written. The command says which ones it used."""
     now = first_map()
     for node_id, weight in (("vpn-1", 0), ("vpn-2", 5)):
         member = now.member(node_id)

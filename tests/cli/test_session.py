@@ -50,7 +50,7 @@ def test_a_session_is_moved_through_its_states(cluster: FakeCluster) -> None:
 
 
 def test_attach_sends_only_the_terms_that_were_typed(cluster: FakeCluster) -> None:
-    """A node of an earlier release refuses what it does not know."""
+    """A node of an earlier release refuses unknown fields."""
     cluster.run("session", "create", "s")
     attach = ("session", "attach", "s", "-b", "t1", "udp", "h:1")
     cluster.json(*attach)
@@ -84,7 +84,7 @@ def test_explain_asks_the_owner_whether_it_acts(cluster: FakeCluster) -> None:
 
 
 def test_tables_are_for_people(cluster: FakeCluster) -> None:
-    """A single session has a line for each field, and many sessions have a table. A pipe gets every value complete."""
+    """A single session has a line for each field, and many sessions have a table. A pipe gets every value in full."""
     name = "a-very-long-session-id-that-must-not-be-cut-off-anywhere-in-here"
     made = cluster.run("session", "create", name, "-b", "t1", "udp", "h:1").stdout
     assert re.search(r"^binding +t1 udp h:1 *$", made, re.M)
@@ -96,7 +96,7 @@ def test_tables_are_for_people(cluster: FakeCluster) -> None:
 
 
 def test_every_view_of_a_session_shows_where_it_belongs(cluster: FakeCluster) -> None:
-    """vpn-1 owns the sessions, but another node would be better. Every command shows both."""
+    """vpn-1 owns the sessions, but another node would be preferred. Every command shows both."""
     prefers = cluster.nodes["vpn-1"].preferred_owner
     for name in (next(f"s{i}" for i in range(99) if prefers(f"s{i}") == node) for node in ("vpn-2", "vpn-3")):
         line = re.compile(rf"^preferred owner +{prefers(name)} *$", re.M)
@@ -113,7 +113,7 @@ def test_every_view_of_a_session_shows_where_it_belongs(cluster: FakeCluster) ->
 
 
 def test_where_no_node_takes_sessions_none_is_preferred(cluster: FakeCluster) -> None:
-    """The preferred owner is empty if every node has the weight 0."""
+    """The preferred owner is empty if every node has weight 0."""
     cluster.nodes["vpn-1"].places = Placement({"vpn-1": 0})
     assert re.search(r"^preferred owner +- *$", cluster.run("session", "create", "s").stdout, re.M)
     assert cluster.json("session", "get", "s")["session"]["preferred_owner"] is None
@@ -158,7 +158,7 @@ def test_operators_find_every_reason(cluster: FakeCluster) -> None:
 
 
 def test_markup_in_names_is_shown_as_it_is(cluster: FakeCluster) -> None:
-    """A session id cannot colour or hide anything on an operator's screen."""
+    """A session id cannot color or hide anything on an operator's screen."""
     cluster.run("session", "create", "[red]x[/red]")
     assert "[red]x[/red]" in cluster.run("session", "list").stdout
 
@@ -175,7 +175,7 @@ def test_lists_are_filtered_and_paged(cluster: FakeCluster) -> None:
 
 
 def test_explain_says_who_since_when_and_why_not(cluster: FakeCluster) -> None:
-    """Shows the owner, the log index since when it owns the session, and why a reattach here would be refused."""
+    """Shows the owner, the log index since which it has owned the session, and why a reattach here would be refused."""
     cluster.run("session", "create", "s")
     shown = cluster.run("session", "explain", "s").stdout
     assert "log index 17" in shown
@@ -195,14 +195,14 @@ def test_explain_does_not_deny_a_session_that_belongs_to_another_node(cluster: F
 
 
 def test_explain_denies_no_session_while_the_node_cannot_know(cluster: FakeCluster) -> None:
-    """A node without a majority may lack the newest sessions, so an operator must not read that there is none."""
+    """A node without a majority may lack the newest sessions, so it must not claim that one does not exist."""
     cluster.nodes["vpn-1"].failure = Unavailable(Reason.NO_QUORUM, "no leader")
     refused = cluster.run("session", "explain", "s")
     assert (refused.exit_code, "unavailable: NO_QUORUM: no leader" in refused.stderr) == (3, True)
 
 
 def test_explain_says_why_a_session_has_ended(cluster: FakeCluster) -> None:
-    """The reason stands beside the state."""
+    """The reason is shown next to the state."""
     cluster.run("session", "create", "s")
     node = cluster.nodes["vpn-1"]
     node.sessions["s"] = node.sessions["s"]._replace(state=SessionState.TERMINATED, reason="OWNER_LOST")
@@ -236,21 +236,21 @@ def test_every_outcome_has_its_exit_status(
 
 
 def test_a_rejection_shows_the_session_as_it_stands(cluster: FakeCluster) -> None:
-    """The error has all that the operator needs for the next command."""
+    """The error has everything the operator needs for the next command."""
     cluster.run("session", "create", "s")
     result = cluster.run("session", "detach", "s", "-e", "9")
     assert "s is RECOVERING at vpn-1, epoch 1, version 1" in result.stderr
 
 
 def test_a_read_tells_the_node_how_long_it_may_take(cluster: FakeCluster) -> None:
-    """So the node can still say why it has no answer, for example that no majority is there."""
+    """This lets the node still report why it has no answer, for example that it has no majority."""
     cluster.run("session", "create", "s")
     cluster.run("session", "get", "s", "--timeout", "7")
     assert cluster.nodes["vpn-1"].calls[-1][2]["timeout_ms"] == 7_000
 
 
 def test_no_answer_in_time_is_unknown_for_changes_only(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that hangs: a change may have happened (5), a read has just failed (1)."""
+    """With a hung node, a change may have happened (5), whereas a read has simply failed (1)."""
     monkeypatch.setattr("raftstore.client.client.ANSWER_MARGIN_S", 0.05)
     node = cluster.nodes["vpn-1"]
     node.hold = cluster.call(asyncio.Event)
@@ -292,7 +292,7 @@ def test_mistakes_are_usage_errors(cluster: FakeCluster, arguments: list[str], p
 
 
 def test_the_words_of_a_reason_are_joined(cluster: FakeCluster) -> None:
-    """The cluster takes one word. What cannot be joined without a loss is refused with a form that works."""
+    """The cluster accepts a single word. Input that cannot be joined losslessly is refused with a valid suggestion."""
     cluster.run("session", "create", "s")
     refused = cluster.run("session", "terminate", "s", "-e", "1", "--reason", "José left")
     assert (refused.exit_code, "such as 'Jose_left'" in refused.stderr) == (2, True)
@@ -314,7 +314,7 @@ def test_a_refused_id_or_nonce_comes_with_a_form_that_works(cluster: FakeCluster
 @pytest.mark.parametrize("output", ["table", "json"])
 @pytest.mark.parametrize("words", ["get s", "get s --local", "list", "explain s", "renew s -e 1 --ttl 1h", "create s"])
 def test_no_command_prints_a_value(cluster: FakeCluster, words: str, output: str) -> None:
-    """The HTTP API gives it to an operator, so the commands have to drop it."""
+    """The HTTP API returns it to an operator, so the commands have to drop it."""
     value = b"the key of a session"
     cluster.run("session", "create", "s")
     sessions = cluster.nodes["vpn-1"].sessions

@@ -14,7 +14,7 @@ FOREVER_S = 3_600.0
 
 @pytest.fixture
 def hang(cluster):
-    """Return a function that replaces a node with a socket that nobody reads."""
+    """Return a function that replaces a node with a socket that is never read."""
     cluster.maps.append(first_map())
     with socket.socket(socket.AF_UNIX) as listener:
 
@@ -60,7 +60,7 @@ def test_status_says_why_it_stopped_waiting(cluster, hang):
 
 @pytest.mark.parametrize("has_majority", [True, False])
 def test_a_slow_node_is_awaited_unless_a_majority_has_lost_it(cluster, monkeypatch, has_majority):
-    """Without a majority, it may be the node that answers first that is cut off."""
+    """Without a majority, the first node to respond may be the one that is cut off."""
     cluster.maps.append(first_map())
     monkeypatch.setattr(reaching, "PROBE_TIMEOUT_S", FOREVER_S)
     monkeypatch.setattr(reaching, "GRACE_S", 0.0)

@@ -37,7 +37,7 @@ BINDING = ("t1", "udp", "198.51.100.7:51820")
 
 
 def entries(*names: str) -> list[bytes]:
-    """A log that begins a cluster, lets vpn-1 join and creates two sessions, which are alice and bob by default."""
+    """A log that bootstraps a cluster, lets vpn-1 join and creates two sessions, which are alice and bob by default."""
     made = [
         pack(ops.create, seq, 2**50, name, BINDING, 600_000) for seq, name in enumerate(names or ("alice", "bob"), 2)
     ]
@@ -47,9 +47,9 @@ def entries(*names: str) -> list[bytes]:
 
 @pytest.fixture
 def conf(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(recovery, "_accepts_connections", lambda address: False)  # Others may use these ports.
+    monkeypatch.setattr(recovery, "_accepts_connections", lambda address: False)  # These ports may be in use.
     path = tmp_path / "cluster.conf"
-    path.write_text(CONFIG + "\n[storage]\nwal_segment_bytes = 4194304\n")  # A start reads the whole file.
+    path.write_text(CONFIG + "\n[storage]\nwal_segment_bytes = 4194304\n")  # Startup reads the whole file.
     return path
 
 
@@ -65,7 +65,7 @@ def saved(tmp_path: Path) -> Path:
 
 
 def test_inspect_tells_what_is_in_a_file(conf, saved):
-    """The file knows only a digest of the cluster's name. So the name is shown if cluster.conf has the same."""
+    """The file holds only a digest of the cluster name, so the name is shown only if cluster.conf matches it."""
     shown = json.loads(cli("snapshot", "inspect", str(saved), "-c", str(conf), "-o", "json").stdout)
     expected = {"whole": True, "cluster": "test", "cluster_id": "c1", "index": 2, "sessions": {"ATTACHED": 2}}
     assert shown.items() >= expected.items()
@@ -81,7 +81,7 @@ def test_a_damaged_file_is_never_used(conf, saved, damage):
 
 
 def test_restore_needs_an_empty_directory(conf, saved):
-    """What is there may be the only copy of something."""
+    """The existing contents may be the only copy."""
     directory = conf.parent / "data" / "vpn-1"
     directory.mkdir(parents=True)
     (directory / "mine").touch()
@@ -94,7 +94,7 @@ def test_restore_needs_an_empty_directory(conf, saved):
 
 @pytest.mark.parametrize("command", [("snapshot", "restore", "saved.snap"), ("recover",)])
 def test_a_data_directory_that_is_a_mount_point_is_refused(conf, saved, monkeypatch, command):
-    """Nobody can rename it, and both commands have to. The answer says what to do instead."""
+    """Both commands must rename the directory, and a mount point cannot be renamed. The error says what to do."""
     monkeypatch.chdir(conf.parent)
     monkeypatch.setattr(Path, "is_mount", lambda path: path == conf.parent / "data" / "vpn-1")
     refused = cli(*command, "--node", "vpn-1", "-c", str(conf))
@@ -102,7 +102,7 @@ def test_a_data_directory_that_is_a_mount_point_is_refused(conf, saved, monkeypa
 
 
 def test_restore_refuses_while_the_former_cluster_runs(conf, saved, monkeypatch):
-    """It may run at addresses that `cluster.conf` does not name, and the restored node would serve beside it."""
+    """It may run at addresses that `cluster.conf` does not list, and the restored node would serve alongside it."""
     monkeypatch.setattr(recovery, "_accepts_connections", lambda address: address == "vpn-3:1")
     refused = cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf))
     assert refused.exit_code == 1 and "still answer: vpn-3." in refused.stderr
@@ -121,7 +121,7 @@ def test_a_restored_node_has_to_wait_for_the_others(conf, saved):
 
 
 def test_an_interrupted_recovery_says_where_the_data_is(conf):
-    """It gives the old directory another name, and then the new one the old name. The power may fail in between."""
+    """Recovery renames the old directory, then moves the new one into place. The power may fail in between."""
     recover = ("recover", "--node", "vpn-1", "-c", str(conf), "--confirm", recovery.CONFIRMATION)
     assert cli(*recover).stderr.endswith("vpn-1 is not the data directory of a node.\n")
     former = conf.parent / "data" / "vpn-1.before-20261223T010101"
@@ -131,7 +131,7 @@ def test_an_interrupted_recovery_says_where_the_data_is(conf):
 
 
 def test_a_stopped_node_is_read_with_all_entries_of_its_log(conf):
-    """Nobody knows which of them were committed, and an acknowledged one may be among the last."""
+    """It is unknown which of them were committed, and an acknowledged one may be among the last."""
     directory = conf.parent / "data" / "vpn-1"
     store, _ = Store.open(OsDisk(), str(directory), cluster="test", node_id="vpn-1", limits=SMALL_LOG)
     store.set_hard_state(HardState(1, None))
@@ -144,7 +144,7 @@ def test_a_stopped_node_is_read_with_all_entries_of_its_log(conf):
 
 
 def test_a_recovery_completes_the_audit_trail(conf):
-    """A node writes its audit files twice a second. So when it crashes, its log knows more than they do."""
+    """A node writes its audit files twice a second, so after a crash its log is ahead of them."""
     node = ClusterConfig.load(conf).node("vpn-1")
     store, _ = Store.open(OsDisk(), str(node.data_dir), cluster="test", node_id="vpn-1", limits=SMALL_LOG)
     store.set_hard_state(HardState(1, None))
@@ -158,7 +158,7 @@ def test_a_recovery_completes_the_audit_trail(conf):
 
 
 def test_a_recovery_adds_nothing_to_a_trail_that_tells_another_history(conf):
-    """The end of the log was never committed, and the audit files have what took its place. They must stay whole."""
+    """The end of the log was never committed, and the audit files contain what replaced it. They must stay intact."""
     node = ClusterConfig.load(conf).node("vpn-1")
     trail = AuditTrail(node.audit_dir, cluster="test", node_id="vpn-1", bounds=AuditTable(), on_trouble=print)
     trail.open(start_writer=False)
@@ -181,7 +181,7 @@ def test_a_recovery_adds_nothing_to_a_trail_that_tells_another_history(conf):
 
 
 def test_a_log_of_a_newer_level_is_not_read(conf, monkeypatch):
-    """This release would leave out the operations that it does not know, and nobody would notice."""
+    """This release would silently skip the operations that it does not know."""
     directory = conf.parent / "data" / "vpn-1"
     store, _ = Store.open(OsDisk(), str(directory), cluster="test", node_id="vpn-1", limits=SMALL_LOG)
     store.set_hard_state(HardState(1, None))
@@ -194,7 +194,7 @@ def test_a_log_of_a_newer_level_is_not_read(conf, monkeypatch):
 
 
 def test_a_snapshot_that_cannot_be_saved_leaves_no_file(cluster, tmp_path):
-    """Somebody could take it for a backup."""
+    """It could be mistaken for a backup."""
     cluster.nodes["vpn-1"].failure = Unavailable(Reason.NO_QUORUM)
     file = tmp_path / "out.snap"
     assert cluster.run("snapshot", "save", str(file)).exit_code == 3
@@ -257,7 +257,7 @@ def test_no_command_skips_an_entry_of_an_unknown_format(conf):
 
 
 def test_a_program_restores_and_recovers_without_the_command_line(conf, saved, capsys):
-    """It gets values and errors, and the words for people only through its callback."""
+    """It gets values and errors, and human-readable text only through its callback."""
     config = ClusterConfig.load(conf)
     assert manage.restore_cluster(config, "vpn-1", saved).waits_for == ["vpn-2", "vpn-3"]
     with pytest.raises(manage.ProcedureError, match="is not empty"):

@@ -1,4 +1,4 @@
-"""`raftstore status` reports each problem once and in full, and a witness gets an answer that fits its role."""
+"""`raftstore status` reports each problem once and in full, and a witness gets an answer that suits its role."""
 
 import pytest
 

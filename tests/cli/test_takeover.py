@@ -1,4 +1,4 @@
-"""What `raftstore status` says of each gateway: whether it could take over now, and whether the VPN may be down."""
+"""What `raftstore status` reports for each gateway: whether it could take over now, and whether the VPN may be down."""
 
 import json
 
@@ -14,7 +14,7 @@ DROPS = "the firewall drops the packets of the clients in the chain FORWARD of t
 
 
 def troubled(fitness, trouble, **probed):
-    """A gateway that goes on, because no other one is fitter."""
+    """A gateway that keeps serving because no other gateway is healthier."""
     return FIT | {"fitness": fitness, "trouble": trouble, "warnings": [trouble], "probed": PASSING | probed}
 
 

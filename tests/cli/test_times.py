@@ -1,4 +1,4 @@
-"""The commands read the times that they print, and name the bounds of a duration in its units."""
+"""The commands parse the times that they print, and state the bounds of a duration in its own units."""
 
 import json
 import re
@@ -18,7 +18,7 @@ def test_a_time_of_audit_tail_selects_that_very_event(cluster):
 
 
 def test_a_ttl_beyond_the_limit_of_the_cluster_is_told_in_days(cluster):
-    """Programs get the answer of the node as it is."""
+    """Programs get the node's response unchanged."""
     problem = "must be an integer from 1 to 604800000"
     cluster.nodes["vpn-1"].failure = InvalidArgument("ttl_ms", problem)
     result = cluster.run("session", "create", "alice", "--ttl", "30d", "-n", "vpn-1", "-o", "json")

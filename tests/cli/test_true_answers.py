@@ -1,4 +1,4 @@
-"""No command says that all is well, or that a change was made, unless that is so."""
+"""No command reports a healthy cluster or a completed change unless that is true."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def begun(cluster):
 
 
 def cut_off(cluster, name):
-    """Let a node lose the majority. It keeps the cluster map that it has now."""
+    """Make a node lose the majority. It keeps its current cluster map."""
     node = cluster.nodes[name]
     node.maps = list(cluster.maps)
     node.leader = None
@@ -105,7 +105,7 @@ def test_sessions_that_wait_at_a_removed_node_are_named(begun):
     assert "If vpn-3 is a gateway without a gate, stop its VPN first." in removal.stdout
     rows[-1]["is_ungated"] = True
     assert "2 sessions wait. It has no gate, so stop its VPN first, and then run: " in begun.run("status").stdout
-    del rows[-1]["is_ungated"]  # A node of an earlier release does not tell.
+    del rows[-1]["is_ungated"]  # A node of an earlier release does not report this.
     assert "wait. If vpn-3 is a gateway without a gate, stop its VPN first. Then run: " in begun.run("status").stdout
     rows[-1]["sessions"] = 0
     assert begun.run("status").exit_code == 0

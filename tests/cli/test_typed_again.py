@@ -1,4 +1,4 @@
-"""A command that is typed again succeeds and says that it is done already. A typo is still refused."""
+"""Rerunning a command succeeds and reports that it is already done. A typo is still refused."""
 
 import pytest
 

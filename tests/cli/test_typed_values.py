@@ -1,4 +1,4 @@
-"""Each kind of typed value has one reader, so all commands and procedures accept and refuse the same forms."""
+"""Each kind of input value has one parser, so all commands and procedures accept and refuse the same forms."""
 
 import asyncio
 import time
@@ -151,7 +151,7 @@ def test_all_commands_take_the_same_lists_of_networks(gateways, tmp_path, typed)
 
 
 def test_a_single_name_is_not_revoked_letter_by_letter(tmp_path, monkeypatch):
-    monkeypatch.setattr(revocation, "REVOKE_RETRY_MAX_S", 0)  # No node runs, so only the file is written.
+    monkeypatch.setattr(revocation, "REVOKE_RETRY_MAX_S", 0)  # No node is running, so only the file is written.
     assert cli("init", str(tmp_path / "new"), "--nodes", "1").exit_code == 0
     cluster = manage.Cluster(tmp_path / "new" / "cluster.conf")
     asyncio.run(manage.revoke_certificates(cluster, "alice"))

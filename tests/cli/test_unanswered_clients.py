@@ -23,7 +23,7 @@ def holding(**more):
 
 
 def arrange(cluster, first, second, *, sessions=(2, 2), second_is_live=True):
-    """Make two gateways that own so many sessions, and a witness."""
+    """Create a witness and two gateways that own the given numbers of sessions."""
     cluster.maps.append(first_map())
     leases = [
         {"node": "vpn-1", "live": True, "draining": False, "sessions": sessions[0]},

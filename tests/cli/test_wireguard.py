@@ -1,4 +1,4 @@
-"""`raftstore wireguard`: what operators see, and that no two clients ever get one address."""
+"""`raftstore wireguard`: what operators see, and that no two clients ever get the same address."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 
 def serve(cluster: FakeCluster, name: str, owner: str = "vpn-1") -> None:
-    """Let a gateway serve the client."""
+    """Make a gateway serve the client."""
     remote = Binding("wg0", "udp", "203.0.113.9:4500")
     for node in cluster.nodes.values():
         cluster.on_loop(node.create(name, binding=remote))
@@ -81,14 +81,14 @@ def test_an_entry_that_nobody_can_read_is_named(gateways: FakeCluster) -> None:
 
 
 def test_the_key_of_the_gateways_is_no_client_s_key(gateways: FakeCluster) -> None:
-    """It is easily mixed up with the client's. WireGuard would ignore such a client without a word."""
+    """It is easily mixed up with the client's. WireGuard would silently ignore such a client."""
     result = gateways.run("wireguard", "add", "alice", "--public-key", public_key(SERVER_KEY))
     assert result.exit_code == 1 and "is the gateways' key" in result.stderr
     assert not entries(gateways)
 
 
 def test_two_operators_never_give_out_one_address(gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Bob's operator is faster, after the other one has chosen the same address for Alice."""
+    """Bob's operator commits first, after the other operator has chosen the same address for Alice."""
     node = gateways.nodes["vpn-1"]
     change = node.change_table
 
@@ -106,7 +106,7 @@ def test_two_operators_never_give_out_one_address(gateways: FakeCluster, monkeyp
 def test_a_table_that_changes_all_the_time_ends_the_command(
     gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It has a bound like every wait."""
+    """Its retries are bounded, like every wait."""
 
     async def overtaken(expected_version, changes):
         raise Rejected(Reason.VERSION_MISMATCH)
@@ -166,7 +166,7 @@ def test_a_missing_part_is_named(cluster: FakeCluster, gateways: FakeCluster, tm
 
 
 def test_the_list_joins_what_cluster_and_gateways_know(gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A gateway that says nothing about a client leaves the last columns empty."""
+    """A gateway that reports nothing about a client leaves the last columns empty."""
     for name, owner in (("alice", "vpn-2"), ("bob", "vpn-3"), ("new", None)):
         gateways.run("wireguard", "add", name)
         if owner is not None:
@@ -215,7 +215,7 @@ def test_a_client_moves_from_its_present_gateway(gateways: FakeCluster) -> None:
 
 
 def test_a_client_is_not_moved_to_a_witness(gateways: FakeCluster) -> None:
-    """The cluster would refuse that too. But the client would be interrupted, and the refusal would blame a lease."""
+    """The cluster would refuse that too, but the client would be interrupted, and the refusal would blame a lease."""
     gateways.run("wireguard", "add", "alice")
     serve(gateways, "alice")
     *others, last = gateways.maps[-1].members
@@ -226,7 +226,7 @@ def test_a_client_is_not_moved_to_a_witness(gateways: FakeCluster) -> None:
 
 
 def test_an_expired_session_is_asked_about_now_and_then(gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It ends by itself within a second. Each refusal until then is an event in the audit trail."""
+    """It ends on its own within a second. Each refusal until then is an event in the audit trail."""
     node = gateways.nodes["vpn-1"]
     gateways.run("wireguard", "add", "alice")
     serve(gateways, "alice")
@@ -244,9 +244,9 @@ def test_an_expired_session_is_asked_about_now_and_then(gateways: FakeCluster, m
 
 
 def test_a_removed_client_is_served_no_more(gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The session ends after the client has left the table, or a gateway would begin it again.
+    """The session ends after the client has left the table, or a gateway would recreate it.
 
-    The client's gateway ends the session too, and may be faster.
+    The client's gateway ends the session too, and may get there first.
     """
     node = gateways.nodes["vpn-1"]
     for name in ("alice", "bob"):
@@ -329,7 +329,7 @@ def test_init_refuses_what_makes_no_gateways(tmp_path: Path, arguments: list[str
 
 @pytest.mark.parametrize("reason", [Reason.VERSION_MISMATCH, Reason.NODE_NOT_LIVE])
 def test_a_removal_ends_when_the_session_cannot_be_ended(gateways, monkeypatch, reason):
-    """The client is out of the table by then, and the message says so."""
+    """The client is out of the table by then, and the message reports that."""
 
     async def refuse(*_, **__):
         raise Rejected(reason)
@@ -448,7 +448,7 @@ def test_a_disabled_client_keeps_its_place(gateways):
 
 
 def test_a_client_stays_disabled_if_its_address_is_gone(gateways):
-    """The command of an earlier release knows no disabled clients, so it may give their addresses away."""
+    """The command of an earlier release does not know about disabled clients, so it may reassign their addresses."""
     alice, bob = (ClientEntry(new_key(), ("10.0.0.9",), SERVER).pack() for _ in range(2))
     gateways.on_loop(gateways.nodes["vpn-1"].change_table(0, {DISABLED + "alice": alice, CLIENTS + "bob": bob}))
     assert "alice stays disabled: 10.0.0.9 is taken by bob" in gateways.run("wireguard", "enable", "alice").stderr
@@ -475,7 +475,7 @@ def test_the_list_fits_a_terminal_without_folding_an_address(gateways, monkeypat
 
 
 def test_a_qr_code_has_its_own_colours_and_its_quiet_zone_even_in_a_pipe(gateways, monkeypatch):
-    """This reads the modules back as a terminal of any theme shows them, and compares them with the right ones."""
+    """This reads the modules back as a terminal of any theme shows them, and compares them with the expected ones."""
     monkeypatch.setattr(keys, "new_key", partial(str, new_key()))
     rows = []
     for line in gateways.run("wireguard", "add", "phone", "--qr").stdout.splitlines():
@@ -552,7 +552,7 @@ def test_an_export_fills_in_the_interface_or_asks_for_it(gateways, monkeypatch, 
 
 
 def move_address(gateways, monkeypatch, reports):
-    """Move the address to vpn-2, whose status tells these things of it, one after the other."""
+    """Move the address to vpn-2, whose status reports these states in turn."""
     edit_table(gateways, 'mode = "floating"')
     serve(gateways, ADDRESS)
     holder = gateways.nodes["vpn-2"]

@@ -1,4 +1,4 @@
-"""The commands give clients expiry dates, and tell of those that have expired."""
+"""The commands set expiry dates on clients and report those that have expired."""
 
 import json
 import time

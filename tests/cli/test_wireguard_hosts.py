@@ -1,4 +1,4 @@
-"""No command gives a client the address of a node, a router or an imported peer, whichever of them comes last."""
+"""No command gives a client the address of a node, a router or an imported peer, in whatever order they are added."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def refusal(cluster, *arguments):
 
 
 def import_peers(cluster, *allowed_ips):
-    """Import peers with the names p0, p1 and so on. The same call always has the same keys."""
+    """Import peers with the names p0, p1 and so on. The same call always produces the same keys."""
     keys = (public_key(f"{'A' * 4}{chr(66 + n)}{'A' * 38}=") for n in range(len(allowed_ips)))
     peers = (f"[Peer]\n# p{n}\nPublicKey = {key}\nAllowedIPs = {allowed_ips[n]}\n" for n, key in enumerate(keys))
     file = cluster.path.with_name("wg0.conf")
@@ -105,7 +105,7 @@ def test_the_address_that_an_imported_peer_has_written_is_taken(gateways):
 
 
 def test_add_asks_for_an_address_if_a_peer_may_have_any(gateways):
-    """Released versions have stored such an entry for 10.0.0.9/29."""
+    """Released versions stored such an entry for 10.0.0.9/29."""
     entry = ClientEntry(public_key(new_key()), (), SERVER, networks=("10.0.0.8/29",))
     node = gateways.nodes["vpn-1"]
     gateways.on_loop(node.change_table(node.shared_table.version, {CLIENTS + "phone": entry.pack()}))

@@ -1,4 +1,4 @@
-"""A full range or table names the expired clients and lets them out, and their dates survive a move."""
+"""A full range or table reports the expired clients and lets them be removed, and their dates survive a migration."""
 
 import json
 import time

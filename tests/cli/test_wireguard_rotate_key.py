@@ -1,4 +1,4 @@
-"""`raftstore wireguard rotate-key` loses no key, wherever it is interrupted and whoever types it."""
+"""`raftstore wireguard rotate-key` loses no key, wherever it is interrupted and whoever runs it."""
 
 import itertools
 import re
@@ -63,7 +63,7 @@ class Office:
         return {path.name: path.read_bytes() for path in self.key_file.parent.glob("*") if path.is_file()}
 
     def copy(self, directory):
-        """Return the options for a second machine with today's key file."""
+        """Return the options for a second machine with the current key file."""
         directory.mkdir()
         shutil.copy(self.key_file, directory)
         text = self.cluster.path.read_text().replace("unix:", f"unix:{self.key_file.parent}/")

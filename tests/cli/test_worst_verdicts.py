@@ -30,7 +30,7 @@ def causes_of(cluster):
 
 
 def leave_alone(cluster, **status):
-    """Only vpn-1 runs."""
+    """Only vpn-1 is running."""
     cluster.stop("vpn-2", "vpn-3")
     cluster.nodes["vpn-1"].leader = None
     cluster.nodes["vpn-1"].extra_status = {"peers": [], "voters": ALL} | status
@@ -41,7 +41,7 @@ def holding(epoch):
 
 
 def answer_in_turn(node, *extras):
-    """Let the node add these to its answers, one after the other. The last one stays."""
+    """Make the node add these to its responses in turn. The last one repeats."""
     usual = node.status
     coming = itertools.chain(extras, itertools.repeat(extras[-1]))
     node.status = lambda: usual() | next(coming)

@@ -39,7 +39,7 @@ async def test_every_op_returns_the_session_of_its_transition(tmp_path: Path) ->
         s = await client.detach("s/1", expected_version=s.state_version, reason="NO_DELIVERY")
         s = await client.reattach("s/1", expected_version=s.state_version, binding=BINDING, nonce=2)
         s = await client.renew("s/1", expected_version=s.state_version, ttl_ms=9, timeout_ms=50)
-        # Without `ttl_ms` the node's default counts.
+        # Without `ttl_ms` the node's default applies.
         s = await client.renew("s/1", expected_version=s.state_version)
         s = await client.migrate("s/1", expected_version=s.state_version, to="vpn-2")
         s = await client.resume("s/1", expected_version=s.state_version)
@@ -88,7 +88,7 @@ WRONG_CALLS: dict[str, tuple[str, Callable[[Any], Awaitable[object]]]] = {
 
 @pytest.mark.parametrize("call", WRONG_CALLS)
 async def test_a_wrong_argument_is_refused_before_anything_is_sent(tmp_path: Path, call: str) -> None:
-    """Nobody listens there, so a request would raise Unreachable."""
+    """Nothing listens there, so a request would raise Unreachable."""
     field, make = WRONG_CALLS[call]
     with pytest.raises(InvalidArgument) as invalid:
         async with Client(f"unix:{tmp_path}/nobody") as client:
@@ -106,7 +106,7 @@ async def test_what_json_turns_into_a_right_argument_is_still_accepted(tmp_path:
 
 
 async def test_outcomes_are_raised_as_the_node_raises_them(tmp_path: Path) -> None:
-    """Each exception keeps what the node gave it: session, reason, operation id or field."""
+    """Each exception keeps what the node put in it: session, reason, operation id or field."""
     async with connected(tmp_path) as (client, node):
         created = await client.create("s")
         with pytest.raises(Rejected) as rejected:
@@ -133,7 +133,7 @@ async def test_outcomes_are_raised_as_the_node_raises_them(tmp_path: Path) -> No
 
 
 async def test_the_preferred_owner_comes_with_the_session(tmp_path: Path) -> None:
-    """`op`, `look` and `list_placed` return it beside the session. `preferred_owner` needs no session."""
+    """`op`, `look` and `list_placed` return it alongside the session. `preferred_owner` needs no session."""
     async with connected(tmp_path) as (client, node):
         for name in ("s0", "s1", "s2", "s3"):
             assert await client.preferred_owner(name) == node.preferred_owner(name)
@@ -167,7 +167,7 @@ async def test_a_rejection_brings_every_hint(tmp_path: Path) -> None:
 
 
 async def test_the_node_can_be_steered(tmp_path: Path) -> None:
-    """Covers status, drain, leadership, explanations and faults on demand."""
+    """Covers status, drain, leadership, explanations and fault injection."""
     async with connected(tmp_path) as (client, node):
         await client.create("s")
         assert (await client.status())["leader"] == "vpn-1"
@@ -179,7 +179,7 @@ async def test_the_node_can_be_steered(tmp_path: Path) -> None:
 
 
 async def test_the_table_is_read_in_pages_and_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If somebody changes the table between two pages, the client begins again. So it never mixes two versions."""
+    """If the table changes between two pages, the client starts over, so it never mixes two versions."""
     monkeypatch.setattr(cluster_routes, "TABLE_PAGE", 2)
     async with connected(tmp_path) as (client, node):
         assert await client.read_table() == Table()
@@ -201,7 +201,7 @@ async def test_the_table_is_read_in_pages_and_changed(tmp_path: Path, monkeypatc
 
 
 async def test_events_are_iterated(tmp_path: Path) -> None:
-    """Without `follow` the events end with the newest one. With it they continue as they come."""
+    """Without `follow` the events end with the newest one. With it they continue as they arrive."""
     async with connected(tmp_path) as (client, node):
         node.add_event()
         node.add_event()
@@ -220,7 +220,7 @@ async def test_events_are_iterated(tmp_path: Path) -> None:
 
 
 async def test_a_node_that_is_not_there_is_unreachable(tmp_path: Path) -> None:
-    """Unreachable means that the request was certainly not sent."""
+    """Unreachable means that the request was definitely not sent."""
     refused = [
         (f"unix:{tmp_path}/none.sock", None, "No such file or directory"),
         ("https://127.0.0.1:1", ssl.create_default_context(), "Connection refused"),
@@ -252,7 +252,7 @@ async def test_silence_after_sending_says_whether_it_may_have_happened(tmp_path:
 async def test_calls_beyond_the_bound_wait_their_turn_and_no_longer_than_their_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A call that gave up waiting was certainly not sent. Streams of events do not count towards the bound."""
+    """A call that gave up waiting was definitely not sent. Event streams do not count toward the limit."""
     monkeypatch.setattr("raftstore.client.client.CALLS_AT_ONCE_MAX", 2)
     node = FakeNode()
     async with serving(tmp_path, node) as served, Client(f"unix:{served.path}") as client:
@@ -272,7 +272,7 @@ async def test_calls_beyond_the_bound_wait_their_turn_and_no_longer_than_their_t
 
 
 async def test_nobody_starves_where_all_come_back_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Six callers share two connections, and each calls again at once. All are served equally often."""
+    """Six callers share two connections, and each calls again immediately. All are served equally often."""
     monkeypatch.setattr("raftstore.client.client.CALLS_AT_ONCE_MAX", 2)
     served_so_far = dict.fromkeys("abcdef", 0)
 
@@ -303,7 +303,7 @@ ANSWERS = [
 
 @pytest.mark.parametrize("answer", ANSWERS, ids=[a[9:12].decode() + str(i) for i, a in enumerate(ANSWERS)])
 async def test_what_is_no_answer_of_a_node_is_not_believed(tmp_path: Path, answer: bytes) -> None:
-    """An answer of another program or a proxy raises RequestFailed. The client follows no redirect."""
+    """A response from another program or a proxy raises RequestFailed. The client follows no redirect."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
@@ -330,7 +330,7 @@ def test_sessions_and_op_ids_survive_the_way_there_and_back() -> None:
     assert session_from(session.as_dict()) == session
     op_id = OpId("vpn-1", 0xFFFF_FFFF_FFFF_FFFF, 9)
     assert OpId.parse(str(op_id)) == op_id
-    assert placed_from(session.as_dict()) == (session, None)  # from a node that tells no preference
+    assert placed_from(session.as_dict()) == (session, None)  # from a node that reports no preference
     placed = Placed(session, "vpn-2")
     assert placed_from(placed.as_dict()) == placed
     with pytest.raises(TypeError):

@@ -1,4 +1,4 @@
-"""Each test hears the notices about deprecated names as if it ran in a process of its own."""
+"""Each test sees the deprecation notices as if it ran in its own process."""
 
 from __future__ import annotations
 

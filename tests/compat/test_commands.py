@@ -1,4 +1,4 @@
-"""Old flags and commands work, say what replaces them, and stay out of the help."""
+"""Old flags and commands work, say what replaces them, and are hidden from the help."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_mapping_show_tells_when_nodes_have_different_weights(cluster):
 
 
 def test_certificates_and_the_key_of_the_ca_can_be_named_by_flags(tmp_path, monkeypatch):
-    """The variables of the environment do the same as --cert and --key, and are not deprecated."""
+    """The environment variables do the same as --cert and --key, and are not deprecated."""
     monkeypatch.chdir(tmp_path)
     [port] = free_ports(1)
     assert cli("init", ".", "--nodes", "1", "--strategy", "sticky", "--base-port", str(port)).exit_code == 0

@@ -1,4 +1,4 @@
-"""A cluster.conf of release 07bbe2d loads, and `ClusterConfig` has its former methods and arguments."""
+"""A cluster.conf of release 07bbe2d loads, and `ClusterConfig` keeps its old methods and arguments."""
 
 from __future__ import annotations
 

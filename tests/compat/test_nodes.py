@@ -28,7 +28,7 @@ plain_client = pytest.mark.filterwarnings("ignore:An API without TLS:Deprecation
 
 
 class Plain:
-    """A running node vpn-1 with its API on plain TCP. If it is sticky, cluster.conf names a vpn-2 that does not run."""
+    """A running node vpn-1 with its API on plain TCP. If it is sticky, cluster.conf also lists a stopped vpn-2."""
 
     def __init__(self, directory, strategy):
         nodes = loopback_nodes(["vpn-1", "vpn-2"] if strategy == "sticky" else ["vpn-1"])
@@ -191,7 +191,7 @@ def test_plain_tcp_serves_only_requests_for_a_loopback_host(shared, headers, sta
 
 @pytest.mark.parametrize("endpoint", ["http://192.0.2.1:1", "http://127.0.0.1:1@vpn.example", "http://"])
 def test_a_client_never_leaves_the_machine_without_tls(endpoint):
-    """Making a client sends nothing."""
+    """Creating a client sends nothing."""
     with pytest.raises(InvalidArgument, match="endpoint"):
         Client(endpoint)
 

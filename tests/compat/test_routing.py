@@ -1,4 +1,4 @@
-"""The former names of `raftstore.routing` give what the test vectors of release 07bbe2d say."""
+"""The old names of `raftstore.routing` match the test vectors of release 07bbe2d."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_vectors_of_owners_and_digests(vector):
 
 @pytest.mark.parametrize("vector", VECTORS["minted"], ids=["with a key", "without"])
 def test_an_id_of_50_characters_names_its_node(vector):
-    """That holds for the library and for both maps, even if the formula would advise another node."""
+    """That holds for the library and for both maps, even if the formula would choose another node."""
     session, node = vector["session"], vector["node"]
     assert is_minted(session)
     assert Placement({"vpn-1": 1, node: 0}).preferred_node(session) == node
@@ -65,7 +65,7 @@ def test_a_key_makes_the_id_of_the_vector():
 
 
 def test_only_an_id_with_the_right_check_is_genuine_under_a_key():
-    """Cutting the check off does not help, although an id of today passes where there is no key."""
+    """Stripping the check does not help, although a current id passes when there is no key."""
     assert is_genuine(KEYED["session"], KEY) and is_genuine(UNKEYED["session"])
     assert not is_genuine(KEYED["session"]) and not is_genuine(UNKEYED["session"], KEY)
     assert not is_genuine(KEYED["session"][:34], KEY)

@@ -1,4 +1,4 @@
-"""Small configurations for the tests of cluster.conf, and a check of the form of its errors."""
+"""Small configurations for the tests of cluster.conf, and a check of its error format."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class KeySpec(NamedTuple):
     default: int | str
     low: int | None
     high: int | None
-    shared: bool  # Whether it is a setting of the whole cluster.
+    shared: bool  # Whether it is a cluster-wide setting.
 
 
 def key_table() -> Iterator[KeySpec]:

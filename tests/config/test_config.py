@@ -22,7 +22,7 @@ EXAMPLE = Path(__file__).parents[2] / "cluster.conf.example"
 
 
 def test_example_names_every_key_with_its_default() -> None:
-    """The example file has each key with its default value."""
+    """The example file lists each key with its default value."""
     data = tomllib.loads(EXAMPLE.read_text())
     for spec in key_table():
         place: Any = data
@@ -34,7 +34,7 @@ def test_example_names_every_key_with_its_default() -> None:
 
 
 def test_example_states_every_range_and_every_shared_key() -> None:
-    """The line of a key states its range, and "[all]" if the setting belongs to the whole cluster."""
+    """Each key's line states its range, and "[all]" if the setting is cluster-wide."""
     lines = EXAMPLE.read_text().splitlines()
     for spec in key_table():
         name = spec.name.rpartition(".")[2]
@@ -45,14 +45,14 @@ def test_example_states_every_range_and_every_shared_key() -> None:
 
 
 def test_example_shows_every_optional_node_key() -> None:
-    """They are there as comments."""
+    """They appear as comments."""
     text = EXAMPLE.read_text()
     for key in ("bind", "api", "role", "weight", "data_dir", "cert", "key"):
         assert f"\n# {key} = " in text, key
 
 
 def test_example_shows_the_wireguard_table() -> None:
-    """It is there as comments. Without the comment signs it is valid, and has each key with its default and range."""
+    """It appears as comments. Uncommented, it is valid and lists each key with its default and range."""
     text = EXAMPLE.read_text()
     start, end = text.index("# [wireguard]"), text.index("# One table for each node")
     shown = re.sub(r"^# (?=\[|\w+ = )", "", text[start:end], flags=re.MULTILINE)
@@ -70,7 +70,7 @@ GATEWAYS = {"address": "198.51.100.10", "clients": ["10.0.0.128/25", "fd00:0::8:
 
 
 def test_only_a_file_with_the_table_makes_gateways() -> None:
-    """The path of the key is absolute, and addresses have one form, so that others can compare them."""
+    """The key path is absolute, and addresses are normalized so that they can be compared."""
     assert config().wireguard is None
     made = config(wireguard=GATEWAYS).wireguard
     assert made is not None
@@ -164,13 +164,13 @@ def test_a_key_in_place_of_its_file_is_not_repeated() -> None:
 
 
 def test_sticky_nodes_are_no_wireguard_gateways() -> None:
-    """They have no common table, and nobody takes over."""
+    """They have no shared table and no takeover."""
     text = problem_of(three_nodes() | {"strategy": "sticky", "wireguard": GATEWAYS})
     assert 'wireguard: with the strategy "sticky" no gateway can take over' in text
 
 
 def test_defaults_fill_what_the_file_leaves_out() -> None:
-    """A name and nodes are enough. Relative paths start at the file's directory."""
+    """A name and nodes are enough. Relative paths are resolved against the file's directory."""
     c = config()
     node = c.node("vpn-2")
     assert (c.timing.lease_ttl_ms, c.limits.entry_bytes_max) == (3000, 1_048_576)
@@ -182,7 +182,7 @@ def test_defaults_fill_what_the_file_leaves_out() -> None:
 
 
 def test_node_keys_override_the_defaults() -> None:
-    """A node may listen on another address than the one that its peers use, and keep its files elsewhere."""
+    """A node may listen on an address other than the one that its peers use, and keep its files elsewhere."""
     data = three_nodes()
     data["node"][0] |= {"peer": "[::1]:7401", "bind": "0.0.0.0:9", "api": "tcp:VPN.example:7", "data_dir": "/d"}
     data["node"][0] |= {"cert": "c.pem", "key": "/k.pem"}
@@ -301,12 +301,12 @@ def test_a_bad_node_table_is_refused_by_the_node_it_describes(changes: dict[str,
 
 @pytest.mark.parametrize("count", [1, 3, 5, 7])
 def test_odd_clusters_may_begin(count: int) -> None:
-    """One node is for development. Three, five or seven are for service."""
+    """One node is for development. Three, five or seven are for production."""
     ClusterConfig.from_dict({"cluster": "c", "node": nodes_of(count)}).check_founding()
 
 
 def founding_problem_of(data: dict[str, Any]) -> str:
-    """The message for a file with which a node can run, but no cluster should begin."""
+    """The message for a file with which a node can run, but no cluster should be bootstrapped."""
     with pytest.raises(ConfigError) as caught:
         ClusterConfig.from_dict(data).check_founding()
     return str(caught.value)
@@ -321,7 +321,7 @@ def founding_problem_of(data: dict[str, Any]) -> str:
     ],
 )
 def test_other_counts_are_refused_with_the_reason(count: int, reason: str) -> None:
-    """An even number survives no more failures, and with many nodes each operation takes longer."""
+    """An even number tolerates no additional failure, and with many nodes each operation takes longer."""
     for strategy in ({}, {"strategy": "shared"}):
         assert reason in founding_problem_of({"cluster": "c", "node": nodes_of(count)} | strategy)
 
@@ -356,7 +356,7 @@ def changed(data: dict[str, Any], path: str, value: Any) -> dict[str, Any]:
 
 
 def other_value(spec: KeySpec) -> int | str:
-    """Another value that is allowed for the key."""
+    """Another valid value for the key."""
     if spec.name == SHORT_LEASE:
         return 500
     if isinstance(spec.default, int):
@@ -368,7 +368,7 @@ def other_value(spec: KeySpec) -> int | str:
 def test_the_settings_of_the_cluster_are_the_shared_keys() -> None:
     """The first cluster map gets them. The strategy is not among them, because it never changes.
 
-    A setting that earlier releases do not know is there only if somebody has chosen it.
+    A setting that earlier releases do not know is included only if it was set explicitly.
     """
     shared = {spec.name: spec.default for spec in key_table() if spec.shared and spec.name != "strategy"}
     usual = {name: value for name, value in shared.items() if name not in LATER_SETTINGS}
@@ -380,7 +380,7 @@ def test_the_settings_of_the_cluster_are_the_shared_keys() -> None:
 
 
 def test_the_settings_of_the_cluster_replace_those_of_the_file() -> None:
-    """What concerns one node alone stays as the file says. A setting of a later release does no harm."""
+    """Node-local settings keep the values from the file. A setting from a later release is harmless."""
     theirs = config(partition_policy="terminate", timing={"lease_ttl_ms": 9_000, "op_timeout_ms": 1_111})
     mine = config(timing={"lease_ttl_ms": 8_000, "op_timeout_ms": 2_222}, sessions={"sessions_max": 5})
     now = mine.with_settings(theirs.settings() | {"timing.new_ms": 1, "new": "x"})
@@ -415,7 +415,7 @@ BAD_SETTINGS = [
 
 @pytest.mark.parametrize(("settings", "expected"), BAD_SETTINGS, ids=[str(bad)[:50] for bad, _ in BAD_SETTINGS])
 def test_settings_that_could_stop_the_cluster_are_refused(settings: dict[str, int | str], expected: str) -> None:
-    """A change of the running cluster passes the same checks as the file."""
+    """A change to the running cluster passes the same checks as the file."""
     config().check_settings(config().settings())
     with pytest.raises(ConfigError) as caught:
         config().check_settings(config().settings() | settings)
@@ -423,7 +423,7 @@ def test_settings_that_could_stop_the_cluster_are_refused(settings: dict[str, in
 
 
 def test_weights_are_one_unless_given() -> None:
-    """A node without a weight counts like one with the weight 1."""
+    """A node without a weight has weight 1."""
     assert config().weights == {"vpn-1": 1, "vpn-2": 1, "vpn-3": 1}
     data = three_nodes()
     data["node"][0]["weight"] = 1000
@@ -439,7 +439,7 @@ def with_roles(*roles: str) -> dict[str, Any]:
 
 
 def test_a_node_is_a_voter_unless_the_file_says_otherwise() -> None:
-    """A witness has no weight, because no session may begin there."""
+    """A witness has no weight, because no session may start there."""
     assert {node.role for node in config().nodes} == {"voter"}
     found = ClusterConfig.from_dict(with_roles("voter", "witness", "voter", "learner"))
     assert [node.role for node in found.nodes] == ["voter", "witness", "voter", "learner"]
@@ -447,7 +447,7 @@ def test_a_node_is_a_voter_unless_the_file_says_otherwise() -> None:
 
 
 def test_learners_do_not_count_as_votes() -> None:
-    """So a cluster can have up to 64 nodes, of which an odd number votes."""
+    """A cluster can therefore have up to 64 nodes, of which an odd number vote."""
     found = ClusterConfig.from_dict(with_roles(*["voter"] * 7, *["learner"] * 57))
     assert len(found.nodes) == 64
     assert "node: 65 nodes are too many. Use at most 64." in problem_of(with_roles("voter", *["learner"] * 64))
@@ -471,7 +471,7 @@ def test_a_role_that_makes_no_sense_is_refused() -> None:
 
 
 def test_an_unknown_node_is_refused_with_the_known_ones() -> None:
-    """If `--node` has a typing error, the operator sees which ids exist."""
+    """If `--node` has a typo, the operator sees which ids exist."""
     with pytest.raises(ConfigError, match=r"node: there is no node 'vpn-9'. Use one of: vpn-1, vpn-2, vpn-3"):
         config().node("vpn-9")
 
@@ -488,7 +488,7 @@ def test_an_unknown_node_is_refused_with_the_known_ones() -> None:
     ],
 )
 def test_a_file_that_cannot_be_read_is_named(tmp_path: Path, content: bytes | None, expected: str) -> None:
-    """Whatever the file holds, the error is one line that begins with its path."""
+    """Whatever the file contains, the error is one line that starts with its path."""
     path = tmp_path / "cluster.conf"
     if content is not None:
         path.write_bytes(content)
@@ -505,13 +505,13 @@ def test_a_directory_in_place_of_the_file_is_named(tmp_path: Path) -> None:
 
 
 def test_a_config_is_frozen() -> None:
-    """Nobody can change a configuration after it was checked."""
+    """A configuration cannot be changed once it has been validated."""
     c = config()
     with pytest.raises(dataclasses.FrozenInstanceError):
         c.timing.lease_ttl_ms = 1  # type: ignore[misc]
 
 
 def test_a_healthy_event_loop_never_counts_as_stalled() -> None:
-    """The node does its house-keeping only every 100 ms. With a lower bound it would give up all its sessions."""
+    """The node does its housekeeping only every 100 ms. With a lower bound it would give up all its sessions."""
     (lowest,) = (spec.low for spec in key_table() if spec.name == "timing.loop_stall_max_ms")
     assert lowest is not None and lowest * 1_000_000 >= 2 * TICK_NS

@@ -1,4 +1,4 @@
-"""The key `strategy` in cluster.conf: how many nodes it allows, and which of them fit together."""
+"""The key `strategy` in cluster.conf: how many nodes it allows, and which of them are compatible."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_a_sticky_cluster_has_at_most_64_nodes() -> None:
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])
 def test_two_nodes_whose_ids_have_the_same_tag_are_refused(strategy: str) -> None:
-    """Their session ids could not be told apart. One pair in four thousand million is like that."""
+    """Their session ids could not be distinguished. One pair in four billion collides."""
     data = three_nodes() | {"strategy": strategy}
     data["node"][0]["id"], data["node"][2]["id"] = SAME_TAG
     text = problem_of(data)
@@ -39,7 +39,7 @@ def test_two_nodes_whose_ids_have_the_same_tag_are_refused(strategy: str) -> Non
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])
 def test_a_cluster_without_any_weight_is_refused(strategy: str) -> None:
-    """If every weight is 0, no node takes new sessions. One other weight is enough."""
+    """If every weight is 0, no node takes new sessions. One nonzero weight is enough."""
     data = three_nodes() | {"strategy": strategy}
     for node in data["node"]:
         node["weight"] = 0

@@ -1,3 +1,3 @@
-"""Fixtures for the tests of the doctor."""
+"""Fixtures for the doctor tests."""
 
 from tests.doctor.rig import config, host  # noqa: F401

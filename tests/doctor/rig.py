@@ -1,4 +1,4 @@
-"""A gateway machine in a network namespace, and helpers that read a report of the doctor."""
+"""A gateway machine in a network namespace, and helpers that read a doctor report."""
 
 from __future__ import annotations
 

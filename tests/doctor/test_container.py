@@ -1,4 +1,4 @@
-"""`doctor` names what a container lacks. Here mounts, `setpriv` and seccomp take those things away."""
+"""`doctor` names what a container lacks. Here mounts, `setpriv` and seccomp remove those things."""
 
 import ctypes
 import errno
@@ -78,7 +78,7 @@ def test_wireguard_go_needs_the_tun_device(host, lack, tmp_path, monkeypatch):
     assert check().verdict is Verdict.OK
     host.run("sh", "-ec", lack)
     assert check().verdict is Verdict.WARNING and "--device /dev/net/tun" in check().remedy
-    (tmp_path / platform.release()).mkdir()  # Now it is known that the kernel has no module.
+    (tmp_path / platform.release()).mkdir()  # At this point the kernel is known to lack the module.
     assert check().verdict is Verdict.PROBLEM and "cannot open /dev/net/tun" in check().detail
 
 
@@ -109,7 +109,7 @@ def test_a_low_health_port_needs_a_capability(host, config):
 
 
 def forbid_bpf():
-    """Give this thread, and those that it starts, a seccomp filter that denies the system call bpf."""
+    """Give this thread, and those that it starts, a seccomp filter that denies the bpf system call."""
     number = {"x86_64": 321, "aarch64": 280}[platform.machine()]
     load_number, jump_if_equal, answer = 0x20, 0x15, 0x06
     deny, allow = 0x50000 | errno.EPERM, 0x7FFF0000

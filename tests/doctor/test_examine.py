@@ -74,7 +74,7 @@ def test_running_nodes_are_not_disturbed(directory: Path, caplog: pytest.LogCapt
             await node.start(wait_ms=None)
         try:
             await until(lambda: all(node._runtime.links.current for node in nodes))
-            caplog.clear()  # Nodes that dial each other at once may abort a handshake too.
+            caplog.clear()  # Nodes that dial each other simultaneously may abort a handshake too.
             if not has_key:
                 config.node("vpn-3").key.unlink()
             return await asyncio.to_thread(examine, config, "vpn-3", timeout_s=60)

@@ -1,4 +1,4 @@
-"""`examine` on the machine of a gateway, which is a network namespace."""
+"""`examine` on a gateway machine, simulated by a network namespace."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_the_devices_of_a_hook_are_checked(host: Namespace, tmp_path: Path) -> N
 
 
 def test_the_machine_finds_its_node_and_those_that_it_cannot_reach(host: Namespace, tmp_path: Path) -> None:
-    """Hosts of keepalived may bind any address, which must not make them every node."""
+    """Hosts of keepalived may bind any address, which must not make them match every node."""
     nodes = {f"vpn-{n}": {"peer": f"10.20.0.{n}:7400", "api": f"tcp:10.20.0.{n}:7500"} for n in (2, 3)}
     config = write_cluster(tmp_path, nodes)
     host.run("sh", "-ec", "echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind; ip route add unreachable 10.20.0.3")
@@ -104,7 +104,7 @@ def test_the_machine_finds_its_node_and_those_that_it_cannot_reach(host: Namespa
 
 def test_a_user_without_rights_learns_what_was_not_checked(host: Namespace, config: ClusterConfig) -> None:
     config.base_dir.chmod(0o755)
-    examined(host, config)  # This imports all that is needed, from places where that user may not read.
+    examined(host, config)  # This imports everything needed from paths that the user cannot read.
 
     def as_nobody() -> Report:
         number = {"x86_64": 117, "aarch64": 147}[platform.machine()]  # setresuid, but for this thread alone

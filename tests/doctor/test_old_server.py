@@ -1,6 +1,6 @@
-"""`examine` judges the machine of a running WireGuard server as it will be when that server has stopped.
+"""`examine` assesses the machine of a running WireGuard server as it will be when that server has stopped.
 
-Each forecast is compared with what is found after `wg-quick down`.
+Each prediction is compared with what is found after `wg-quick down`.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""`raftstore doctor` warns of a gateway that runs without the reserve of the systemd unit."""
+"""`raftstore doctor` warns about a gateway that runs without the systemd unit's resource reservation."""
 
 import os
 
@@ -17,7 +17,7 @@ async def test_the_process_of_the_node_is_judged_and_not_that_of_the_doctor(monk
         def found(**options):
             return [c for c in examine(cluster.config, "vpn-1", **options).checks if c.name == "reserve"]
 
-        assert found() == []  # It is no gateway.
+        assert found() == []  # It is not a gateway.
         [check] = found(gated_devices=["lo"])
         assert check.verdict is Verdict.WARNING and "without CPU priority" in check.detail
 

@@ -1,4 +1,4 @@
-"""What `raftstore doctor` objects to on a running gateway also shows in `raftstore status`."""
+"""Whatever `raftstore doctor` flags on a running gateway also appears in `raftstore status`."""
 
 import asyncio
 import subprocess
@@ -15,7 +15,7 @@ from raftstore.doctor.tcp_ports import OTHER_PORT, OWN_PORT
 from raftstore.manage.gateways import about_machines, remarks_on_machines
 from raftstore.testing.waiting import wait_until
 
-# A running gateway leaves these jobs out. Each has a test that shows how the status tells of its fault instead.
+# A running gateway skips these jobs. Each has a test that shows how the status reports its fault instead.
 SHOWN_BY = {
     "the gateway's gate check": "tests/gateway/test_gate_bypass.py",
     "the gateway's own listener": "tests/wireguard/modes/test_balanced.py",
@@ -31,7 +31,7 @@ SHOWN_BY = {
 
 @pytest.mark.slow
 def test_a_running_gateway_makes_every_check_but_the_listed_ones(host, config, monkeypatch):
-    """Each job objects here. So a new one passes only if the gateway makes it too, or if it gets a place above."""
+    """Every job reports a fault here, so a new job passes only if the gateway runs it too, or if it is listed above."""
     made = []
 
     def objecting(*arguments, **options):
@@ -142,7 +142,7 @@ def test_all_objections_are_told_once_and_only_problems_are_an_alarm():
 
 
 def test_connections_and_clocks_are_judged_by_what_the_nodes_tell():
-    late = gateway(wall_ms=95_000, cluster_time_ms=6_000)  # It has only answered later.
+    late = gateway(wall_ms=95_000, cluster_time_ms=6_000)  # It only responded later.
     assert list(remarks_on_machines({"a": gateway(peers=[{"node": "gone", "connected": False}]), "b": late})) == []
     witness = {key: value for key, value in gateway(wall_ms=97_000).items() if key != "doctor"}
     unlinked, ahead = remarks_on_machines({"a": gateway(peers=[{"node": "w", "connected": False}]), "w": witness})

@@ -11,7 +11,7 @@ from raftstore.testing.child import python_environment
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SAID = {  # Each is a regular expression.
-    # Either gateway may begin. None serves the client before the last one has released it.
+    # Either gateway may go first. Neither serves the client before the previous one has released it.
     "gateway.py": r"""(vpn-\d) serves alice at 10.0.0.7, epoch \d+
 \1 has released alice
 (?!\1)((vpn-\d) serves alice at 10.0.0.7, epoch \d+
@@ -33,7 +33,7 @@ a packet for alice: tunnel-1 drops it \\(MOVED\\), tunnel-2 drops it \\(DETACHED
 
 
 def test_every_example_is_run() -> None:
-    """A new program in examples/ needs an entry above. The packages there have test folders of their own."""
+    """A new program in examples/ needs an entry above. The packages there have their own test folders."""
     assert {path.name for path in EXAMPLES.glob("*.py")} == set(SAID)
 
 
@@ -53,7 +53,7 @@ def test_an_example_does_what_it_says(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["alice smith", 'alice"', "alice\\"])
 def test_openvpn_refuses_a_client_whose_name_no_session_can_have(name: str, tmp_path: Path) -> None:
-    """Otherwise the hook would stop another client, whose name is a part of this one."""
+    """Otherwise the hook would stop another client, whose name is a substring of this one."""
     script, answer = EXAMPLES / "openvpn" / "client-connect", tmp_path / "answer"
     environment = {"PATH": "/usr/bin:/bin", "common_name": name, "client_connect_deferred_file": str(answer)}
     assert subprocess.run([str(script)], check=False, env=environment).returncode == 1

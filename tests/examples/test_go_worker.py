@@ -103,7 +103,7 @@ async def test_it_serves_a_session_only_with_its_handle_and_before_its_deadline(
 
         second.process.pause()
         assert await first.reconnect() > moved_in
-        second.type("packet alice")  # It competes with the node's event when the worker wakes up.
+        second.type("packet alice")  # It races with the node's event when the worker wakes up.
         second.process.resume()
         assert await second.read() == "dropped"
         await second.reconnect()

@@ -58,7 +58,7 @@ server-poll-timeout 2
 
 
 class OpenVpnGateways(LocalProcesses):
-    """Three nodes with `--hook`, each beside an OpenVPN on a host of its own."""
+    """Three nodes with `--hook`, each beside an OpenVPN on its own host."""
 
     def __init__(self) -> None:
         self.net = GatewayNetwork(gateways=3)
@@ -83,7 +83,7 @@ class OpenVpnGateways(LocalProcesses):
             self.start_process(node_id, command, {"OPENVPN_SOCKET": f"{self.directory}/{node_id}.openvpn"})
 
     def openvpn(self, host: Namespace, name: str, trusts: str, settings: str) -> None:
-        """Start an OpenVPN on this host, and return when it has begun to work."""
+        """Start an OpenVPN on this host, and return once it is running."""
         path, files = self.directory / f"openvpn-{host.pid}", f"{self.directory}/{name}"
         path.write_text(f"{settings}\ncert {files}.crt\nkey {files}.key\nca {self.directory}/{trusts}.crt\n")
         log = path.with_suffix(".log")
@@ -92,13 +92,13 @@ class OpenVpnGateways(LocalProcesses):
 
     def close(self) -> None:
         for log in sorted(self.directory.glob("*.log")):
-            print(log.name, log.read_text(), sep="\n")  # A test that fails shows this.
+            print(log.name, log.read_text(), sep="\n")  # Shown when a test fails.
         self.net.close()
         super().close()
 
 
 async def test_a_client_of_openvpn_is_moved_and_survives_the_death_of_its_node() -> None:
-    """The OpenVPN of the killed node lives on. Only the gate makes the client leave it."""
+    """The OpenVPN of the killed node keeps running. Only the gate makes the client leave it."""
     if missing := [name for name in ("openvpn", "openssl", "nc", "pgrep", "tc") if which(name) is None]:
         pytest.skip(f"{' and '.join(missing)} must be installed")
     if why := why_no_namespaces():
@@ -107,7 +107,7 @@ async def test_a_client_of_openvpn_is_moved_and_survives_the_death_of_its_node()
     async def main(site: OpenVpnGateways, sockets: contextlib.ExitStack) -> None:
         ears = {name: sockets.enter_context(udp(host, "0.0.0.0", SERVICE[1])) for name, host in site.hosts.items()}
         mouth = sockets.enter_context(udp(site.net.near, "0.0.0.0"))
-        numbers, heard = itertools.count(), dict[int, str]()  # which gateway has got each packet
+        numbers, heard = itertools.count(), dict[int, str]()  # which gateway received each packet
 
         async def is_served_by(node_id: str) -> bool:
             with contextlib.suppress(OSError):  # There is no route while the client connects.

@@ -1,4 +1,4 @@
-"""The scripts in examples/openvpn/ without OpenVPN, beside a `raftstore` that notes its calls and answers as told."""
+"""The scripts in examples/openvpn/ without OpenVPN, against a fake `raftstore` that records its calls."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def call(directory: Path, script: str, answer: str = "", **variables: str) -> su
         (directory / name).chmod(0o755)
     environment = {"PATH": f"{directory}:/usr/bin:/bin", "client_connect_deferred_file": "verdict"}
     environment |= CLIENT | variables
-    # `cat` ends only when the part in the background has ended too, because that holds descriptor 3.
+    # `cat` exits only after the background part has exited too, because that holds descriptor 3.
     command = ["sh", "-c", f"{directory / script} 3>&1 | cat"]
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=60)
 
@@ -47,7 +47,7 @@ def test_a_name_that_the_hook_could_not_stop_is_refused_with_a_reason(tmp_path: 
 
 @pytest.mark.parametrize("script", ["client-connect", "client-disconnect"])
 def test_the_reason_of_a_failure_is_in_the_log_of_openvpn(tmp_path: Path, script: str) -> None:
-    """This is what happens with OpenVPN's option `user`."""
+    """This is what happens with OpenVPN's `user` option."""
     done = call(tmp_path, script, UNREADABLE, trusted_ip="192.0.2.7")
     [line] = done.stderr.splitlines()
     assert "alice" in line and "vpn-1.key: this file cannot be read" in line

@@ -29,7 +29,7 @@ CERTIFICATE = (
     "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout quic.key -out quic.crt "
     "-subj /CN=localhost -addext subjectAltName=DNS:localhost"
 )
-# Far longer than any test waits. So a client that is served after a drain has not waited for this timeout.
+# Far longer than any test waits, so a client that is served after a drain has not waited for this timeout.
 SESSIONS = {"freeze_timeout_ms": 3_600_000}
 
 
@@ -84,7 +84,7 @@ class EchoCluster(Cluster):
         return await until(attempt, f"an echo from {node}", poll_s=0.1, forgiven=NO_SERVICE)
 
     async def verdict(self, ticket, node):
-        """Present this ticket once. Returns "SERVED" or the reason of the refusal, and the tickets that it bought."""
+        """Present this ticket once. Returns "SERVED" or the reason of the refusal, and the tickets issued in return."""
         client = self.client(ticket)
         try:
             await self.dial(client, node)
@@ -152,7 +152,7 @@ async def test_the_client_keeps_its_session_through_each_fault(takeover):
 
         cluster.freeze("vpn-2")
         waiting_at_the_paused_node = asyncio.create_task(assert_not_served(await resume_at("vpn-3")))
-        await asyncio.sleep(0.05)  # The packet should be there before the node hears of the takeover.
+        await asyncio.sleep(0.05)  # The packet should arrive before the node learns of the takeover.
         cluster.thaw("vpn-2")
         await waiting_at_the_paused_node
         await cluster.wait_ready(NODES)

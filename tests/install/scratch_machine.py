@@ -1,4 +1,4 @@
-"""A desk with the files of a cluster, and a machine below a scratch root, which gets files and starts nothing.
+"""A workstation with the files of a cluster, and a machine under a scratch root, which gets files and starts nothing.
 
 tests/systemd/ has the tests in which a service runs.
 """
@@ -18,13 +18,13 @@ from raftstore.testing.files import free_ports
 
 
 def no_service(program, verb, *words):
-    """Keep this machine's `systemctl` out of it. An empty answer says that there is no such service."""
+    """Avoid this machine's `systemctl`. An empty response means that there is no such service."""
     assert (program, verb) in {("systemctl", "show"), ("systemctl", "daemon-reload")}, "This needs a real systemd."
     return ""
 
 
 class Desk:
-    """The directory of `init`. The nodes are on loopback, and none of them runs."""
+    """The directory created by `init`. The nodes are on loopback, and none is running."""
 
     def __init__(self, directory: Path, cluster="vpn", **more):
         ports = iter(free_ports(6))
@@ -73,7 +73,7 @@ class Host:
         return self.machine.unit_path.read_text()
 
     def everything(self):
-        """Return what tells whether anything was changed, or only written again."""
+        """Return a fingerprint that shows whether anything was changed, or even just rewritten."""
         paths = {path: path.lstat() for path in self.root.rglob("*")}
         return {path: (about.st_ino, about.st_mode, about.st_mtime_ns) for path, about in paths.items()}
 

@@ -1,4 +1,4 @@
-"""What a bundle holds, how it may be carried, and who writes it."""
+"""What a bundle contains, how it can be transferred, and who writes it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The files that `install` and `uninstall` write, keep and refuse, below a scratch root."""
+"""The files that `install` and `uninstall` write, keep and refuse, under a scratch root."""
 
 from __future__ import annotations
 
@@ -348,7 +348,7 @@ def test_an_interruption_at_any_step_is_mended_by_typing_it_again(tmp_path):
     count = sum(len(whole.install(bundle).steps) for bundle in (first, second))
     expected = whole.contents()
     for stop_at in range(count):
-        shutil.rmtree(whole.root)  # The unit names paths below the root, so all hosts need the same one.
+        shutil.rmtree(whole.root)  # The unit names paths under the root, so all hosts need the same one.
         host = Host(whole.root)
         numbers = itertools.count()
 

@@ -92,7 +92,7 @@ def test_install_writes_the_interface_and_later_bundles_still_update_the_file(tm
 
     path = tmp_path / "gw/cluster.conf"
     path.write_text(path.read_text().replace("[wireguard]", "[wireguard]\nport = 51821"))
-    plug_in(host, eth0="192.168.9.2/24", ens3="")  # The cable is out, and DHCP has removed the address.
+    plug_in(host, eth0="192.168.9.2/24", ens3="")  # The cable is unplugged, and DHCP has removed the address.
     assert host.install(read_bundle(write_bundle(path, "vpn-2"))).notes == ()
     assert installed_interfaces(host) == ("ens3", "ens3")
     assert ClusterConfig.load(host.machine.config_path).wireguard.port == 51821

@@ -1,4 +1,4 @@
-"""What `uninstall` takes out of the kernel, in network namespaces."""
+"""What `uninstall` removes from the kernel, in network namespaces."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ def desk(tmp_path):
 
 @pytest.fixture
 def data(desk, host, monkeypatch):
-    """The data directory of vpn-2, which is installed. Alice is in its snapshot and bob only in the log behind it."""
+    """The data directory of the installed node vpn-2. Alice is in its snapshot, and bob only in the later log."""
     monkeypatch.setattr(lookup, "Machine", lambda: host.machine)
     host.install(desk.bundle())
     directory = ClusterConfig.load(host.machine.config_path).node("vpn-2").data_dir

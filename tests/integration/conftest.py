@@ -1,4 +1,4 @@
-"""Gives the tests of this directory real nodes, and shows what the nodes logged when a test fails."""
+"""Provides real nodes for the tests in this directory, and shows their logs when a test fails."""
 
 from collections.abc import Generator, Iterator
 
@@ -16,14 +16,14 @@ def shared() -> Iterator[RealCluster]:
 
 @pytest.fixture
 def cluster(shared: RealCluster) -> RealCluster:
-    """The shared nodes, all running and serving, whatever an earlier test has left."""
+    """The shared nodes, all running and serving, whatever an earlier test left behind."""
     shared.heal()
     return shared
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Adds the ends of the nodes' logs to the report of a failed test."""
+    """Adds the tails of the nodes' logs to the report of a failed test."""
     report = yield
     if report.failed:
         for value in getattr(item, "funcargs", {}).values():

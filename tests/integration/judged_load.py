@@ -1,4 +1,4 @@
-"""Lets the workers of `jepsen_like` use a cluster while a test changes it. Its checkers then judge their history."""
+"""Runs `jepsen_like` workers against a cluster while a test changes it, and then checks their history."""
 
 import asyncio
 
@@ -14,11 +14,11 @@ CHECKERS = ("dual_owner", "versions", "acknowledged", "audit_chain", "linearizab
 # More load would keep the machine so busy that new nodes and commands have to wait.
 OPS_PER_S = 20  # at each node
 PROBE_EVERY_S = 0.05
-SUCCESSES_MIN = 50  # A busy machine commits little while the work lasts, so the load goes on until it has so many.
+SUCCESSES_MIN = 50  # A busy machine commits little during the work, so the load continues until it has this many.
 
 
 async def judge_load_during(work, cluster, node_ids):
-    """Use these nodes until the work is done and all serve. Then no checker may find anything."""
+    """Load these nodes until the work is done and all are serving. Then no checker may report a violation."""
     path = cluster.directory / "history.jsonl"
     recorder = Recorder(path)
     load = Load(cluster, LEASE, recorder, lambda: RaftstoreCaller(cluster.endpoint), seed=1)

@@ -1,7 +1,7 @@
 """The cluster of real processes for the integration tests.
 
-`LocalProcesses` starts, kills and freezes the processes. This file adds the operator's commands, a look at the audit
-files, and raw requests that the client would not send. Whatever a test does, no process and no file is left.
+`LocalProcesses` starts, kills and freezes the processes. This file adds the operator's commands, access to the audit
+files, and raw requests that the client would not send. Whatever a test does, no process and no file is left behind.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from tests.support import prepared
 from tests.support.effort import SMALL_STORAGE
 
 STOP_TIMEOUT_S = 15.0
-VERIFY_EVERY_S = 0.1  # Each time all audit files are read from the beginning.
+VERIFY_EVERY_S = 0.1  # Every poll rereads all audit files from the start.
 SETTINGS = {
     "cluster": "itest",
-    # Tests run in parallel, so a leader may have to wait for the processor. It should not lose its office for that.
+    # Tests run in parallel, so a leader may have to wait for the CPU. That should not cost it the leadership.
     "timing": {"lease_ttl_ms": 2_000, "election_timeout_min_ms": 500, "election_timeout_max_ms": 1_000},
     "storage": SMALL_STORAGE,
 }
@@ -43,7 +43,7 @@ SETTINGS = {
 class RealCluster(LocalProcesses):
     """`with RealCluster() as cluster:` starts `size` nodes and waits until all serve.
 
-    Each test has an event loop of its own, so it asks for its clients with `connect`.
+    Each test has its own event loop, so it asks for its clients with `connect`.
     """
 
     def __init__(self, size: int = 3, *, started: bool = True, **settings: Any) -> None:
@@ -74,14 +74,14 @@ class RealCluster(LocalProcesses):
         self.config = ClusterConfig.load(self.write_config("cluster.conf"))
 
     def write_config(self, file_name: str, *, added: Sequence[str] = (), **changed: Any) -> Path:
-        """Write a copy of the configuration with other settings or more nodes, beside the original."""
+        """Write a copy of the configuration with other settings or more nodes, next to the original."""
         path = self.directory / file_name
         nodes = {node.id: {"peer": str(node.peer)} for node in self.config.nodes}
         write_config(path, {**nodes, **loopback_nodes(added)}, **{**self._settings, **changed})
         return path
 
     def add_table(self, node_id: str) -> str:
-        """Add a [[node]] table and a certificate for a further node, as an operator would. Returns its address."""
+        """Add a [[node]] table and a certificate for an additional node, as an operator would. Returns its address."""
         address = loopback_nodes([node_id])[node_id]["peer"]
         with self.config_path.open("a") as file:
             file.write(f'\n[[node]]\nid = "{node_id}"\npeer = "{address}"\n')
@@ -99,7 +99,7 @@ class RealCluster(LocalProcesses):
 
     # --- processes -------------------------------------------------------------------------------------------------
     def start_new(self) -> None:
-        """Start all nodes for the first time, begin the cluster, and wait until all serve."""
+        """Start all nodes for the first time, bootstrap the cluster, and wait until all serve."""
 
         async def begin() -> None:
             await self.bootstrap()
@@ -120,7 +120,7 @@ class RealCluster(LocalProcesses):
         return self.processes[node_id].wait(STOP_TIMEOUT_S)
 
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run `raftstore ARGUMENTS` and wait for its end."""
+        """Run `raftstore ARGUMENTS` and wait for it to exit."""
         return prepared.run(arguments, WAIT_S)
 
     async def cli(self, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -136,7 +136,7 @@ class RealCluster(LocalProcesses):
         return said[0]
 
     def heal(self) -> None:
-        """Make every node run, connect and serve again, whatever a failed test has left."""
+        """Make every node run, connect and serve again, whatever a failed test left behind."""
         self.thaw(*self.node_ids)
         self.start(*(node_id for node_id in self.node_ids if node_id not in self.running()))
         asyncio.run(self._heal_links())
@@ -155,7 +155,7 @@ class RealCluster(LocalProcesses):
             yield {n: await stack.enter_async_context(self.client(n)) for n in self.node_ids}
 
     async def owned_epoch(self, node_id: str, session_id: str) -> int | None:
-        """The epoch under which the node owns the session, or None if it does not own it or does not answer."""
+        """The epoch under which the node owns the session, or None if it does not own it or does not respond."""
         async with self.client(node_id) as client:
             with contextlib.suppress(RaftstoreError):
                 return await client.owned_epoch(session_id)
@@ -168,8 +168,8 @@ class RealCluster(LocalProcesses):
     async def audit_settled(self) -> list[VerifyReport]:
         """Wait until the audit files hold every event that a node knows of, verify them, and return the reports.
 
-        All nodes must run. It is not enough that the files are equal, because nodes write their events twice a second.
-        So all files may lack the same events.
+        All nodes must run. Equal files are not enough: nodes write their events twice a second, so all files may lack
+        the same events.
         """
         async with self.connect() as clients:
             known = max([(await client.status())["event_seq"] for client in clients.values()])

@@ -1,4 +1,4 @@
-"""Waits until real nodes reach a state, and names the outcomes of operations. Every wait has a limit."""
+"""Waits until real nodes reach a state, and names the outcomes of operations. Every wait has a timeout."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ WAIT_S = 30.0  # This is generous, because the machine may be busy.
 POLL_S = 0.05
 LOG_SHOWN_CHARS = 3_000
 
-# Real nodes may be away or refuse while a test waits.
+# Real nodes may be down or refuse while a test waits.
 until = partial(waiting.until, within_s=WAIT_S, poll_s=POLL_S, forgiven=(Unreachable, NoAnswer, Unavailable))
 
 
 def showing(read_log: Callable[[], str]) -> Callable[[str], Exception]:
-    """Return an `error` for `until` that adds the end of a log to the message."""
+    """Return an `error` for `until` that adds the tail of a log to the message."""
     return lambda message: waiting.WaitFailed(f"{message}\n{read_log()[-LOG_SHOWN_CHARS:]}")
 
 
@@ -39,7 +39,7 @@ async def created(client: Client, session_id: str, **arguments: Any) -> Session:
 
 
 async def failed_over(client: Client, session: Session, name: str = "t2") -> tuple[Session, int]:
-    """Fail over as soon as the owner's lease has lapsed. Returns the session and the number of refusals before."""
+    """Fail over as soon as the owner's lease has lapsed. Returns the session and the number of refusals until then."""
     refusals = 0
 
     async def once() -> Session | None:

@@ -59,7 +59,7 @@ async def compete(host, recorder, stopping):
 
 async def main(socket, record, resident):
     recorder = Recorder(record)
-    signal.signal(signal.SIGCONT, recorder.look)  # After a pause it looks before the event loop reads any event.
+    signal.signal(signal.SIGCONT, recorder.look)  # After a pause it checks before the event loop reads any event.
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     async with WorkerHost(socket, keep_alive=True, on_arrival=recorder.add, on_release=recorder.forget) as host:

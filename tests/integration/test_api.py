@@ -1,4 +1,4 @@
-"""Three real nodes answer over their HTTP APIs and to the command line."""
+"""Three real nodes serve their HTTP APIs and the command line."""
 
 import asyncio
 import json
@@ -11,7 +11,7 @@ BIND = {"transport_id": "t1", "proto": "udp", "remote": "198.51.100.7:51820"}
 
 
 async def test_a_session_lives_through_every_transition_at_the_nodes_that_own_it(cluster):
-    """Each transition adds one to the version. The migration to another node adds one to the epoch."""
+    """Each transition increments the version. A migration to another node increments the epoch."""
     async with cluster.connect() as nodes:
         s = await created(nodes["vpn-1"], "life")
         assert (s.owner, s.epoch, s.state_version, s.state) == ("vpn-1", 1, 1, SessionState.ATTACHED)
@@ -22,7 +22,7 @@ async def test_a_session_lives_through_every_transition_at_the_nodes_that_own_it
         s = await nodes["vpn-1"].migrate("life", expected_version=4, to="vpn-2")
         assert (s.owner, s.epoch, s.state_version) == ("vpn-2", 2, 6)
 
-        async def resumed():  # The new owner's process resumes the session by itself, without a binding.
+        async def resumed():  # The new owner's process resumes the session automatically, without a binding.
             seen = await nodes["vpn-3"].get("life")
             return seen if seen.state is SessionState.RECOVERING else None
 
@@ -37,7 +37,7 @@ async def test_a_session_lives_through_every_transition_at_the_nodes_that_own_it
 
 
 async def test_of_many_nodes_that_want_the_same_session_one_gets_it(cluster):
-    """All nodes create and reattach the same sessions at once. One wins each time, and the others learn who owns it."""
+    """All nodes race to create and reattach the same sessions. One wins each time, and the others learn the owner."""
     async with cluster.connect() as nodes:
         for number in range(10):
             name = f"race-{number}"
@@ -56,7 +56,7 @@ async def test_of_many_nodes_that_want_the_same_session_one_gets_it(cluster):
 
 
 async def test_a_failover_from_a_live_owner_is_refused(cluster):
-    """Nobody can take a session while its owner's lease runs. The audit files have the refusal."""
+    """No node can take a session while its owner's lease is valid. The audit files record the refusal."""
     async with cluster.connect() as nodes:
         s = await created(nodes["vpn-2"], "alive")
         name, _ = await outcome_of(nodes["vpn-1"].failover("alive", expected_version=1, binding=binding()))

@@ -28,10 +28,10 @@ DOCS = Path(__file__).parents[2] / "docs" / "routing.md"
 SBIN = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin", "/usr/local/sbin"])
 STOP_S = 10.0
 NODES = ("vpn-1", "vpn-2", "vpn-3")
-CHECK = "a8a5eb125caecd28"  # Ids of release 07bbe2d end with 16 further digits.
-RESTING = "vpn-2"  # This node has the weight 0 if the test says so.
+CHECK = "a8a5eb125caecd28"  # Ids of release 07bbe2d end with 16 more digits.
+RESTING = "vpn-2"  # This node has weight 0 in some tests.
 
-# Surrounds the documented part, so that the program runs without privileges and writes only to the test's directory.
+# Wraps the documented part, so that the program runs without privileges and writes only to the test's directory.
 NGINX = """\
 daemon off; master_process off; pid {directory}/nginx.pid; error_log stderr;
 events {{ }}
@@ -147,7 +147,7 @@ class Balancer:
 
 
 async def stopped(process: asyncio.subprocess.Process) -> None:
-    """Terminate the process, and kill it if it does not end in time."""
+    """Terminate the process, and kill it if it does not exit in time."""
     if process.returncode is None:
         process.terminate()
     try:
@@ -193,7 +193,7 @@ async def balancer(program: str, directory: Path, weights: dict[str, int]) -> As
 async def test_a_load_balancer_sends_minted_sessions_to_their_node(
     program: str, resting_weight: int, tmp_path: Path
 ) -> None:
-    """An id goes to its node, even if that takes no new sessions. Other requests go to all nodes in turn."""
+    """An id goes to its node, even if the node takes no new sessions. Other requests go to all nodes in turn."""
     weights = dict.fromkeys(NODES, 1) | {RESTING: resting_weight}
     rng = random.Random(11)
     async with balancer(program, tmp_path, weights) as running:

@@ -15,12 +15,12 @@ NO_VOTE = ("new", "learner")  # The roles of a node with an empty disk, before a
 
 
 class Load:
-    """Callers that keep reattaching their own sessions, and remember what they were told."""
+    """Callers that keep reattaching their own sessions, and record the responses."""
 
     def __init__(self, clients, round_number):
         self._clients = clients
         self._round = round_number
-        self.acknowledged = {}  # For each session id, the highest version that its caller was told.
+        self.acknowledged = {}  # For each session id, the highest version acknowledged to its caller.
         self.total = 0
 
     async def caller(self, node_id, number):
@@ -55,7 +55,7 @@ class Load:
 
 @pytest.mark.parametrize("round_number", [1, 2])
 async def test_nothing_acknowledged_is_lost_when_all_are_killed_at_once(cluster, round_number):
-    """After kill -9 of all three nodes and a restart, every version that a caller was told is there exactly once."""
+    """After kill -9 of all three nodes and a restart, every acknowledged version is present exactly once."""
     async with cluster.connect() as nodes:
         load = Load(nodes, round_number)
         await load.run_until_cut(lambda: cluster.kill(*cluster.node_ids))
@@ -65,7 +65,7 @@ async def test_nothing_acknowledged_is_lost_when_all_are_killed_at_once(cluster,
         assert all(r.first == 1 and not r.gaps for r in reports) and len({r.head for r in reports}) == 1
         for name, version in load.acknowledged.items():
             seen = await nodes["vpn-1"].get(name, consistency="local")
-            # One operation may have been on its way, and one sweep may have followed.
+            # One operation may have been in flight, and one sweep may have followed.
             assert 0 <= seen.state_version - version <= 2, (name, version, seen)
         for name, version in list(load.acknowledged.items())[::5]:
             versions = [version for _, _, version in cluster.audit_history("vpn-2", name)]
@@ -73,7 +73,7 @@ async def test_nothing_acknowledged_is_lost_when_all_are_killed_at_once(cluster,
 
 
 async def test_a_node_that_lost_its_disk_has_no_vote_until_it_has_caught_up(cluster):
-    """An empty node and one other are no majority. After it has caught up with both others, it votes again."""
+    """An empty node and one other are not a majority. After it has caught up with both others, it votes again."""
     async with cluster.connect() as nodes:
         await created(nodes["vpn-1"], "before-the-loss")
         cluster.kill("vpn-3")

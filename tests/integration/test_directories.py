@@ -20,7 +20,7 @@ SESSIONS = 20
 
 @pytest.fixture
 def lone() -> Iterator[RealCluster]:
-    """A cluster of one node, which was killed while it had sessions."""
+    """A single-node cluster that was killed while it had sessions."""
     with RealCluster(1) as real:
 
         async def fill():
@@ -45,7 +45,7 @@ async def all_kept(cluster: RealCluster) -> dict:
 
 
 def log_of(cluster: RealCluster) -> tuple[Path, LogContents]:
-    """The newest segment of the node's log, and the content of the whole log."""
+    """The newest segment of the node's log, and the contents of the whole log."""
     directory = f"{cluster.data_dir('vpn-1')}/wal"
     return Path(list_segments(OsDisk(), directory)[-1]), read_log(OsDisk(), directory, None)
 
@@ -86,7 +86,7 @@ async def all_kept_still(cluster: RealCluster) -> None:
 
 
 def test_other_members_in_the_file_change_nothing(lone):
-    """The cluster map in the directory counts. Otherwise a file that names other nodes could make a second majority."""
+    """The stored cluster map is authoritative. Otherwise a file with other nodes could create a second majority."""
     lone.start("vpn-1", config=lone.write_config("three.conf", added=["vpn-2", "vpn-3"]))
     status = asyncio.run(all_kept(lone))
     assert status["members"] == ["vpn-1"]
@@ -113,7 +113,7 @@ def test_damage_in_the_middle_of_the_log_is_refused_with_file_and_offset(lone):
 
 
 def test_a_directory_with_a_part_missing_is_refused(lone):
-    """The node must not take a directory that lost a part for a new one."""
+    """The node must not mistake an incomplete directory for a new one."""
     directory = lone.data_dir("vpn-1")
     for missing in ("identity", "hard_state", "wal"):
         (directory / missing).rename(directory / "aside")
@@ -125,7 +125,7 @@ def test_a_directory_with_a_part_missing_is_refused(lone):
 
 
 def test_a_torn_group_at_the_end_of_the_log_is_cut_and_reported(lone):
-    """A write that a crash tore was never acknowledged. So the node starts without it and reports PARTIAL_WRITE."""
+    """A write torn by a crash was never acknowledged, so the node starts without it and reports PARTIAL_WRITE."""
     path, contents = log_of(lone)
     record = Record(RecordType.ENTRY, contents.runs.last_index + 1, contents.runs.last_term, b"x" * 500)
     tail = contents.tail

@@ -13,12 +13,12 @@ from tests.integration.real_waiting import binding, created, outcome_of, until
 
 pytestmark = pytest.mark.slow
 
-FILE_BYTES_MAX = 65_536  # If a file would get larger, the write fails, as on a full disk.
+FILE_BYTES_MAX = 65_536  # A write that would make a file larger than this fails, as on a full disk.
 SHORT_OF_BYTES = 1 << 40
 
 
 async def test_a_node_that_cannot_write_its_log_stops_and_the_others_go_on(cluster):
-    """The leader ends with STORAGE_FAILED, another node leads, and no acknowledged session is lost."""
+    """The leader exits with STORAGE_FAILED, another node leads, and no acknowledged session is lost."""
     async with cluster.connect() as nodes:
         victim = await cluster.leader()
         left = [n for n in cluster.node_ids if n != victim]
@@ -49,7 +49,7 @@ async def test_a_node_that_cannot_write_its_log_stops_and_the_others_go_on(clust
 
 
 async def sessions(client):
-    """All sessions that a node lists, one page after the other."""
+    """All sessions that a node lists, across all pages."""
     after = None
     while page := await client.list_sessions(limit=1_000, after=after):
         for session in page:
@@ -82,7 +82,7 @@ async def test_a_node_whose_disk_is_nearly_full_refuses_and_does_not_lead(cluste
 
 
 def test_a_node_starts_again_on_another_directory_but_not_on_a_copy(cluster):
-    """As when a volume is mounted late: the node has begun an empty directory, and then its previous one is back."""
+    """As when a volume is mounted late: the node initializes an empty directory, and then its old one is back."""
     directory = cluster.data_dir("vpn-3")
     volume, empty, copy = (directory.with_name(name) for name in ("volume", "empty", "copy"))
 

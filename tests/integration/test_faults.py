@@ -1,4 +1,4 @@
-"""Freezes, cuts, kills and stops of processes: a session never has two owners, and refusals come quickly."""
+"""Processes are frozen, partitioned, killed and stopped: a session never has two owners, and refusals come quickly."""
 
 import asyncio
 import json
@@ -11,7 +11,7 @@ from tests.integration.real_waiting import WAIT_S, binding, created, failed_over
 
 pytestmark = pytest.mark.slow
 
-OP_TIMEOUT_MS = 5_000  # A node that waited for a majority before it refuses would need all of this time.
+OP_TIMEOUT_MS = 5_000  # A node that waited for a majority before refusing would take all of this time.
 
 
 async def no_quorum(client):
@@ -51,7 +51,7 @@ def test_the_sessions_of_a_stopped_node_can_be_taken_at_once(cluster):
 async def test_a_minority_refuses_at_once_and_owns_nothing_after_its_lease(cluster):
     """Two of three nodes are frozen. The third answers NO_QUORUM, and the refused operations never take effect."""
     async with cluster.connect() as nodes:
-        # The leader is the hardest case, because it had reason to be sure of itself.
+        # The leader is the hardest case, because it had every reason to believe that it has a majority.
         alone = await cluster.leader()
         others = [n for n in cluster.node_ids if n != alone]
         s = await created(nodes[alone], "islander")
@@ -87,7 +87,7 @@ async def test_a_minority_refuses_at_once_and_owns_nothing_after_its_lease(clust
 
 
 async def test_the_outcome_of_an_unanswered_operation_can_be_asked_for_later(cluster):
-    """The followers freeze after the proposal, so the answer is 504. It has the id to ask for."""
+    """The followers freeze after the proposal, so the answer is 504. It includes the id to query."""
     async with cluster.connect() as nodes:
         leader = await cluster.leader()
         others = [n for n in cluster.node_ids if n != leader]
@@ -110,7 +110,7 @@ async def test_the_outcome_of_an_unanswered_operation_can_be_asked_for_later(clu
 
         async def as_told():
             seen = await nodes[others[0]].get("limbo")
-            if fate["outcome"] == "committed":  # Nobody was told of this binding, so the node detaches it.
+            if fate["outcome"] == "committed":  # No caller learned of this binding, so the node detaches it.
                 return (seen.state_version, seen.state, seen.reason) == (3, SessionState.RECOVERING, "LATE_COMMIT")
             return (seen.state_version, fate["reason"]) == (1, "REQUEST_EXPIRED")
 
@@ -118,7 +118,7 @@ async def test_the_outcome_of_an_unanswered_operation_can_be_asked_for_later(clu
 
 
 async def test_while_a_leader_is_cut_off_no_session_has_two_owners(cluster):
-    """The majority takes its session over after its lease. Both are asked in turn, and never both claim the session."""
+    """The majority takes over its session once its lease expires. Both are polled in turn, and never both claim it."""
     async with cluster.connect() as nodes:
         old = await cluster.leader()
         new, third = (n for n in cluster.node_ids if n != old)
@@ -146,7 +146,7 @@ async def test_while_a_leader_is_cut_off_no_session_has_two_owners(cluster):
 
 
 async def test_an_owner_that_was_frozen_wakes_up_owning_nothing(cluster):
-    """Another node took its session while it was frozen. Its first answers after SIGCONT must already say so."""
+    """Another node took its session while it was frozen. Its first answers after SIGCONT must already reflect that."""
     async with cluster.connect() as nodes:
         s = await created(nodes["vpn-2"], "sleeper")
         assert await nodes["vpn-2"].owns("sleeper")
@@ -156,7 +156,7 @@ async def test_an_owner_that_was_frozen_wakes_up_owning_nothing(cluster):
         body = {"expected_version": 1, "binding": binding("t9")._asdict()}
         asked = [cluster.ask_ahead("vpn-2", "GET", "/v1/sessions/sleeper/owns") for _ in range(20)]
         late = cluster.ask_ahead("vpn-2", "POST", "/v1/sessions/sleeper/reattach", body)
-        # The requests wait in its sockets already, so these answers are the first thing that it does.
+        # The requests are already queued in its sockets, so answering them is the first thing it does.
         cluster.thaw("vpn-2")
         for answer in asked:
             assert await asyncio.to_thread(answer) == (200, {"owns": False, "epoch": None, "valid_ms": 0})
@@ -169,7 +169,7 @@ async def test_an_owner_that_was_frozen_wakes_up_owning_nothing(cluster):
 
 
 async def test_a_node_restarted_while_cut_off_refuses_until_it_is_healed(cluster):
-    """It is alive but not ready, and answers NO_QUORUM. The others serve, and so does it once the cut is over."""
+    """It is alive but not ready, and answers NO_QUORUM. The others serve, and so does it once the partition heals."""
     async with cluster.connect() as nodes, cluster.http("vpn-3") as http:
         await created(nodes["vpn-3"], "cut-off")
         for other in ("vpn-1", "vpn-2"):
@@ -207,7 +207,7 @@ async def test_after_the_leader_is_killed_the_others_commit_again(cluster):
 
 
 async def test_after_all_that_the_audit_files_are_whole_and_equal(cluster):
-    """After all faults of this file, the audit files of the three nodes have no gap and equal chain heads."""
+    """After all the faults in this file, the audit files of the three nodes have no gap and equal chain heads."""
     reports = await cluster.audit_settled()
     assert all(r.first == 1 and not r.gaps for r in reports) and len({r.head for r in reports}) == 1
     async with cluster.connect() as nodes:

@@ -1,6 +1,6 @@
 """Operators change the members and the settings of a cluster of real processes while callers use it.
 
-Whatever they do, every answer that a caller got must be true, and no session may have two owners.
+Whatever they do, every response to a caller must be correct, and no session may have two owners.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def own():
-    """Three nodes for one test, which may change who they are."""
+    """Three nodes for one test, which may change the membership."""
     with RealCluster() as real:
         yield real
 
@@ -49,7 +49,7 @@ async def has_votes(cluster, *node_ids):
 
 
 def under_load(cluster, work, added=()):
-    """Do the work while callers use all nodes, also those that it adds, and check afterwards what they were told."""
+    """Do the work while callers use all nodes, including those that it adds, and check their responses afterwards."""
 
     async def main():
         async with cluster.connect() as nodes:
@@ -63,7 +63,7 @@ def under_load(cluster, work, added=()):
 
 
 def test_a_cluster_grows_from_three_nodes_to_five(own):
-    """The new nodes have votes that count: the cluster goes on without two of the old ones."""
+    """The new nodes have votes that count: the cluster keeps serving without two of the old ones."""
 
     async def grow(nodes):
         for node_id in ("vpn-4", "vpn-5"):
@@ -122,7 +122,7 @@ def test_a_disk_is_replaced_without_a_command(own):
 
 
 def test_a_node_moves_to_another_address(own):
-    """The files of the others still name the former one. The vote of the node counts as before."""
+    """The other nodes' files still list the old address. The node's vote counts as before."""
 
     async def move(nodes):
         former = own.config_path.read_text()
@@ -141,7 +141,7 @@ def test_a_node_moves_to_another_address(own):
 
 
 def test_the_timing_changes_while_the_cluster_serves(own):
-    """Shorter and longer again, and the leader dies in between."""
+    """The timing is shortened and then lengthened, and the leader dies in between."""
 
     async def change(nodes):
         for election_ms, lease_ms in ((300, 1_200), (700, 3_000)):
@@ -163,7 +163,7 @@ def test_the_timing_changes_while_the_cluster_serves(own):
 
 
 async def test_a_removed_leader_ends_and_cannot_come_back_by_itself(own):
-    """Its sessions and the leadership have moved. Added again, it may use the directory that it has."""
+    """Its sessions and the leadership have moved. If it is added again, it may reuse its directory."""
     async with own.connect() as nodes:
         gone = await own.leader()
         stays = next(n for n in own.node_ids if n != gone)
@@ -172,7 +172,7 @@ async def test_a_removed_leader_ends_and_cannot_come_back_by_itself(own):
         await typed(own, "member", "remove", gone)
         assert await asyncio.to_thread(own.wait_exit, gone) == 1
         assert f'"{gone}"' not in own.config_path.read_text()
-        own.config_path.write_text(before)  # The machine of that node has a file of its own, which still names it.
+        own.config_path.write_text(before)  # That node's machine has its own file, which still lists it.
         assert f"NODE_REMOVED: {gone} was removed from the cluster" in own.log(gone)
         assert (await nodes[stays].get("moved")).owner != gone
         said = await asyncio.to_thread(own.refused_start, gone)
@@ -184,7 +184,7 @@ async def test_a_removed_leader_ends_and_cannot_come_back_by_itself(own):
 
 
 def test_a_command_that_was_interrupted_goes_on_when_it_is_typed_again(own):
-    """vpn-4 is not started, so the first try waits until somebody presses Ctrl-C."""
+    """vpn-4 is not started, so the first attempt waits until it is interrupted with Ctrl-C."""
     address = own.add_table("vpn-4")
     arguments = ["member", "replace", "vpn-3", "vpn-4", address, "--config", str(own.config_path)]
     command = [sys.executable, "-m", "raftstore", *arguments]

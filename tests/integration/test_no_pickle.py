@@ -1,4 +1,4 @@
-"""A node never unpickles anything. The library below it could, so this test makes every unpickling fail."""
+"""A node never unpickles anything. The underlying library could, so this test makes every unpickling fail."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Ten thousand callers ask a node that takes few operations at once. Each gets an answer, and memory stays bounded."""
+"""Ten thousand callers hit a node with a low concurrency limit. Each gets an answer, and memory stays bounded."""
 
 import contextlib
 import json
@@ -18,14 +18,14 @@ pytestmark = pytest.mark.slow
 CALLERS = 10_000
 PENDING_OPS_MAX = 64
 GROWTH_MAX_KIB = 200_000
-# The node has got no processor time for a second, or this process so little that the node waited no longer for the
-# request. Then the caller asks again.
+# The node got no CPU time for a second, or this process got so little that the node timed out waiting for the request.
+# The caller then retries.
 STALLED = ("LEASE_LOST", "NODE_NOT_LIVE", "")
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[RealCluster]:
-    """One node that takes few operations at once."""
+    """One node that admits few concurrent operations."""
     with RealCluster(1, limits={"pending_ops_max": PENDING_OPS_MAX}) as real:
         yield real
 
@@ -37,7 +37,7 @@ def memory_kib(pid: int) -> int:
 
 
 def connections_possible() -> int:
-    """How many connections this process can open at once. A node has the same limit of descriptors."""
+    """How many connections this process can open at once. A node has the same descriptor limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = 2 * CALLERS
     if soft != resource.RLIM_INFINITY and soft < wanted:
@@ -49,7 +49,7 @@ def connections_possible() -> int:
 def connected(path: str) -> socket.socket:
     """Return a new connection to the node."""
     connection = socket.socket(socket.AF_UNIX)
-    connection.connect(path)  # waits while the node has not accepted the connections before this one
+    connection.connect(path)  # waits until the node has accepted the earlier connections
     connection.settimeout(WAIT_S)
     return connection
 
@@ -62,7 +62,7 @@ def ask(connection: socket.socket, number: int) -> None:
 
 
 def told(connection: socket.socket) -> str:
-    """Return "200", or the reason of the refusal, or an empty text if the node has closed the connection before."""
+    """Return "200", or the reason of the refusal, or an empty string if the node closed the connection first."""
     with connection, connection.makefile("rb") as answer, contextlib.suppress(ConnectionError):
         head, _, body = answer.read().partition(b"\r\n\r\n")
         return "200" if head.startswith(b"HTTP/1.1 200 ") else str(json.loads(body)["reason"]) if head else ""
@@ -70,7 +70,7 @@ def told(connection: socket.socket) -> str:
 
 
 def ask_all(path: str) -> Counter[str]:
-    """Let all callers ask at once, as far as this process can open so many connections. Returns their answers."""
+    """Send all callers' requests at once, up to this process's connection limit. Return the responses."""
     answers: Counter[str] = Counter()
     left, at_once = list(range(CALLERS)), connections_possible()
     while left:
@@ -99,6 +99,6 @@ async def test_callers_beyond_the_bound_are_refused_and_the_node_goes_on(cluster
         await cluster.wait_ready("vpn-1")
         status = await nodes["vpn-1"].status()
         assert status["sessions_total"] == answers["200"] > 0
-        # The bound on operations refused some, and not only the bound on connections.
+        # Some were refused by the operation limit, not just by the connection limit.
         assert status["counters"]["refused:OVERLOADED"] > 0
         await created(nodes["vpn-1"], "after-the-rush")

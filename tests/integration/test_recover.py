@@ -1,4 +1,4 @@
-"""Real nodes go on after two of three have lost their disks, and after a backup was restored."""
+"""Real nodes recover after two of three have lost their disks, and after a backup was restored."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support import prepared
 pytestmark = pytest.mark.slow
 
 SESSIONS = 12
-ABOVE = 10**15  # Versions of the former cluster are small numbers, and those of a restored one begin above this.
+ABOVE = 10**15  # Versions in the original cluster are small, and those in a restored one start above this.
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def lose(cluster: LocalProcesses, *node_ids: str) -> None:
 
 
 async def check_kept(cluster: LocalProcesses, owners: dict[str, str]) -> None:
-    """Every node has every session at its former owner, above all former numbers, and the client can come back."""
+    """Check that every node has each session at its old owner, with higher numbers, and that clients can return."""
     for node_id, client in cluster.clients.items():
         found = await client.list_sessions()
         assert {session.session_id: session.owner for session in found} == owners, node_id
@@ -72,7 +72,7 @@ async def all_vote(cluster: LocalProcesses) -> None:
 
 
 async def test_one_survivor_goes_on_and_the_others_come_back(cluster):
-    """The sessions of the lost nodes are there too. When all have votes again, the survivor may fail in turn."""
+    """The sessions of the lost nodes are present too. When all have votes again, the survivor may fail in turn."""
     async with cluster:
         owners = await fill(cluster)
         lose(cluster, "vpn-2", "vpn-3")
@@ -90,12 +90,12 @@ async def test_one_survivor_goes_on_and_the_others_come_back(cluster):
         assert events.count("Restored") == 1
         cluster.kill("vpn-1")
         trail = json.loads((await run(cluster, "audit", "verify", "--node", "vpn-1", "-o", "json")).stdout)
-        assert (trail["trails"][0]["first"], trail["trails"][0]["gaps"]) == (1, [])  # The old events are there too.
+        assert (trail["trails"][0]["first"], trail["trails"][0]["gaps"]) == (1, [])  # The old events are present too.
         await created(cluster.clients[await cluster.leader(["vpn-2", "vpn-3"])], "new")
 
 
 def test_former_nodes_that_come_back_stop_and_stay_stopped(cluster):
-    """They were only switched off, and are a majority of the former cluster. Deleting their marks brings that back."""
+    """They were only powered off, and form a majority of the old cluster. Deleting their markers revives it."""
     former = ("vpn-2", "vpn-3")
     directories = {node_id: cluster.config.node(node_id).data_dir for node_id in cluster.node_ids}
 
@@ -126,7 +126,7 @@ def test_former_nodes_that_come_back_stop_and_stay_stopped(cluster):
 
 
 async def test_a_restored_node_stops_the_former_cluster_only_after_it_has_led(cluster):
-    """Somebody has tried a backup on vpn-1, and starts that directory beside the cluster. Later it becomes serious."""
+    """An operator tests a backup on vpn-1 and starts that directory alongside the cluster. Later it is for real."""
     directory = cluster.config.node("vpn-3").data_dir
     async with cluster:
         file = str(cluster.directory / "backup.snap")
@@ -149,7 +149,7 @@ async def test_a_restored_node_stops_the_former_cluster_only_after_it_has_led(cl
         cluster.start("vpn-2", "vpn-3")
         await cluster.wait_ready(*cluster.node_ids)
         await all_vote(cluster)
-        lose(cluster, "vpn-1", "vpn-3")  # What is left is not the founder, and has no majority.
+        lose(cluster, "vpn-1", "vpn-3")  # The remaining node is not the bootstrap node, and has no majority.
         aside.rename(directory)
         ended = await run(cluster, "run", "--node", "vpn-3")
         assert ended.returncode == 1 and "CLUSTER_REPLACED: vpn-2 belongs to" in ended.stderr, ended.stderr
@@ -186,7 +186,7 @@ async def test_a_backup_is_saved_after_the_level_is_raised_beyond_this_release(c
 
 
 async def test_recover_refuses_while_others_answer(cluster):
-    """Without the right words nothing happens either."""
+    """Without the confirmation phrase, nothing happens either."""
     async with cluster:
         cluster.kill("vpn-1")
         refused = await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)
@@ -198,7 +198,7 @@ async def test_recover_refuses_while_others_answer(cluster):
 
 
 async def test_a_backup_restored_on_every_node_begins_no_second_cluster(cluster):
-    """The nodes refuse each other, and nobody leads. With empty directories at the others, one of them does."""
+    """The nodes refuse each other, and none leads. Once the others have empty directories, one does."""
     async with cluster:
         owners = await fill(cluster)
         file = cluster.directory / "backup.snap"

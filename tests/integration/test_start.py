@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def files() -> Iterator[RealCluster]:
-    """The files of a cluster of one node that was never started."""
+    """The files of a single-node cluster that was never started."""
     with RealCluster(1, started=False) as real:
         yield real
 
@@ -27,7 +27,7 @@ def test_a_peer_port_that_is_taken_is_named(files):
 
 
 def test_a_node_without_a_name_server_runs_and_waits_for_it(files):
-    """The node cannot resolve its own name. It logs that, answers on its socket and can be stopped."""
+    """The node cannot resolve its own host name. It logs that, answers on its socket and can be stopped."""
     conf = files.config_path
     conf.write_text(conf.read_text().replace('peer = "127.0.0.1:', 'peer = "gateway.invalid:'))
     files.start_new()
@@ -36,7 +36,7 @@ def test_a_node_without_a_name_server_runs_and_waits_for_it(files):
 
 
 def test_a_certificate_that_cannot_be_used_is_named(files):
-    """The certificate is missing, is not a certificate, or does not belong to its key."""
+    """The certificate is missing, is not a certificate, or does not match its key."""
     path = files.directory / "vpn-1.pem"
     path.unlink()
     said = [files.refused_start("vpn-1")]

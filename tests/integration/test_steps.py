@@ -1,4 +1,4 @@
-"""The steps of the manual at real nodes, typed without naming a node."""
+"""The steps of the manual against real nodes, run without naming a node."""
 
 import asyncio
 import json

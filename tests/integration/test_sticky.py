@@ -1,4 +1,4 @@
-"""The sticky strategy on real processes: each node alone decides about the sessions whose ids name it."""
+"""The sticky strategy on real processes: each node has sole authority over the sessions whose ids name it."""
 
 import asyncio
 import json
@@ -176,7 +176,7 @@ def test_a_directory_of_the_other_strategy_is_refused_and_a_new_policy_holds_for
         real.reconfigure(partition_policy="terminate")
         real.start("vpn-1")
         asyncio.run(real.wait_ready("vpn-1"))
-        if strategy == "shared":  # There, cluster.conf only says how a cluster begins.
+        if strategy == "shared":  # There, cluster.conf only configures the bootstrap.
             assert cli(real, "config", "set", "partition_policy", "terminate").exit_code == 0
         for session_id, policy in ((older, "deny"), (create(real), "terminate")):
             shown = json.loads(cli(real, "session", "get", session_id, "-o", "json").stdout)

@@ -1,4 +1,4 @@
-"""Operators add, move and remove WireGuard clients of a real cluster. The nodes themselves are no gateways here."""
+"""Operators add, move and remove WireGuard clients of a real cluster. The nodes themselves are not gateways here."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ GATEWAYS = '\n[wireguard]\naddress = "198.51.100.10"\nclients = ["10.0.0.128/25"
 
 
 class Operators:
-    """Type commands with a configuration that describes gateways."""
+    """Run commands with a configuration that describes gateways."""
 
     def __init__(self, cluster: LocalProcesses) -> None:
         self._path = cluster.directory / "gateways.conf"
@@ -49,7 +49,7 @@ async def started() -> AsyncIterator[tuple[LocalProcesses, Operators]]:
 
 
 async def test_operators_at_all_nodes_give_out_different_addresses() -> None:
-    """All look at the same table, see the same free addresses, and ask different nodes at the same moment."""
+    """All read the same table, see the same free addresses, and ask different nodes at the same moment."""
 
     async def add(client: Client, name: str) -> None:
         def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
@@ -72,7 +72,7 @@ async def test_a_client_is_moved_and_removed() -> None:
     """Its gateway hangs when it is removed, so another node ends the session."""
     async with started() as (cluster, operators):
         addresses = (await operators.type("add", "alice"))["addresses"]
-        leader = await cluster.leader()  # It goes on, so that the cluster does.
+        leader = await cluster.leader()  # Resume it, so that the cluster can continue.
         first, last = (node_id for node_id in cluster.node_ids if node_id != leader)
         await created(cluster.clients[first], "alice")
         assert (await operators.type("move", "alice", "--to", last))["session"]["owner"] == last

@@ -1,4 +1,4 @@
-"""Kills, pauses and reloads worker processes while they compete for sessions, and judges what they have recorded."""
+"""Kills, pauses and reloads worker processes while they compete for sessions, and checks what they have recorded."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ from tests.integration.recording_worker import now_ns
 pytestmark = pytest.mark.slow
 
 PROGRAM = Path(__file__).with_name("recording_worker.py")
-# A busy machine shall cost no worker its deadline, which lasts `loop_stall_max_ms`.
+# A busy machine must not make a worker miss its deadline, which lasts `loop_stall_max_ms`.
 TIMING = {
     "lease_ttl_ms": 15_000,
     "loop_stall_max_ms": 5_000,
@@ -30,7 +30,7 @@ BINDINGS_BETWEEN_FAULTS = 15
 
 
 class Interval(NamedTuple):
-    """A worker's handle was true for all this time."""
+    """An interval during which a worker's handle was true."""
 
     session_id: str
     since_ns: int
@@ -39,7 +39,7 @@ class Interval(NamedTuple):
 
 
 class Workers:
-    """Each worker logs in one session that has its own name, and for which no other worker asks."""
+    """Each worker logs in one session named after itself, which no other worker requests."""
 
     def __init__(self, cluster, directory):
         self.processes = {}

@@ -1,4 +1,4 @@
-"""Gives a test a cluster of real nodes."""
+"""Provides a cluster of real nodes."""
 
 from contextlib import asynccontextmanager
 
@@ -9,7 +9,7 @@ from tests.support.site import Site
 
 @pytest.fixture
 def running(tmp_path):
-    """A context manager for a `Site` whose cluster serves."""
+    """A context manager for a `Site` whose cluster is serving."""
 
     @asynccontextmanager
     async def running(size=3, public_addresses=None, **settings):

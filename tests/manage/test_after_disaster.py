@@ -22,7 +22,7 @@ NAMELESS_UID = 1_000_680_000
 
 
 async def test_status_names_the_directories_that_have_no_seat(running):
-    """Two nodes got their seats for directories below a mount point, and now run on their volumes again."""
+    """Two nodes got their seats for directories under a mount point, and now run on their volumes again."""
     async with running() as site:
         directories = {name: site.config_of(name).node(name).data_dir for name in ("vpn-2", "vpn-3")}
         for name, directory in directories.items():
@@ -44,7 +44,7 @@ async def test_status_names_the_directories_that_have_no_seat(running):
 
 
 def test_a_port_counts_as_a_node_only_after_a_handshake(running, tmp_path, monkeypatch):
-    """vpn-2 first runs, and is then a silent port, as behind a proxy. The user has no name, and the data is linked."""
+    """vpn-2 runs, then becomes a silent port, as behind a proxy. The user has no name, and the data is linked."""
     monkeypatch.setattr(recovery, "HANDSHAKE_TIMEOUT_S", 30.0)
 
     async def recover_while_it_runs():

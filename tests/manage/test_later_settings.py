@@ -1,4 +1,4 @@
-"""`audit.client_addresses` came with protocol level 2. Earlier releases must never meet it unless somebody chose it."""
+"""`audit.client_addresses` is new in protocol level 2. Earlier releases must never see it unless it was set."""
 
 import pytest
 
@@ -67,7 +67,7 @@ async def test_the_file_counts_for_it_at_the_moment_that_the_level_is_raised(tmp
 
 
 def test_a_restored_cluster_goes_on_omitting_although_the_file_does_not_say_so(tmp_path, monkeypatch):
-    monkeypatch.setattr(recovery, "_accepts_connections", lambda address: False)  # Others may use these ports.
+    monkeypatch.setattr(recovery, "_accepts_connections", lambda address: False)  # These ports may be in use.
     config = load(tmp_path / "cluster.conf")
     machine = StateMachine()
     members = [Member(node_id, f"{node_id}:1") for node_id in config.node_ids]

@@ -1,4 +1,4 @@
-"""`raftstore status` ends with 6 if a missing connection leaves the majority dependent on one node."""
+"""`raftstore status` exits with status 6 if a missing connection leaves the majority dependent on one node."""
 
 import pytest
 

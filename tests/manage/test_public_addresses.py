@@ -1,4 +1,4 @@
-"""Public addresses at real nodes: from cluster.conf into the map, through commands, and through a restore."""
+"""Public addresses on real nodes: from cluster.conf into the map, through commands, and through a restore."""
 
 import json
 import shutil
@@ -105,7 +105,7 @@ async def test_a_sticky_node_knows_those_of_all_nodes_and_follows_its_file(runni
 
 async def test_a_restore_keeps_those_for_which_the_file_has_no_other(running):
     async with running(public_addresses={"vpn-1": FIRST}) as site:
-        # The file on the machine of vpn-1 does not hear of these changes.
+        # The file on vpn-1's machine is not updated with these changes.
         await manage.update_member(site.cluster, "vpn-1", public_address="x:1")
         await manage.update_member(site.cluster, "vpn-2", public_address=SECOND)
         await manage.update_member(site.cluster, "vpn-3", public_address=FIRST)

@@ -1,4 +1,4 @@
-"""A revocation reaches real nodes through the cluster. Each has a directory of its own, so no file tells it."""
+"""A revocation reaches real nodes through the cluster. Each has its own directory, so they share no file."""
 
 import asyncio
 import shutil
@@ -31,7 +31,7 @@ async def test_all_nodes_refuse_a_revoked_holder_also_after_a_stop(running):
             told = await site.type("cert", "revoke", "alice", "--require-cluster")
             with pytest.raises(RaftstoreError):
                 async with asyncio.timeout(60):
-                    while True:  # on the connection that is open
+                    while True:  # on the open connection
                         await connected.status()
         assert told.exit_code == 0, told.output
         assert "Confirmed by vpn-1, vpn-2.\nNot confirmed by vpn-3." in told.stdout and "Copy it" not in told.stdout
@@ -79,7 +79,7 @@ async def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(run
         await until(is_gone_without_sessions)
         assert (await site.type("status")).stdout.endswith(f"raftstore cert renew {leader}\n")
 
-        (site.here / "revoked").unlink()  # as if the key of the CA were on another machine
+        (site.here / "revoked").unlink()  # as if the CA key were on another machine
         assert f"Add this line to {site.here}/revoked: {leader} 2" in (await site.type("config", "check")).stderr
         assert (await site.type("cert", "renew", leader)).exit_code == 0
         site.copy(leader, f"{leader}.pem", f"{leader}.key")
@@ -139,7 +139,7 @@ async def test_other_changes_and_other_roles_leave_them_alone(running):
 
 
 async def test_operators_revoke_themselves_only_with_the_key_of_the_ca(running, monkeypatch):
-    monkeypatch.setattr(server, "REVOCATION_POLL_S", 600)  # Otherwise the node may hang up before its answer.
+    monkeypatch.setattr(server, "REVOCATION_POLL_S", 600)  # Otherwise the node may disconnect before it responds.
     async with running(1) as site:
         (site.here / "ca.key").rename(site.root / "ca.key")
         done = await manage.revoke_certificates(site.cluster, ["operator", "alice"])
@@ -150,7 +150,7 @@ async def test_operators_revoke_themselves_only_with_the_key_of_the_ca(running, 
         done = await manage.share_revocations(site.cluster, ["operator"])
         assert (done.problem, done.confirmed, await site.refusing("operator")) == (None, ["vpn-1"], ["vpn-1"])
         (site.here / "revoked").unlink()
-        # A command that is refused ends before TLS is shut down, and leaves that socket to the end of its process.
+        # A refused command exits before TLS is shut down, and leaves that socket open until its process exits.
         renew = [sys.executable, "-m", "raftstore", "cert", "renew", "operator", "-c", site.cluster.config_path]
         await asyncio.to_thread(subprocess.run, renew, check=True, timeout=60)
         assert await site.refusing("operator") == []
@@ -180,7 +180,7 @@ async def test_they_outlast_a_restore_and_a_recovery_and_reach_a_new_disk_in_a_s
 async def test_a_new_member_with_a_revoked_name_joins_and_refuses_the_others(running):
     async with running(1) as site:
         await manage.revoke_certificates(site.cluster, ["alice", "vpn-2"])
-        (site.here / "revoked").unlink()  # as if that was typed on another machine
+        (site.here / "revoked").unlink()  # as if the command had been run on another machine
         peer, api = free_ports(2)
         with (site.here / "cluster.conf").open("a") as file:
             file.write(f'[[node]]\nid = "vpn-2"\npeer = "127.0.0.1:{peer}"\napi = "tcp:127.0.0.1:{api}"\n')

@@ -121,7 +121,7 @@ def test_a_map_has_a_greatest_number_of_members() -> None:
     [
         (ABC, ABC.without_member("c"), up(a=1, b=2), True),
         (ABC, ABC.without_member("b"), up(a=1, b=2), False),  # c would have to answer, but it is down
-        (ABC, ABC.without_member("b"), up(a=1, b=2, c=9), False),  # c runs on another directory
+        (ABC, ABC.without_member("b"), up(a=1, b=2, c=9), False),  # c runs on a different directory
         (ABC, ABC.with_settings({"x": 1}), up(a=1), False),
         (cluster(a=1, b=2), cluster(a=1)._replace(version=6), up(a=1), True),
     ],
@@ -129,7 +129,7 @@ def test_a_map_has_a_greatest_number_of_members() -> None:
 def test_the_members_that_stay_must_be_a_majority(
     now: ClusterMap, wanted: ClusterMap, caught_up: set[tuple[str, int]], is_fine: bool
 ) -> None:
-    """Otherwise the change itself could never be committed, and with it nothing else."""
+    """Otherwise the change itself could never be committed, and neither could anything else."""
     refusal = why_not_change(now, wanted, LEADER._replace(caught_up=caught_up))
     assert refusal is None if is_fine else "would lose its majority" in (refusal or "")
 
@@ -139,11 +139,11 @@ def test_the_members_that_stay_must_be_a_majority(
     ("now", "caught_up", "seats"),
     [
         (ABC, up(a=1, b=2, c=3), None),
-        (ABC, up(a=1, b=2), None),  # c is only away, and comes back with all that it has acknowledged
+        (ABC, up(a=1, b=2), None),  # c is only down, and comes back with everything it has acknowledged
         (ABC, up(a=1, b=2, c=9), {"a": 1, "b": 2}),  # c runs on a new disk, which is up to date
         (cluster(a=1, b=2, c=0), up(a=1, b=2, c=9), {"a": 1, "b": 2, "c": 9}),
         (cluster(a=1, b=2, c=0), up(a=1, c=9), None),  # Without b, the new seat would have to answer every time.
-        (cluster(a=1, b=0), up(a=1, b=9), {"a": 1, "b": 9}),  # The second seat of all cannot be had otherwise.
+        (cluster(a=1, b=0), up(a=1, b=9), {"a": 1, "b": 9}),  # There is no other way to assign the second seat.
         (cluster(a=1, b=2, c=3, d=0), up(a=1, b=2, d=9), None),
         (cluster(a=1, b=2, c=3, d=0), up(a=1, b=2, c=3, d=9), {"a": 1, "b": 2, "c": 3, "d": 9}),
         (cluster(a=1, b=0, c=3, d=4, e=0), up(a=1, c=3, d=4, e=9), {"a": 1, "c": 3, "d": 4, "e": 9}),
@@ -194,14 +194,14 @@ def test_an_entry_is_read_as_it_was_written() -> None:
 
 
 def test_a_name_of_any_kind_makes_an_entry_that_can_be_read() -> None:
-    """The name of who asked comes from outside. An unreadable entry would stop every node that gets it."""
+    """The requester's name is external input. An unreadable entry would stop every node that receives it."""
     for name in ("x" * 10_000, "two\nlines", ""):
         found = read_map_entry(pack_map_entry(ENTRY._replace(asked_by=name)))
         assert found is not None and found.cluster_map == ENTRY.cluster_map
 
 
 def test_no_bytes_make_the_reader_fail() -> None:
-    """Other nodes send these bytes. Whatever is no map is None."""
+    """Other nodes send these bytes. Anything that is not a map gives None."""
     rng = Random(1)
     good = pack_map_entry(ENTRY)
     readable = 0
@@ -237,7 +237,7 @@ def test_no_bytes_make_the_reader_fail() -> None:
     ],
 )
 def test_a_map_in_json_is_checked(change: dict[str, object]) -> None:
-    """Operators send it, and some of them write programs."""
+    """Operators send it, some of them from their own programs."""
     shown = json.loads(json.dumps(map_as_dict(ABC)))
     assert map_from_dict(shown) == ABC
     assert map_from_dict({**shown, **change}) is None
@@ -270,7 +270,7 @@ def test_a_member_in_json_is_checked(change: dict[str, object]) -> None:
 
 @pytest.mark.parametrize("value", [None, 7, "map", [], {}, [1, 2, 3, 4, 5]])
 def test_what_is_no_object_is_no_map(value: object) -> None:
-    """The reader answers None and does not raise."""
+    """The reader returns None and does not raise."""
     assert map_from_dict(value) is None
 
 

@@ -1,4 +1,4 @@
-"""The revocations in the cluster map: their form, and who may change them."""
+"""The revocations in the cluster map: their format, and who may change them."""
 
 import pytest
 
@@ -50,7 +50,7 @@ def test_the_api_takes_nothing_else(revoked):
 
 
 def test_they_are_no_setting():
-    """Earlier command lines refuse to change settings among which is one that they do not know."""
+    """Earlier command lines refuse to change settings if any of them is unknown."""
     shown = map_as_dict(REVOKING)
     assert shown["settings"] == map_as_dict(PLAIN)["settings"] and "revoked" not in map_as_dict(PLAIN)
     assert manage.settings_of(REVOKING) == manage.settings_of(PLAIN)

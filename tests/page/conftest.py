@@ -1,3 +1,3 @@
-"""Gives the tests of the page a cluster of fake nodes."""
+"""Provides a cluster of fake nodes for the page tests."""
 
 from tests.support.fake_cluster import cluster  # noqa: F401

@@ -1,4 +1,4 @@
-"""The gateways' colours on the page can be told apart, also by people who are colour-blind."""
+"""The gateways' colors on the page are distinguishable, including for color-blind users."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from itertools import combinations
 
 import pytest
 
-# What becomes of linear RGB, in the model of Machado, Oliveira and Fernandes at its full severity.
+# The transformation of linear RGB in the model of Machado, Oliveira and Fernandes, at full severity.
 VISIONS = {
     "usual": ((1, 0, 0), (0, 1, 0), (0, 0, 1)),
     "protanopia": ((0.152, 1.053, -0.205), (0.115, 0.786, 0.099), (-0.004, -0.048, 1.052)),
     "deuteranopia": ((0.367, 0.861, -0.228), (0.280, 0.673, 0.047), (-0.012, 0.043, 0.969)),
     "tritanopia": ((1.256, -0.077, -0.179), (-0.078, 0.931, 0.148), (0.005, 0.691, 0.304)),
 }
-TO_XYZ = ((0.4339, 0.3762, 0.1899), (0.2126, 0.7152, 0.0722), (0.0177, 0.1095, 0.8728))  # in shares of white
-DISTANCE_MIN = 15  # in CIELAB, where about 2 can just be noticed
-CONTRAST_MIN = 4.5  # what WCAG asks for small text
+TO_XYZ = ((0.4339, 0.3762, 0.1899), (0.2126, 0.7152, 0.0722), (0.0177, 0.1095, 0.8728))  # as fractions of white
+DISTANCE_MIN = 15  # in CIELAB, where about 2 is a just-noticeable difference
+CONTRAST_MIN = 4.5  # what WCAG requires for small text
 
 
 @pytest.fixture(params=["light", "dark"])

@@ -1,4 +1,4 @@
-"""The story that the lanes of the page tell: who owned a session, and when nobody could act for it."""
+"""What the lanes of the page show: who owned a session, and when no node could act for it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Past:
             self.leases.read(each, self.trail.add(each))
 
     def look(self, at_s, ended_s=None):
-        """vpn-2 has a majority, and tells when the lease of vpn-1 has ended, if it has."""
+        """vpn-2 has a majority, and reports when the lease of vpn-1 expired, if it has."""
         leases = [
             {"node": "vpn-1", "live": ended_s is None, "lease_until_ms": (ended_s or at_s + 5) * 1000},
             {"node": "vpn-2", "live": True},
@@ -35,7 +35,7 @@ class Past:
         self.leases.look(views, T0 + at_s * 1000, self.trail.events)
 
     def told(self, now_s, listed=()):
-        """Return the parts of the lane in their order, each with its begin, its end and what it says."""
+        """Return the parts of the lane in order, each with its start, end and label."""
         [story] = self.trail.stories(listed)
         found = lane(story, NODES, self.leases, T0 + now_s * 1000, T0 + now_s * 1000)
         parts = [(begin, end, "gap") for begin, end, _ in found["gaps"]]

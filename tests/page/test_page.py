@@ -1,4 +1,4 @@
-"""`raftstore page`: what its server tells, whom it refuses, and the page in a real browser."""
+"""`raftstore page`: what its server returns, whom it refuses, and the page in a real browser."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ MARKUP = "<img/src=x/onerror=document.title='broken'>"  # a session id that the 
 
 @pytest.fixture
 def serve(cluster: FakeCluster) -> Iterator[Serve]:
-    """Serves the page of the fake cluster, with cluster.conf as it is by then, and returns its address."""
+    """Serves the page of the fake cluster, with cluster.conf as it is at that time, and returns its address."""
     runners = []
 
     async def start() -> str:
@@ -79,7 +79,7 @@ def ask(address: str, path: str) -> Any:
 
 
 def test_only_who_knows_the_address_gets_an_answer(address: str) -> None:
-    """A foreign page can point a host name of its own at the loopback address, so the name counts, too."""
+    """A foreign page can point its own host name at the loopback address, so the name is checked too."""
     with urlopen(address) as answer:
         policy = answer.headers["Content-Security-Policy"]
         nonce = policy.split("'nonce-")[1].split("'")[0]
@@ -102,7 +102,7 @@ def test_the_page_loads_nothing_from_outside(address: str) -> None:
 
 
 def test_the_state_begins_with_the_verdict(cluster: FakeCluster, address: str) -> None:
-    """It is the one of `raftstore status`. Without a majority the page says since when it may be stale."""
+    """It is the verdict of `raftstore status`. Without a majority the page says since when it may be stale."""
     found = ask(address, "state")
     assert (found["sentence"], found["is_sure"]) == ("The cluster serves", True)
     cluster.stop("vpn-3")
@@ -127,7 +127,7 @@ def test_the_page_names_a_node_of_another_release(cluster: FakeCluster, address:
 
 
 def test_sessions_are_found_by_id_and_by_gateway(cluster: FakeCluster, address: str) -> None:
-    """Also those that have not changed for so long that there is no event about them."""
+    """This includes sessions that have been unchanged for so long that there is no event about them."""
     for name in ("alice", "bob"):
         cluster.run("session", "create", name, "--node", "vpn-1")
     assert [lane["id"] for lane in ask(address, "state")["past"]["lanes"]] == ["alice", "bob"]
@@ -185,13 +185,13 @@ def test_what_is_missing_is_said_before_the_page_is_served(tmp_path: Path) -> No
 
 
 def put(cluster: FakeCluster, name: str, owner: str, state: SessionState = SessionState.ATTACHED) -> None:
-    """Let all nodes know a session about which the trail says nothing."""
+    """Give all nodes a session about which the trail says nothing."""
     for node in cluster.nodes.values():
         node.sessions[name] = Session(name, state, owner, 1, 1, Binding("wg0", "udp", ENDPOINT), 0, 0)
 
 
 def test_sessions_that_wait_come_first_among_many(cluster: FakeCluster, address: str) -> None:
-    """Their ids are the last of all, and ended sessions of the same gateway fill a whole page before them."""
+    """Their ids sort last, and ended sessions of the same gateway fill a whole page before them."""
     for number in range(watch.LISTED):
         put(cluster, f"a{number}", "vpn-1")
         put(cluster, f"b{number}", "vpn-3", SessionState.TERMINATED)
@@ -217,7 +217,7 @@ def with_clients(cluster: FakeCluster, labels: dict[str, str | None]) -> None:
 
 
 def listed(address: str, find: str = "") -> Any:
-    """Return the state as soon as it has the clients. The test's time limit ends this."""
+    """Return the state as soon as it has the clients. The test's timeout bounds the wait."""
     while (state := ask(address, f"state?find={quote(find)}"))["clients"]["listed_ms"] is None:
         assert state["clients"]["problem"] is None
     return state
@@ -282,7 +282,7 @@ def chromium() -> Iterator[Browser]:
 
 @pytest.fixture
 def page(serve: Serve, chromium: Browser) -> Iterator[Browser]:
-    """The browser. It leaves the page before its server ends, because the page would go on asking."""
+    """The browser. It leaves the page before its server stops, because the page would keep polling."""
     chromium.problems.clear()
     yield chromium
     chromium.open("about:blank")
@@ -290,7 +290,7 @@ def page(serve: Serve, chromium: Browser) -> Iterator[Browser]:
 
 
 def until(page: Browser, condition: str) -> None:
-    """Wait until this is true in the page. The test's time limit ends it."""
+    """Wait until this is true in the page. The test's timeout bounds the wait."""
     look = f"const look = () => ({condition}) ? done(1) : requestAnimationFrame(look); look();"
     page.ask(f"new Promise((done) => {{ {look} }})")
 
@@ -310,7 +310,7 @@ def test_ids_of_sessions_stay_text(cluster: FakeCluster, address: str, page: Bro
 
 
 def test_the_page_works_with_the_keyboard_and_on_a_phone(cluster: FakeCluster, address: str, page: Browser) -> None:
-    """Nothing is wider than the window. The tabulator reaches the search, and Enter explains a session."""
+    """Nothing is wider than the window. The Tab key reaches the search, and Enter explains a session."""
     cluster.run("session", "create", "alice", "--node", "vpn-1")
     page.size(360, 740)
     page.open(address)
@@ -328,7 +328,7 @@ def test_the_page_works_with_the_keyboard_and_on_a_phone(cluster: FakeCluster, a
 
 
 def test_gateways_say_whether_they_could_take_over(cluster: FakeCluster, address: str, page: Browser) -> None:
-    """A witness is no gateway, and nobody misses its lease."""
+    """A witness is not a gateway, so its missing lease is not reported."""
     fit = {"clients": {}, "fitness": "healthy", "probed": {"handshake": "passes", "forwarding": "passes"}}
     cluster.nodes["vpn-1"].extra_status = fit
     cluster.nodes["vpn-2"].extra_status = fit | {"probed": {"handshake": "passes", "forwarding": "fails"}}
@@ -403,7 +403,7 @@ def test_clients_show_their_traffic_and_when_they_expire(cluster: FakeCluster, s
 
 
 def open_lanes(page: Browser, address: str) -> tuple[float, float, float]:
-    """Open the page, and return the left end, the width and the middle height of the first lane."""
+    """Open the page, and return the left edge, width and vertical center of the first lane."""
     page.size(1280, 1200)
     page.open(address)
     until(page, "document.querySelector('#names button')")
@@ -412,7 +412,7 @@ def open_lanes(page: Browser, address: str) -> tuple[float, float, float]:
 
 
 def test_the_bar_of_a_dead_gateway_ends_with_its_lease(cluster: FakeCluster, address: str, page: Browser) -> None:
-    """The lease has ended 20 seconds before the page was opened."""
+    """The lease expired 20 seconds before the page was opened."""
     put(cluster, "alice", "vpn-3")
     lease = {"node": "vpn-3", "live": False, "draining": False, "sessions": 1, "lease_until_ms": NOW_MS - 20_000}
     cluster.nodes["vpn-1"].extra_status = {"nodes": [lease]}
@@ -448,7 +448,7 @@ def test_short_bars_are_named_and_marks_cover_no_other(cluster: FakeCluster, add
 
 
 def test_the_mouse_zooms_in_and_the_zoom_stays(cluster: FakeCluster, address: str, page: Browser) -> None:
-    """It stays when the page asks again, and when it is loaded again. A button leads back."""
+    """It persists across polls and reloads. A button resets it."""
     put(cluster, "alice", "vpn-1")
     left, width, y = open_lanes(page, address)
     page.mouse("mousePressed", left + width * 0.7, y, button="left", clickCount=1)

@@ -1,7 +1,7 @@
 """What a release offered and this checkout does not, on purpose.
 
 For each commit, each reason has the lines that test_surface.py would otherwise report. A line that is no longer a loss
-fails the test too, so this list cannot excuse a later break. If the test reports a new loss, mend the change instead of
+fails the test too, so this list cannot excuse a later break. If the test reports a new loss, fix the change instead of
 adding a line here.
 """
 
@@ -37,8 +37,8 @@ ACCEPTED = {
 
 # The exit statuses that test_callers.py finds changed when a released command meets a new cluster.
 ACCEPTED_ENDINGS = {
-    # These releases check each backup that they have saved, which they cannot do at a protocol level above their own.
-    # They keep the file, and fail with the advice to use the newer release. From 0.4.0 on the command succeeds.
+    # These releases verify each backup that they save, which they cannot do at a protocol level above their own. They
+    # keep the file, and fail with the advice to use the newer release. From 0.4.0 on the command succeeds.
     "4f510df": {"raftstore snapshot save saved.snap": 1},
     "c71e050": {"raftstore snapshot save saved.snap": 1},
 }

@@ -1,6 +1,6 @@
 """The part of the surface that running nodes show: fields, statuses, JSON keys, exit statuses, events and metrics.
 
-The nodes of a release and of this checkout are taken through the same steps. The release says which steps there are.
+The nodes of a release and of this checkout are taken through the same steps. The release determines the steps.
 """
 
 import re
@@ -11,7 +11,7 @@ from tests.released.facts import ANY, completed, json_facts
 from tests.released.names import has_command, route_facts
 
 SESSION = "/v1/sessions/s1"
-# Each step has a name, an operation and its fields. They follow each other in the life of one session.
+# Each step has a name, an operation and its fields. In order, they make up the life of one session.
 OPERATIONS = [
     ("create", "create", {"binding": binding(1), "ttl_ms": 600_000, "policy": "deny", "timeout_ms": 20_000}),
     ("create again", "create", {}),
@@ -25,7 +25,7 @@ OPERATIONS = [
     ("attach", "attach", {"binding": binding(3)}),
 ]
 BINDING = "--binding t1 udp 198.51.100.7:51820"
-# Each is a command and its arguments. vpn-1 leads when they begin.
+# Each is a command and its arguments. vpn-1 leads when they start.
 COMMANDS = [
     ("status", ""),
     ("session create", f"c1 {BINDING} --ttl 1h --node vpn-1"),
@@ -63,7 +63,7 @@ COMMANDS = [
     ("drain", "--node vpn-3"),
 ]
 USAGE_ERROR = 2
-METRICS_AFTER_TROUBLE = ("raftstore_event_total", "raftstore_fenced_sessions_total")  # They appear by chance.
+METRICS_AFTER_TROUBLE = ("raftstore_event_total", "raftstore_fenced_sessions_total")  # They depend on timing.
 
 
 def command_lines(released, commands=COMMANDS):
@@ -83,7 +83,7 @@ class Observer:
     def watch_shared_cluster(self):
         with Cluster(self._tree) as cluster:
             cluster.write_gateways_conf()
-            # A release without this route began by itself. Then its users type nothing today either.
+            # A release without this route bootstrapped automatically, so its users need no command today either.
             cluster.begin(self._tree, bootstrap="POST /v1/bootstrap" in self._routes)
             cluster.make_leader("vpn-1")
             self._request_fields(cluster.api["vpn-1"])
@@ -105,7 +105,7 @@ class Observer:
             self._metrics(api)
 
     def _request_fields(self, api):
-        """A node answers an unknown field with those that it knows, and does nothing."""
+        """A node answers an unknown field with the list of known ones, and does nothing."""
         for route in self._routes:
             method, path = re.sub(r"{.*?}", "x", route).split()
             if method == "HEAD":
@@ -184,7 +184,7 @@ class Observer:
 
 
 def answer_facts(tree, released):
-    """Return all facts of this file about the tree. The release says what to ask."""
+    """Return all facts of this file about the tree. The release determines what to ask."""
     observer = Observer(tree, released)
     observer.watch_shared_cluster()
     observer.watch_sticky_node()

@@ -8,7 +8,7 @@ import socket
 import time
 from typing import Any, NamedTuple
 
-PATIENCE_S = 90.0  # Only a failing test waits so long.
+PATIENCE_S = 90.0  # Only a failing test waits this long.
 CALL_WAIT_S = 45.0
 POLL_S = 0.1
 
@@ -33,12 +33,12 @@ def as_value(text):
 
 
 def stored_part(session):
-    """Return a session without what the answering node adds to it."""
+    """Return a session without the fields that the answering node adds to it."""
     return {key: value for key, value in session.items() if key != "preferred_owner"}
 
 
 class Answer(NamedTuple):
-    status: int | None  # None if no answer came
+    status: int | None  # None if there was no response
     text: str
 
     @property
@@ -59,7 +59,7 @@ class Api:
         self._tls = tls
 
     def call(self, method, path, body=None):
-        """Send one request, and return the answer, whatever it is."""
+        """Send one request, and return the response, whatever its status."""
         with contextlib.closing(http.client.HTTPConnection("localhost")) as connection:
             if self._tls is None:
                 connection.sock = socket.socket(socket.AF_UNIX)
@@ -76,7 +76,7 @@ class Api:
                 return Answer(None, str(problem))
 
     def decided(self, method, path, body=None):
-        """Do what `call` does, but try again after 503, which means that the request had no effect."""
+        """Like `call`, but retry after 503, which means that the request had no effect."""
 
         def attempt():
             answer = self.call(method, path, body)
@@ -100,7 +100,7 @@ class Api:
         return self.call("GET", "/v1/status").body
 
     def sessions(self):
-        """Return all sessions by their ids, with all that was acknowledged before this call."""
+        """Return all sessions by id, including everything acknowledged before this call."""
         self.decided("GET", "/v1/sessions/nobody")  # The list is a local read. This one is linearizable.
         found, query = {}, ""
         while True:
@@ -111,7 +111,7 @@ class Api:
             query = f"&after={page['next']}"
 
     def events(self):
-        """Return the audit events that are not archived by their numbers, up to the newest one that was applied."""
+        """Return the audit events that are not archived, by number, up to the newest one that was applied."""
         newest = self.must("GET", "/v1/status")["event_seq"]
 
         def read():

@@ -9,7 +9,7 @@ END_OF_BATCH = re.compile(rb'"[0-9a-f]{64}"\]\n')  # The last line of each batch
 
 
 def read_all(cluster):
-    """Return the whole batches of each audit file, archived or not. A node may cut what a kill left behind them."""
+    """Return the complete batches of each audit file, archived or not. A node may truncate a torn tail."""
     contents = {}
     for path in [*cluster.directory.glob("data/*/audit/audit-*"), *cluster.directory.glob("archive/*/audit-*")]:
         content = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
@@ -19,7 +19,7 @@ def read_all(cluster):
 
 
 def check_kept(cluster, before):
-    """Check that each of these files is still there. It may have grown."""
+    """Check that each of these files still exists. It may have grown."""
     now = read_all(cluster)
     for name, content in before.items():
         assert name in now, f"{name} is gone"
@@ -27,7 +27,7 @@ def check_kept(cluster, before):
 
 
 def verify(cluster, tree):
-    """Let the tree verify all trails, against the signed heads if there are any. Return the first event of each."""
+    """Verify all trails with the tree, against the signed heads if there are any. Return the first event of each."""
     against = ["--against", HEADS] if (cluster.directory / HEADS).exists() else []
     report = json.loads(cluster.run(tree, "audit", "verify", *against, "-o", "json"))
     first_events = {trail["node"]: trail["first"] for trail in report["trails"]}

@@ -14,9 +14,9 @@ from raftstore.wireguard.clients.keys import new_key
 from tests.released.api import PATIENCE_S, Api, until
 from tests.released.trees import environment
 
-PORT_BLOCKS = range(24_000, 30_000, 10)  # below the ports that the kernel gives to outgoing connections
+PORT_BLOCKS = range(24_000, 30_000, 10)  # below the kernel's ephemeral port range
 LOG_SHOWN_CHARS = 2_000
-# Long times keep a busy machine from disturbing the cluster. Small files give several of each kind soon.
+# Long timeouts keep a busy machine from disturbing the cluster. Small files quickly yield several of each kind.
 SETTINGS = """
 [timing]
 election_timeout_min_ms = 1500
@@ -47,14 +47,14 @@ clients = ["192.0.2.128/25", "2001:db8::100/120"]
 
 
 class Ending(NamedTuple):
-    """How a command has ended."""
+    """The result of a command."""
 
     status: int
     stdout: str
     stderr: str
 
     def values(self):
-        """Return the JSON values with which stdout begins."""
+        """Return the JSON values at the start of stdout."""
         found, rest = [], self.stdout.strip()
         while rest.startswith(("{", "[")):
             value, end = json.JSONDecoder().raw_decode(rest)
@@ -64,11 +64,11 @@ class Ending(NamedTuple):
 
 
 class Cluster:
-    """What `raftstore init` of a tree makes with these arguments. Leaving the `with` block removes everything."""
+    """The cluster that a tree's `raftstore init` creates from these arguments. The `with` block cleans it up."""
 
     def __init__(self, tree, *init_arguments):
         self.processes = {}
-        self.enter = {}  # for each node, what to put before its command so that it runs on another host
+        self.enter = {}  # for each node, the command prefix that runs it on another host
         with contextlib.ExitStack() as cleanup:
             self.directory = temporary_directory()
             cleanup.callback(shutil.rmtree, self.directory)
@@ -102,15 +102,15 @@ class Cluster:
         return ended.stdout
 
     def type(self, tree, lines):
-        """Run these command lines, and return how each has ended."""
+        """Run these command lines, and return the result of each."""
         return [Ending(*ending) for ending in tree.ask("typed_commands.py", lines, cwd=self.directory)]
 
     def use_short_lease(self, tree):
-        """Switch the short lease on, which needs protocol level 3."""
+        """Enable the short lease, which needs protocol level 3."""
         self.run(tree, "config", "set", "timing.short_lease_ms", SHORT_LEASE_MS)
 
     def write_gateways_conf(self):
-        """Write gateways.conf, with which `raftstore wireguard` keeps its clients in nodes that are no gateways."""
+        """Write gateways.conf, with which `raftstore wireguard` keeps its clients in nodes that are not gateways."""
         (self.directory / "server.key").write_text(new_key())
         (self.directory / "gateways.conf").write_text(self.config.read_text() + WIREGUARD)
 
@@ -121,7 +121,7 @@ class Cluster:
             self.spawn(node_id, tree.command("raftstore", "run", "--node", node_id))
 
     def spawn(self, node_id, command):
-        """Start a process that is this node."""
+        """Start a process for this node."""
         in_directory = ["env", "--chdir", self.directory]  # Entering a host changes the working directory.
         with open(self.directory / f"{node_id}.log", "ab") as log:
             self.processes[node_id] = subprocess.Popen(
@@ -155,7 +155,7 @@ class Cluster:
         for node_id in node_ids:
             self.processes[node_id].wait()
 
-    # --- looking and waiting -----------------------------------------------------------------------------------------
+    # --- polling and waiting -----------------------------------------------------------------------------------------
     def log(self, node_id):
         return (self.directory / f"{node_id}.log").read_text(errors="replace")
 
@@ -167,7 +167,7 @@ class Cluster:
             assert self.processes[node_id].poll() is None, f"{node_id} has ended: {self.last_words(node_id)}"
 
     def wait_for(self, path, *node_ids):
-        """Wait until these nodes answer a health check with 200. Fail at once if one of them ends."""
+        """Wait until these nodes answer a health check with 200. Fail immediately if one of them exits."""
 
         def all_answer():
             self.check_running(*node_ids)
@@ -198,7 +198,7 @@ class Cluster:
 
 @contextlib.contextmanager
 def _port_block():
-    """Yield the first of some free ports in a row, as `init` wants them. The last of the block marks it as taken."""
+    """Yield the first of several consecutive free ports, as `init` needs. The block's last port marks it as taken."""
     for first in random.sample(PORT_BLOCKS, len(PORT_BLOCKS)):
         *ports, mark = range(first, first + PORT_BLOCKS.step)
         try:

@@ -1,4 +1,4 @@
-"""Compares what nodes hold now with what they held or acknowledged before. New keys do no harm."""
+"""Compares what nodes hold now with what they held or acknowledged before. New keys are allowed."""
 
 from tests.released.writing import is_short
 
@@ -7,7 +7,7 @@ LASTING = ("owner", "epoch", "created_at_ms", "expires_at_ms", "policy", "value"
 
 
 def check_same(old, new, what):
-    """Check that `new` has each key of `old` with the same value, also in inner objects."""
+    """Check that `new` has each key of `old` with the same value, including in nested objects."""
     for key, value in old.items():
         assert key in new, f"{what} had {key} = {value!r}, and has no such key now"
         if isinstance(value, dict) and isinstance(new[key], dict):
@@ -56,7 +56,7 @@ def _lasting_part(session):
 
 
 def check_events(old, new, node_id):
-    """Check that the node still tells each of these audit events as it did."""
+    """Check that the node still returns each of these audit events unchanged."""
     for number, event in old.items():
         assert number in new, f"audit event {number} of {node_id} is gone"
         check_same(event, new[number], f"audit event {number} of {node_id}")

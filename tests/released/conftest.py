@@ -1,4 +1,4 @@
-"""Fixtures for the tests of what was released."""
+"""Fixtures for the tests against released versions."""
 
 import functools
 

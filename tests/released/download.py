@@ -16,7 +16,7 @@ FLOWING_BYTES = 300_000
 
 
 class Download:
-    """It begins when the `with` block does, because a gateway must serve the client then."""
+    """It starts with the `with` block, because a gateway must be serving the client then."""
 
     def __init__(self, server_host, client_host):
         self._hosts = server_host, client_host
@@ -43,7 +43,7 @@ class Download:
         self._cleanup.close()
 
     def wait_flowing(self):
-        """Wait until much more has arrived. Raises the error of the connection if it has broken."""
+        """Wait until much more has arrived. Raises the connection's error if it has broken."""
         wanted = self._size + FLOWING_BYTES
 
         def has_arrived():

@@ -1,7 +1,7 @@
 """Facts about a public surface, and what is lost between two sets of them.
 
 A fact is a path of words, such as ("command", "raftstore", "run", "--drain", "takes no value"). What a release offers
-must stay, and what it demands of its callers must not grow.
+must stay, and what it requires of its callers must not grow.
 """
 
 import re
@@ -38,7 +38,7 @@ def json_facts(path, value):
 
 
 def losses(old, new):
-    """Return a line for each fact that is gone or newly demanded. The parts of what is gone get no lines."""
+    """Return a line for each fact that is gone or newly required. The parts of what is gone get no lines."""
 
     def could_be_seen(fact):
         return fact[-1] != ANY and not any((*parent, ANY) in new for parent in parents(fact))

@@ -1,4 +1,4 @@
-"""Callers that change sessions at all nodes, and the check that nothing is lost that was acknowledged to them."""
+"""Callers that change sessions at all nodes, and the check that nothing acknowledged to them is lost."""
 
 import itertools
 import threading
@@ -9,7 +9,7 @@ from tests.released.comparing import check_same, transitions
 
 CALLERS = ("a", "b")
 PAUSE_S = 0.03  # This leaves the CPU to the nodes.
-SERVED_MIN = 12  # as many as one node is asked for while each kind of life comes once
+SERVED_MIN = 12  # the requests to one node in a round with one life of each kind
 
 
 class Load:
@@ -59,7 +59,7 @@ class Load:
             self._live(node_id, f"{name}-{number}", life)
 
     def _live(self, node_id, session_id, life):
-        """Do these operations until one fails, as it does while the node is replaced."""
+        """Run these operations until one fails, as it does while the node is replaced."""
         version = {}
         for verb, arguments in life:
             self._is_over.wait(PAUSE_S)
@@ -72,7 +72,7 @@ class Load:
 
 
 def check_nothing_lost(cluster, acknowledged):
-    """Check that each node has these versions or later ones, and that the audit trails tell of them."""
+    """Check that each node has these versions or later ones, and that the audit trails record them."""
     trails = []
     for node_id, api in cluster.api.items():
         sessions = api.sessions()
@@ -83,7 +83,7 @@ def check_nothing_lost(cluster, acknowledged):
             assert now is not None and now["state_version"] >= was["state_version"], f"{node_id} has lost {what}"
             if now["state_version"] == was["state_version"]:
                 check_same(was, now, f"at {node_id}, {what}")
-    for _, was in acknowledged:  # A node that has caught up by a snapshot has a gap in its own trail.
+    for _, was in acknowledged:  # A node that has caught up from a snapshot has a gap in its own trail.
         key = was["session_id"], was["state_version"]
         events = [trail[key] for trail in trails if key in trail]
         told = {(event["owner"], event["epoch"], event["to_state"]) for event in events}

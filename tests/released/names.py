@@ -1,4 +1,4 @@
-"""The part of the surface that shows without a running cluster: Python names, commands, keys, routes and the wheel."""
+"""The surface that is visible without a running cluster: Python names, commands, keys, routes and the wheel."""
 
 import functools
 import re
@@ -11,7 +11,7 @@ PUBLIC_MODULES = ("raftstore", "raftstore.client")  # Other names are public if 
 
 
 def python_facts(tree, released):
-    """Return what the tree has of the public Python names of a release."""
+    """Return which of a release's public Python names the tree has."""
     if tree == released:
         return _documented_python_facts(released)
     members, positions = {}, {}
@@ -37,7 +37,7 @@ def _documented_python_facts(released):
 
 @functools.cache
 def command_facts(tree, released):
-    """Return the commands and flags of the tree, among them the hidden ones that a release had."""
+    """Return the commands and flags of the tree, including the hidden ones that a release had."""
     wanted = [] if tree == released else [words for _, *words in command_facts(released, released)]
     question = {"scripts": _pyproject(tree)["project"]["scripts"], "wanted": wanted}
     return completed(tree.ask("command_names.py", question, cwd=tree.path))
@@ -56,7 +56,7 @@ def config_facts(tree, released):
 def _example_settings(released):
     """Yield table, key and value for each setting, and for the choices and bounds that its comment names.
 
-    A wrong guess does no harm, because a value that the release itself refuses makes no fact.
+    A wrong guess is harmless, because a value that the release itself refuses yields no fact.
     """
     table, key = "", None
     for line in (released.path / "cluster.conf.example").read_text().splitlines():
@@ -82,7 +82,7 @@ def route_facts(tree):
 
 
 def wheel_facts(tree):
-    """Return which packages `pip install` brings, and which extras it knows."""
+    """Return which packages `pip install` installs, and which extras it knows."""
     content = _pyproject(tree)
     packages = content["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
     extras = content["project"]["optional-dependencies"]
@@ -94,7 +94,7 @@ def _pyproject(tree):
 
 
 def name_facts(tree, released):
-    """Return all facts of this file about the tree. The release says what to look for."""
+    """Return all facts of this file about the tree. The release determines what to look for."""
     return (
         python_facts(tree, released)
         | command_facts(tree, released)

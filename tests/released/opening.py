@@ -1,4 +1,4 @@
-"""Starts the nodes of another tree on what a release has written, and checks that all of it is there."""
+"""Starts the nodes of another tree on what a release has written, and checks that nothing is missing."""
 
 from tests.released import audit_files
 from tests.released.api import PATIENCE_S, binding, until
@@ -7,11 +7,11 @@ from tests.released.comparing import check_events, check_same, check_sessions
 from tests.released.trees import PRESENT
 from tests.released.writing import BACKUP, NONCE, Writer, wireguard_clients
 
-NOT_YET = ("OWNER_STILL_LIVE", "VERSION_MISMATCH")  # The restart of the owner is still being worked off.
+NOT_YET = ("OWNER_STILL_LIVE", "VERSION_MISMATCH")  # The restart of the owner is still being processed.
 
 
 def write_and_open(release, released, *init_arguments, kill, tree=PRESENT):
-    """Let the release fill a cluster and end it. Then check that the tree finds everything."""
+    """Fill a cluster with the release and stop it. Then check that the tree finds everything."""
     with Cluster(released, *init_arguments) as cluster:
         written = Writer(cluster, released).write(kill=kill)
         start_on_old_data(cluster, release, tree)
@@ -32,7 +32,7 @@ def write_and_open(release, released, *init_arguments, kill, tree=PRESENT):
 
 
 def start_on_old_data(cluster, release, tree):
-    """Do what an operator does after the installation of a new release, when all nodes are stopped."""
+    """Do what an operator does after installing a new release, when all nodes are stopped."""
     if release.needs_upgrade:
         first = cluster.ids[0]
         cluster.start(tree, first)

@@ -7,8 +7,8 @@ import pytest
 
 class Release(NamedTuple):
     commit: str
-    needs_upgrade: bool = False  # Its nodes cannot work with today's. `raftstore upgrade` converts their data.
-    has_new_data_format: bool = True  # Otherwise it writes its log and ends it as the release before does.
+    needs_upgrade: bool = False  # Its nodes cannot work with current ones. `raftstore upgrade` converts their data.
+    has_new_data_format: bool = True  # Apart from that, it writes and closes its log like the previous release.
 
 
 RELEASES = [
@@ -20,7 +20,7 @@ RELEASES = [
 
 ROLLING = [release for release in RELEASES if not release.needs_upgrade]
 
-# Each release with whether its nodes are killed. A graceful shutdown is tested once for each data format.
+# Each release, and whether its nodes are killed. A graceful shutdown is tested once for each data format.
 ENDINGS = [
     pytest.param(release, kill, id=f"{release.commit}-{'killed' if kill else 'stopped'}")
     for release in RELEASES

@@ -17,7 +17,7 @@ def api_for(cluster, holder):
 
 
 def rights(cluster, holder):
-    """Return what the holder may do. The requests have an unknown field, so one that is allowed ends with 400."""
+    """Return what the holder may do. The requests have an unknown field, so one that is allowed returns 400."""
     api = api_for(cluster, holder)
     answers = {
         "read": api.decided("GET", "/v1/sessions?zzz=1"),

@@ -1,4 +1,4 @@
-"""The benchmark takes turns with a release (`--beside`), so its callers must go on working with each."""
+"""The benchmark alternates with a release (`--beside`), so its callers must keep working with each."""
 
 import json
 import shlex
@@ -12,7 +12,7 @@ from tests.released.releases import ROLLING
 
 
 def environment_of(tree, directory):
-    """Return what looks like a virtual environment with this release. It notes the modules that it runs."""
+    """Return a fake virtual environment with this release. It records the modules that it runs."""
     python = directory / "bin" / "python"
     python.parent.mkdir(parents=True)
     release = shlex.quote(str(tree.path))

@@ -1,4 +1,4 @@
-"""The command line and the `Client` of a release get from new nodes what they get from the release's own."""
+"""A release's command line and `Client` get the same results from new nodes as from the release's own."""
 
 import pytest
 
@@ -8,11 +8,11 @@ from tests.released.cluster import Cluster
 from tests.released.releases import RELEASES
 from tests.released.trees import PRESENT
 
-READ_FILES = ("audit verify", "audit owner", "wal verify", "wal dump", "snapshot inspect")  # They ask no node.
+READ_FILES = ("audit verify", "audit owner", "wal verify", "wal dump", "snapshot inspect")  # They contact no node.
 
 
 def endings(released, nodes):
-    """Return how each call and each command of the release ends against nodes of the tree `nodes`."""
+    """Return the result of each call and command of the release against nodes of the tree `nodes`."""
     lines = command_lines(released, [each for each in COMMANDS if each[0] not in READ_FILES])
     with Cluster(released) as cluster:
         cluster.write_gateways_conf()

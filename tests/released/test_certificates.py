@@ -1,4 +1,4 @@
-"""The CA, the certificates and the revocations of a release count as they did."""
+"""The CA, the certificates and the revocations of a release keep their meaning."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from tests.released.trees import PRESENT
 
 
 def issue(cluster, released):
-    """Let the release issue each kind of certificate that it has. Return the rights of each holder."""
+    """Issue each kind of certificate that the release has. Return the permissions of each holder."""
     cluster.run(released, "cert", "client", "plain", ".")
     if not has_command(released, "cert client --role"):
         return {"operator": ALL, "plain": ALL}

@@ -1,4 +1,4 @@
-"""A release without tcx takes over from today's gate, whose tcx links it does not know, and hands it back."""
+"""A release without tcx takes over from the current gate, whose tcx links it does not know, and hands it back."""
 
 import os
 import subprocess

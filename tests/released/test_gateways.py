@@ -20,7 +20,7 @@ from tests.released.releases import ROLLING
 from tests.released.trees import PRESENT
 
 CLIENT = "alice"
-WITH_MODES = ROLLING[1:]  # The first of them knows only the mode `shared`.
+WITH_MODES = ROLLING[1:]  # The first of them supports only the mode `shared`.
 REPLACED_LINES = re.compile(
     r"(?m)^(api = |\[timing\]|\w*lease_\w*ms = |election_timeout_|heartbeat_interval_ms = ).*\n"
 )
@@ -28,7 +28,7 @@ REPLACED_LINES = re.compile(
 
 @pytest.fixture
 def network(request, monkeypatch):
-    """The hosts. A test may name another kind of network than that with two cards in each gateway."""
+    """The hosts. By default each gateway has two interfaces, but a test may ask for another kind of network."""
     if why := why_no_laboratory():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.testing.namespace.READY_WAIT_S", PATIENCE_S)
@@ -38,13 +38,13 @@ def network(request, monkeypatch):
 
 @contextlib.contextmanager
 def gateways(released, network, *init_arguments):
-    """Yield a cluster that the release has made for the three gateway hosts of the network."""
+    """Yield a cluster that the release has created for the three gateway hosts of the network."""
     hosts = [f"--host=10.20.0.{number}" for number in (1, 2, 3)]
     tunnel = ["--wireguard", "--address", SHARED[0], "--clients", CLIENTS[0], "--network", INNER_NETWORKS[0]]
     with Cluster(released, *hosts, *tunnel, *init_arguments) as cluster:
         outer, inner = network.cards[0], network.cards[-1]
         text = cluster.config.read_text().replace('"eth0"', f'"{outer}"').replace('"eth1"', f'"{inner}"')
-        # Unix sockets can be reached from outside of the hosts, and a busy machine needs a longer lease.
+        # Unix sockets can be reached from outside the hosts, and a busy machine needs a longer lease.
         settings = SETTINGS
         if "\nshort_lease_ms = " in text:
             settings = SETTINGS.replace("[timing]\n", f"[timing]\nshort_lease_ms = {SHORT_LEASE_MS}\n")
@@ -62,7 +62,7 @@ def attached_at(cluster, session_id):
 
 
 def wait_served(cluster, download):
-    """Wait until all gateways are ready and the download goes on. Return the gateway of the client."""
+    """Wait until all gateways are ready and the download continues. Return the gateway of the client."""
     cluster.wait_ready(*cluster.ids)
     owner = until(lambda: attached_at(cluster, CLIENT), "a gateway serves the client")
     download.wait_flowing()
@@ -70,7 +70,7 @@ def wait_served(cluster, download):
 
 
 def move_address(cluster, tree, download, node_id):
-    """Bring the virtual IP to this gateway, and wait until the download goes on through it."""
+    """Move the virtual IP to this gateway, and wait until the download continues through it."""
     wait_served(cluster, download)
     if attached_at(cluster, ADDRESS) != node_id:
         cluster.run(tree, "wireguard", "move", "--address", "--to", node_id)
@@ -114,7 +114,7 @@ def test_a_download_survives_the_upgrade_in_floating(release, tree_of, network):
         cluster.begin(released)
         make_device(network.near).connect(cluster.run(released, "wireguard", "add", CLIENT))
         with Download(network.inside, network.near) as download:
-            # The command line of either release drains a released node, which knows no --force.
+            # The command line of either release drains a released node, which does not support --force.
             for node_id, (tree, *flags) in zip(cluster.ids, [[released], [PRESENT], [PRESENT, "--force"]], strict=True):
                 move_address(cluster, released, download, node_id)
                 cluster.run(tree, "drain", "--node", node_id, *flags)

@@ -34,7 +34,7 @@ def check_start_refused(cluster, released, expected):
 
 def check_restore_refused(cluster, released, expected):
     data, aside = cluster.directory / "data" / NODE, cluster.directory / "aside"
-    data.rename(aside)  # A restore needs an empty place.
+    data.rename(aside)  # A restore needs an empty directory.
     restore = released.raftstore("snapshot", "restore", BACKUP, "--node", NODE, cwd=cluster.directory)
     assert restore.returncode != 0
     check_refused(restore.stderr, expected)
@@ -55,7 +55,7 @@ def test_data_with_a_value_is_refused_and_stays(tree_of):
         check_restore_refused(cluster, released, "the snapshot has data format 4")
         assert contents(cluster) == before
 
-        # Without the audit files the node gets as far as its log. As the only voter it begins a term before it stops.
+        # Without the audit files the node gets as far as its log. As the only voter it starts a term before it stops.
         audit, aside = cluster.directory / "data" / NODE / "audit", cluster.directory / "aside"
         audit.rename(aside)
         check_start_refused(cluster, released, f"protocol level {LEVEL_MAX}")

@@ -1,4 +1,4 @@
-"""A serving cluster of a release becomes one of this checkout, node by node, raises its level, and loses nothing."""
+"""A serving cluster of a release is upgraded to this checkout node by node, raises its level, and loses nothing."""
 
 import pytest
 

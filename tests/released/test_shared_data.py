@@ -1,4 +1,4 @@
-"""What a shared cluster of a release has stored opens whole."""
+"""Everything that a shared cluster of a release has stored can be opened."""
 
 import pytest
 

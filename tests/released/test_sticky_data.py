@@ -1,4 +1,4 @@
-"""What sticky nodes of a release have stored opens whole."""
+"""Everything that sticky nodes of a release have stored can be opened."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def test_all_is_there(release, kill, tree_of):
 
 
 def test_a_planted_break_is_noticed(tree_of, tmp_path):
-    """The old log replays without an error, but to another state."""
+    """The old log replays without an error, but to a different state."""
     release, broken = ROLLING[0], plant(LONGER_RENEWAL, tmp_path)
     with pytest.raises(AssertionError, match=r"session \S+ at vpn-1 had expires_at_ms"):
         write_and_open(release, tree_of(release), *STICKY, kill=False, tree=broken)

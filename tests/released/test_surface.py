@@ -1,4 +1,4 @@
-"""All that a release offered to programs is still there."""
+"""Everything that a release offered to programs still exists."""
 
 import functools
 
@@ -36,7 +36,7 @@ def test_nothing_is_lost(release, tree_of):
     assert {fact[0] for fact in offered} == HEADINGS
     lost, accepted = losses(offered, surface(PRESENT, released)), accepted_losses(release)
     if lost - accepted:
-        # An election on a busy machine can change which keys an answer has. A real loss shows in each run.
+        # An election on a busy machine can change which keys a response has. A real loss shows up in every run.
         lost &= losses(look_at(released, released), look_at(PRESENT, released))
     check(lost, accepted)
 

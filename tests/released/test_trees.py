@@ -15,7 +15,7 @@ def git(*arguments):
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_process_imports_the_files_of_the_released_commit(release, tree_of):
-    """It does so even in the root of this checkout, where Python would find today's package first."""
+    """It does so even in the root of this checkout, where Python would find the current package first."""
     released = tree_of(release)
     files = released.ask("loaded_files.py", cwd=ROOT)
     assert len(files) > 50

@@ -1,4 +1,4 @@
-"""A certificate without a role has all rights in a cluster that descends from data format 1, and in no other."""
+"""A certificate without a role has full permissions in a cluster that descends from data format 1, and in no other."""
 
 import shutil
 
@@ -41,7 +41,7 @@ def test_a_cluster_that_begins_empty(maker, founder, expected, tree_of):
 
 
 def test_the_rights_outlast_a_recovery_and_a_restore(tree_of):
-    """The authority is a new one, so that only the conversion can be the reason for them."""
+    """The CA is new, so only the conversion can account for the permissions."""
     released = tree_of(FORMAT_1)
     with Cluster(tree_of(WITH_ROLES), "--nodes", 1) as cluster:
         cluster.run(released, "cert", "client", "plain", ".")

@@ -33,7 +33,7 @@ LASTING = ("state", "owner", "epoch", "state_version", "binding", "reason", "cre
 class Left(NamedTuple):
     cluster: Cluster
     sessions: dict
-    copy: object  # of the data directories as the release has left them
+    copy: object  # of the data directories as the release left them
 
 
 @pytest.fixture(scope="module")
@@ -90,7 +90,7 @@ def lasting(sessions):
 
 
 def check_converted(left, config, founder):
-    """Check the founder's state, the audit files, and that each former file is kept. No node has to run."""
+    """Check the bootstrap node's state, the audit files, and that each old file is kept. No node has to run."""
     with stopped_node(config.node(founder).data_dir) as found:
         sessions = {record.session_id: to_session(record).as_dict() for record in found.machine.sessions.values()}
     assert lasting(sessions) == lasting(left.sessions)
@@ -141,11 +141,11 @@ def test_each_directory_on_a_machine_of_its_own(left, cluster, tmp_path):
 
 
 class Interrupted(BaseException):
-    """Stands for a kill."""
+    """Simulates a kill."""
 
 
 class InterruptedDisk(OsDisk):
-    """Lets so many changes of the disk happen, and no further one."""
+    """Allows this many disk changes, and no more."""
 
     def __init__(self, changes):
         self.changes = changes
@@ -232,7 +232,7 @@ def test_a_minority_of_the_logs_is_refused(cluster, config):
 
 
 def test_a_cluster_conf_that_lacks_the_former_majority_is_refused(cluster):
-    """Otherwise the node that is behind would be a majority by itself."""
+    """Otherwise the node that is behind would be a majority on its own."""
     alone = {"cluster": "vpn", "node": [{"id": BEHIND, "peer": "127.0.0.1:1"}]}
     with pytest.raises(StorageError, match="only 1 of the nodes vpn-1, vpn-2, vpn-3"):
         upgrade(ClusterConfig.from_dict(alone, base_dir=cluster.directory))
@@ -322,7 +322,7 @@ def test_the_audit_commands_read_the_former_files(cluster, tree_of):
 
 
 def test_a_session_can_go_on_after_the_conversion(cluster, config):
-    """A refusal while the lease of the former process runs once more is as it should be."""
+    """A refusal is expected while the lease of the previous process runs out again."""
     upgrade(config)
     cluster.start(PRESENT, *cluster.ids)
     cluster.wait_ready(*cluster.ids)

@@ -54,8 +54,8 @@ def test_a_chosen_id_is_served_at_one_node_while_that_is_provably_safe(cluster):
         assert (elsewhere["reason"], elsewhere["owner"]) == ("OWNERSHIP_CONFLICT", "vpn-1")
     assert create(cluster, "vpn-1", old).body["reason"] == "SESSION_EXISTS"
     assert create(cluster, "vpn-1", new).body["session"]["state_version"] == 1
-    assert create(cluster, "vpn-1", mint("vpn-1", os.urandom) + "0" * 16).status == 200  # as that release made them
-    assert create(cluster, "vpn-1", mint("vpn-1", os.urandom)).status == 400  # Only nodes make such ids.
+    assert create(cluster, "vpn-1", mint("vpn-1", os.urandom) + "0" * 16).status == 200  # in that release's format
+    assert create(cluster, "vpn-1", mint("vpn-1", os.urandom)).status == 400  # Only nodes generate such ids.
     assert cluster.api["vpn-1"].must("POST", "/v1/sessions", {})["session"]["owner"] == "vpn-1"
     cluster.run(PRESENT, "snapshot", "save", "saved.snap", "--node", "vpn-1")
     cluster.stop(*cluster.ids)
@@ -79,7 +79,7 @@ def test_a_chosen_id_is_served_at_one_node_while_that_is_provably_safe(cluster):
 
     shutil.rmtree(data)
     data.mkdir()
-    (data / "converted").write_bytes(mark)  # It counts only in the directory that the conversion has made.
+    (data / "converted").write_bytes(mark)  # It is valid only in the directory that the conversion created.
     restart(cluster, PRESENT, "vpn-1")
     assert create(cluster, "vpn-1", after_wipe).status == 400
 
@@ -108,7 +108,7 @@ def test_sessions_that_have_moved_are_converted_after_the_snapshot_that_the_refu
     restart(cluster, PRESENT, *cluster.ids)
     now = cluster.api["vpn-2"].sessions()[moved]
     assert (now["epoch"], now["state_version"]) == (2, session["state_version"])
-    for session_id in (moved, fresh):  # The last mapping counts, and not the weights in cluster.conf.
+    for session_id in (moved, fresh):  # The last mapping applies, not the weights in cluster.conf.
         assert create(cluster, "vpn-1", session_id).body["owner"] == "vpn-2"
     assert create(cluster, "vpn-2", fresh).status == 200
     assert cluster.run(PRESENT, "audit", "owner", moved).startswith(f"vpn-2 owned {moved}")

@@ -15,7 +15,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 PROGRAMS = Path(__file__).parent / "programs"
 PROGRAM_WAIT_S = 240
-# A break for `plant`: an operation that was released does something else, by one millisecond.
+# A break for `plant`: the result of a released operation changes by one millisecond.
 LONGER_RENEWAL = {"expires_at_ms=step.now_ms + ": "expires_at_ms=1 + step.now_ms + "}
 
 
@@ -43,7 +43,7 @@ class Tree:
         return json.loads(ended.stdout)
 
     def documents(self):
-        """Return all that the README, the manual and the examples tell users."""
+        """Return the full text of the README, the manual and the examples."""
         files = [self.path / "README.md", *self.path.glob("docs/*.md"), *self.path.glob("examples/*.py")]
         return "\n".join(file.read_text() for file in files)
 

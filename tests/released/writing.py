@@ -1,6 +1,6 @@
-"""Lets the nodes of a release store all that they can, stops them, and notes what they held.
+"""Makes the nodes of a release store every kind of data, stops them, and records what they held.
 
-Most kinds of data are written twice, because a node reads a snapshot and the log behind it with different code.
+Most kinds of data are written twice, because a node reads a snapshot and the log after it with different code.
 """
 
 import itertools
@@ -22,17 +22,17 @@ BACKUP = "saved.snap"
 
 @dataclass
 class Written:
-    """What a cluster held. A part is empty if the release does not have the thing."""
+    """What a cluster held. A part is empty if the release lacks that feature."""
 
-    sessions: dict = field(default_factory=dict)  # for each node, its sessions by their ids
-    events: dict = field(default_factory=dict)  # for each node, its audit events by their numbers
+    sessions: dict = field(default_factory=dict)  # for each node, its sessions by id
+    events: dict = field(default_factory=dict)  # for each node, its audit events by number
     with_nonce: list = field(default_factory=list)  # sessions that have seen NONCE
     table: dict = field(default_factory=dict)
     wireguard_clients: dict = field(default_factory=dict)
     settings: dict = field(default_factory=dict)
     backup: dict = field(default_factory=dict)  # the sessions in the file BACKUP
     audit_files: dict = field(default_factory=dict)
-    first_events: dict = field(default_factory=dict)  # for each node, where `audit verify` says that its trail begins
+    first_events: dict = field(default_factory=dict)  # for each node, where `audit verify` says that its trail starts
 
 
 def wireguard_clients(cluster, tree):
@@ -53,7 +53,7 @@ class Writer:
         self._written = Written()
 
     def write(self, *, kill):
-        """Begin the cluster, fill it, and end it by `kill -9` or gracefully. Return what it held."""
+        """Bootstrap the cluster, fill it, and stop it with `kill -9` or gracefully. Return what it held."""
         cluster, written = self._cluster, self._written
         cluster.write_gateways_conf()
         cluster.begin(self._released)
@@ -73,7 +73,7 @@ class Writer:
         until(self._is_settled, "the short sessions have expired and the moved ones are resumed")
         self._note_shared_state()
         written.events = {node_id: self._events_not_archived(node_id) for node_id in self._serving}
-        if kill:  # The audit files lag behind, so only the log may know of this round.
+        if kill:  # The audit files lag behind, so only the log may contain this round.
             written.with_nonce += self._round()
         else:
             self._save_backup()
@@ -90,7 +90,7 @@ class Writer:
 
     # --- sessions ----------------------------------------------------------------------------------------------------
     def _round(self):
-        """Let each node make some sessions. Return those that have seen a nonce."""
+        """Create some sessions on each node. Return those that have seen a nonce."""
         with ThreadPoolExecutor() as pool:
             return list(pool.map(self._make_sessions, self._serving))
 
@@ -111,7 +111,7 @@ class Writer:
         return api.change(self._create(api, "roamed", binding=binding(6)), "reattach", binding=binding(7), nonce=NONCE)
 
     def _create(self, api, kind, **arguments):
-        if self._cluster.is_sticky and "POST /v1/sessions" in self._routes:  # The node makes the id.
+        if self._cluster.is_sticky and "POST /v1/sessions" in self._routes:  # The node generates the id.
             return api.must("POST", "/v1/sessions", arguments)["session"]
         while True:
             path = f"/v1/sessions/{kind}-{next(self._numbers):040}"  # Long ids fill the audit files sooner.
@@ -119,7 +119,7 @@ class Writer:
                 return api.must("POST", f"{path}/create", arguments)["session"]
 
     def _fill_until_snapshot(self):
-        """End soon after a snapshot, so that all that follows stays in the log."""
+        """Stop soon after a snapshot, so that everything that follows stays in the log."""
         directory = self._cluster.directory
         for _ in range(ROUNDS_MAX):
             self._round()
@@ -133,7 +133,7 @@ class Writer:
         return {node_id: sorted(directory.glob(f"data/{node_id}/snapshots/*.snap")) for node_id in self._cluster.ids}
 
     def _fail_over_and_freeze(self):
-        """Take sessions over from the last node. Then let it come back as one that resumes nothing."""
+        """Take sessions over from the last node. Then restart it as a node that resumes nothing."""
         cluster, first = self._cluster, self._first
         *self._serving, last = cluster.ids
         orphans = [self._create(cluster.api[last], "orphan", binding=binding(8)) for _ in range(2)]
@@ -175,7 +175,7 @@ class Writer:
                 values = {session.get("value") for session in held.values()}
                 assert values == {None, as_value("first"), as_value("second")}
 
-    # --- all else ----------------------------------------------------------------------------------------------------
+    # --- everything else ---------------------------------------------------------------------------------------------
     def _has(self, command):
         return has_command(self._released, command)
 
@@ -215,7 +215,7 @@ class Writer:
             (directory / audit_files.HEADS).write_text(self._run("audit", "head"))
 
     def _events_not_archived(self, node_id):
-        """A node tells archived events only while it has them in memory. `audit verify` reads them in the archive."""
+        """A node returns archived events only while it has them in memory. `audit verify` reads them in the archive."""
         files = self._cluster.directory.glob(f"data/{node_id}/audit/audit-*.jsonl")
         oldest = min(int(re.search(r"\d+", file.name)[0]) for file in files)
         return {number: event for number, event in self._cluster.api[node_id].events().items() if number >= oldest}
@@ -227,5 +227,5 @@ class Writer:
 
 
 def is_short(session):
-    """Return whether the session is one of those that are made to expire at once."""
+    """Return whether the session is one of those that are set to expire immediately."""
     return session["expires_at_ms"] - session["created_at_ms"] == SHORT_TTL_MS

@@ -10,7 +10,7 @@ PLACEMENT = Placement({"vpn-1": 1, "vpn-2": 3, "vpn-3": 0})
 
 
 def entries(form: str) -> list[tuple[str, str]]:
-    """The pattern and the node of every line, read like the load balancer does it."""
+    """The pattern and the node of every line, parsed as the load balancer would."""
     lines = FORMS[form](PLACEMENT).splitlines()
     if form == "haproxy":
         return [(line.split()[0], line.split()[1]) for line in lines if not line.startswith("#")]

@@ -1,4 +1,4 @@
-"""Maps for load balancers: they lead each session id to the node that it names."""
+"""Maps for load balancers: they route each session id to the node that it names."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_the_nginx_map_is_one_block_with_an_empty_default() -> None:
 
 
 def test_the_text_of_each_form_ends_with_a_newline() -> None:
-    """So people can join it with other files."""
+    """This lets users concatenate it with other files."""
     assert all(text_of(PLACEMENT).endswith("\n") for text_of in FORMS.values())
 
 

@@ -1,4 +1,4 @@
-"""The preferred node of a session: everybody computes the same one, and weights decide how many a node gets."""
+"""The preferred node of a session: every caller computes the same one, and weights decide how many a node gets."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def changed(old: Placement, new: Placement, keys: list[str]) -> list[tuple[str |
 
 
 def test_vectors() -> None:
-    """Implementations in other languages check themselves against this file. It has the intermediate steps too."""
+    """Implementations in other languages are checked against this file. It has the intermediate steps too."""
     assert VECTORS["formula"] == FORMULA
     assert {k: LOG_TABLE[int(k)] for k in VECTORS["log_table"]} == VECTORS["log_table"]
     assert {h: cost(int(h, 16)) for h in VECTORS["cost"]} == VECTORS["cost"]
@@ -80,7 +80,7 @@ def test_a_larger_hash_never_costs_more() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("weights", [{"a": 1, "b": 1, "c": 1}, {"a": 1, "b": 2, "c": 3, "d": 4}])
 def test_shares_follow_weights(weights: dict[str, int]) -> None:
-    """Each node's share of 100,000 keys is right within 5 %."""
+    """Each node's share of 100,000 keys is accurate to within 5 %."""
     shares = Counter(map(Placement(weights).preferred_node, KEYS))
     for node, weight in weights.items():
         assert abs(shares[node] / len(KEYS) / (weight / sum(weights.values())) - 1) < 0.05, shares

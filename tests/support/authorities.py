@@ -1,4 +1,4 @@
-"""Certificates as other tools make them: with any kind of key, and with no more extensions than they need."""
+"""Certificates as other tools generate them: with any kind of key, and with no more extensions than they need."""
 
 import os
 from datetime import UTC, datetime, timedelta
@@ -24,7 +24,7 @@ class Made(NamedTuple):
     key: Any
 
     def save(self, directory, name, *others):
-        """Write NAME.pem, with the other certificates behind this one, and NAME.key in the oldest form of its kind."""
+        """Write NAME.pem, followed by the other certificates, and NAME.key in the oldest format for its type."""
         is_edwards = isinstance(self.key, ed25519.Ed25519PrivateKey)
         form = serialization.PrivateFormat.PKCS8 if is_edwards else serialization.PrivateFormat.TraditionalOpenSSL
         key = self.key.private_bytes(serialization.Encoding.PEM, form, serialization.NoEncryption())
@@ -44,7 +44,7 @@ def holder(issuer, uri, kind="p384", *extensions):
     return _made(uri.rpartition("/")[2], kind, issuer, names, *extensions)
 
 
-@cache  # RSA keys take long to make.
+@cache  # RSA keys are slow to generate.
 def _key(name, kind):
     return KINDS[kind]()
 

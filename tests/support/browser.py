@@ -1,4 +1,4 @@
-"""Controls a real headless browser over a pipe, just enough to look at a page and to use it."""
+"""Controls a real headless browser over a pipe, just enough to inspect a page and interact with it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-# The first one has no windows and no menus, so it needs half the processor time of the others.
+# The first one has no windows and no menus, so it needs half the CPU time of the others.
 NAMES = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome", "chrome")
 MISSING = "no browser is installed (Debian: chromium-headless-shell)"
 ANSWER_WAIT_S = 60.0
@@ -28,7 +28,7 @@ FLAGS = (
 
 
 def path() -> str | None:
-    """Where the browser of this machine is, or None."""
+    """The path of this machine's browser, or None."""
     return next((found for name in NAMES if (found := shutil.which(name))), None)
 
 
@@ -82,7 +82,7 @@ class Browser:
         self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, **more)
 
     def wheel(self, x: float, y: float, delta: float, modifiers: int = 0) -> None:
-        """Turn the wheel at once, because the browser's own wheel events wait for frames of a screen."""
+        """Dispatch a wheel event directly, because the browser's own wheel events wait for screen frames."""
         told = json.dumps({"clientX": x, "clientY": y, "deltaY": delta, "ctrlKey": modifiers == 2, "bubbles": True})
         self.ask(
             f"document.elementFromPoint({x}, {y}).dispatchEvent("
@@ -139,13 +139,13 @@ class Browser:
 
 @contextlib.contextmanager
 def browser(width: int = 1400, height: int = 900) -> Iterator[Browser]:
-    """Start a browser with an empty profile. At the end, remove it with everything that it made."""
+    """Start a browser with an empty profile. At the end, remove it with everything that it created."""
     program = path()
     assert program is not None
     profile = tempfile.mkdtemp(prefix="page-test-")
     read_end, out = os.pipe()
     back, write_end = os.pipe()
-    high = [fcntl.fcntl(end, fcntl.F_DUPFD, 20) for end in (read_end, write_end)]  # out of the way of 3 and 4
+    high = [fcntl.fcntl(end, fcntl.F_DUPFD, 20) for end in (read_end, write_end)]  # clear of descriptors 3 and 4
 
     def place() -> None:
         os.dup2(high[0], 3)
@@ -178,7 +178,7 @@ def browser(width: int = 1400, height: int = 900) -> Iterator[Browser]:
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
-    """End the browser and all its children, by force if it does not end by itself."""
+    """Stop the browser and all its children, by force if it does not exit on its own."""
     try:
         process.wait(5)
     except subprocess.TimeoutExpired:

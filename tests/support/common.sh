@@ -1,4 +1,4 @@
-# What the scripts of tests/kernel and tests/systemd share. They read it with `source`.
+# Shared helpers that the scripts in tests/kernel and tests/systemd load with `source`.
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
 here=$(dirname "$(realpath "$0")")
@@ -7,7 +7,7 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/raftstore
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# fail MESSAGE: end with an exit status that a test does not have
+# fail MESSAGE: exit with a status that no test uses
 fail() {
   echo "$0: $1" >&2
   exit 125

@@ -1,4 +1,4 @@
-"""A gateway for tests. Its data path notes whenever two gateways carry one client.
+"""A gateway for tests. Its data path records whenever two gateways carry one client.
 
 A client's packets pass at a gateway if the client is in its data path and its gate is open, whatever the gateway itself
 believes.
@@ -26,7 +26,7 @@ from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 
-TIMING = {"lease_ttl_ms": 1_200}  # Some tests wait until a lost gateway may not act any more.
+TIMING = {"lease_ttl_ms": 1_200}  # Some tests wait until a lost gateway may no longer act.
 PATIENCE_S = 60.0
 POLL_S = 0.02
 REFUSALS = (Rejected, Unavailable)
@@ -55,7 +55,7 @@ class FakeGate:
 
 
 class GivenLease:
-    """Stands in for a node towards the part of a gateway that reads the lease, which only the test renews."""
+    """Stands in for the node in the part of a gateway that reads the lease. Only the test renews the lease."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -63,7 +63,7 @@ class GivenLease:
         self.renew()
 
     def renew(self) -> int:
-        """Let the lease end later than any before, and return when."""
+        """Extend the lease beyond any previous expiry, and return the new expiry."""
         self.lease_until_ns = max(self.lease_until_ns + 1, now() + 600 * 10**9)
         return self.lease_until_ns
 
@@ -72,7 +72,7 @@ class GivenLease:
 
 
 class UserGateway(Gateway):
-    """Sessions and endpoints in a dictionary, which stays when the gateway's process has ended."""
+    """Sessions and endpoints in a dictionary, which outlives the gateway's process."""
 
     def __init__(self, node: Node, others: list[DataPath], *, has_gate: bool = True, mode: ModeMaker = Mode) -> None:
         self.wall = FakeGate()
@@ -91,14 +91,14 @@ class UserGateway(Gateway):
         self.may_release.set()
         self.busy: set[str] = set()
         self.calls: list[str] = []
-        self.trouble: str | Fault | None = None  # A text is what `problem` returns.
+        self.trouble: str | Fault | None = None  # A string is what `problem` returns.
         self.failed_probe: Fault | None = None
         self.hears = True
         self.may_look = asyncio.Event()
         self.may_look.set()
         self.fails_after = self.preparations_that_fail = 0
         self.works = True
-        self.places: list[str] = []  # where each client was called
+        self.places: list[str] = []  # where each client was sent a handshake initiation
 
     @contextlib.asynccontextmanager
     async def alone(self, session_id: str) -> AsyncIterator[None]:
@@ -175,7 +175,7 @@ async def until_session(path: DataPath, session_id: str, condition: Callable[[Se
 
 
 async def _until_accepted(attempt: Callable[[], Awaitable[object]], what: str) -> None:
-    """Repeat an attempt while the cluster refuses it, because somebody was faster or a leader is missing."""
+    """Retry while the cluster refuses the attempt, because of a concurrent change or a missing leader."""
 
     async def is_accepted() -> bool:
         await attempt()
@@ -185,7 +185,7 @@ async def _until_accepted(attempt: Callable[[], Awaitable[object]], what: str) -
 
 
 async def change(node: Node, changes: Mapping[str, bytes | None]) -> None:
-    """Change the shared table. Gateways report there too, so somebody may be faster."""
+    """Change the shared table. Gateways report there too, so a concurrent change may win."""
 
     async def is_changed() -> bool:
         version = node.table().version  # This raises an error if the node has stopped.
@@ -230,7 +230,7 @@ async def fill_queue(node: Node) -> None:
 
 
 async def order_failover(node: Node, gone: str) -> None:
-    """Order the others to take over from a node, as soon as the cluster has noted that its lease has ended."""
+    """Order the others to take over from a node, as soon as the cluster has recorded that its lease has expired."""
     await _until_accepted(lambda: node.failover_all(gone), f"the others take over from {gone}")
 
 
@@ -261,7 +261,7 @@ async def gateways(
         paths: list[DataPath] = []
         for node in nodes.values():
             path = DataPath(node, paths, has_gate=node.node_id != without_gate, mode=mode)
-            path.engine.health.ready_by(0)  # Nobody has served any clients before, so there is no lease to wait for.
+            path.engine.health.ready_by(0)  # No gateway has served clients yet, so there is no lease to wait for.
             await path.start()
         await until(lambda: all(is_well(path, other) for path in paths for other in paths))
         for path in paths:
@@ -279,7 +279,7 @@ async def gateways(
 
 
 def is_well(path: DataPath, other: DataPath) -> bool:
-    """Whether `path` knows that the other gateway is well."""
+    """Whether `path` knows that the other gateway is healthy."""
     report = path.node.table().entries.get(GATEWAYS + other.node.node_id, b"{}")
     return bool(json.loads(report).get("well_since_ms"))
 
@@ -291,7 +291,7 @@ async def serve(paths: list[DataPath], *names: str) -> None:
 
 
 def names_for(paths: list[DataPath], node_id: str, count: int = 1) -> list[str]:
-    """Return names of clients that begin at this gateway."""
+    """Return names of clients that start on this gateway."""
     placement = Placement(dict.fromkeys((path.node.node_id for path in paths), 100))
     return list(islice((n for i in count_up() if placement.preferred_node(n := f"c{i}") == node_id), count))
 

@@ -1,4 +1,4 @@
-"""Saves a text again as editors, web pages and other systems do, without changing what it means to people."""
+"""Re-saves a text as editors, web pages and other systems do, without changing its meaning to a reader."""
 
 import codecs
 import re
@@ -21,7 +21,7 @@ SPACES = (" ", "\xa0", "\u202f")
 
 
 def as_edited(text, encoding, chance):
-    """Return the bytes with other margins, spaces outside of quotes, and line endings. The last one may be missing."""
+    """Return the bytes with different margins, unquoted spaces and line endings. The final newline may be missing."""
     space, newline = chance.choice(SPACES), chance.choice(NEWLINES)
     text = re.sub(r'"[^"\n]*"| ', lambda found: space if found[0] == " " else found[0], text)
     lines = [chance.choice(MARGINS) + line + chance.choice(MARGINS) for line in text.removesuffix("\n").split("\n")]

@@ -1,4 +1,4 @@
-"""Fits the tests to the machine: how many seeds they try, how large their log files are, and the gateways' timing."""
+"""Scales the tests to the machine: how many seeds they try, how large their log files are, and the gateways' timing."""
 
 import os
 
@@ -6,7 +6,7 @@ from raftstore.store.storage.values import Limits
 
 IS_THOROUGH = bool(os.environ.get("RAFTSTORE_THOROUGH"))
 
-# Each start of a node reads its log file to the end, so these files are as small as the other limits allow.
+# A node reads its whole log file at every start, so these files are as small as the other limits allow.
 SMALL_LOG = Limits(segment_bytes=2 << 20)
 SMALL_STORAGE = {"disk_free_min_bytes": 0, "wal_segment_bytes": SMALL_LOG.segment_bytes}  # [storage] in cluster.conf
 

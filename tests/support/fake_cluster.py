@@ -1,4 +1,4 @@
-"""A cluster of fake nodes behind real API servers, which run in another thread, and the command line to ask them."""
+"""A cluster of fake nodes behind real API servers, which run in another thread, and the command line to query them."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ class FakeCluster:
 
 
 def cli(*arguments: str) -> Result:
-    """Run `raftstore ARGUMENTS`. The test fails if the command ends with a traceback."""
+    """Run `raftstore ARGUMENTS`. The test fails if the command exits with a traceback."""
     result = CliRunner().invoke(main, list(arguments), prog_name="raftstore")
     if result.exception is not None and not isinstance(result.exception, SystemExit):
         raise result.exception

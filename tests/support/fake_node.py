@@ -19,7 +19,7 @@ NOW_MS = 1_000_000
 
 
 def first_map() -> ClusterMap:
-    """The map of a cluster of three nodes that has just begun."""
+    """The map of a cluster of three nodes that has just been bootstrapped."""
     members = tuple(Member(f"vpn-{i}", f"127.0.0.1:{7400 + i}", store_id=i) for i in (1, 2, 3))
     config = {"cluster": "test", "node": [{"id": m.node_id, "peer": m.address} for m in members]}
     return ClusterMap(1, "c1" * 16, 1, members, tuple(sorted(ClusterConfig.from_dict(config).settings().items())))
@@ -31,7 +31,7 @@ class FakeNode(SessionOps):
         self.leader = leader
         self.sessions: dict[str, Session] = {}
         self.calls: list[tuple[str, str, dict[str, Any]]] = []
-        self.askers: list[str] = []  # For whom the API has asked.
+        self.askers: list[str] = []  # On whose behalf the API made the call.
         self.failure: Exception | None = None  # Every operation and read raises it.
         self.hold: asyncio.Event | None = None  # Operations wait for it.
         self.running = 0
@@ -49,13 +49,13 @@ class FakeNode(SessionOps):
         self.is_converted = False
         self.extra_status: dict[str, Any] = {}
         self.places = Placement({"vpn-1": 1, "vpn-2": 1, "vpn-3": 1})
-        self.maps: list[ClusterMap] = []  # All cluster maps up to the present one. The nodes of a cluster share them.
+        self.maps: list[ClusterMap] = []  # All cluster maps up to the current one. The nodes of a cluster share them.
         self.gone: set[str] = set()  # Members to which the others are not connected.
         self.refusals: list[str] = []  # Why the next changes of the cluster map are refused.
-        self.before_change: Callable[[], object] = lambda: None  # Called once, when the next change comes.
+        self.before_change: Callable[[], object] = lambda: None  # Called once, when the next change arrives.
         self.shared_table = Table()
         self.public_addresses: dict[str, str] = {}
-        self.gives_seats = False  # Whether a new member gets its seat at once.
+        self.gives_seats = False  # Whether a new member gets its seat immediately.
 
     def asked_by(self, name: str) -> FakeNode:
         self.askers.append(name)
@@ -217,7 +217,7 @@ class FakeNode(SessionOps):
         return end
 
     def _peers(self) -> list[dict[str, Any]]:
-        """The members in the cluster map, or else one that is connected and one that is not."""
+        """The members in the cluster map, or by default one that is connected and one that is not."""
         others = [m for m in self.maps[-1].node_ids if m != self.node_id] if self.maps else ["vpn-2", "vpn-3"]
         gone = self.gone if self.maps else {"vpn-3"}
         here = {"connected": True, "match_index": 41, "lag": 1, "last_contact_ms": 12}

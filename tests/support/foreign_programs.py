@@ -1,4 +1,4 @@
-"""BPF programs of somebody else, for the devices of a test's own network namespace."""
+"""Third-party BPF programs, for the devices of a test's own network namespace."""
 
 import os
 import socket

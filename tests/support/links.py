@@ -1,4 +1,4 @@
-"""A small cluster of links on loopback with real certificates, for the tests of this folder."""
+"""A small cluster of links on loopback, with real certificates."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CLUSTER = "test"
 CLUSTER_ID = "ab" * 16
 STORE = 9
 ANY_PORT = Endpoint("127.0.0.1", 0)
-NOWHERE = Endpoint("127.0.0.1", 1)  # Nobody listens there.
+NOWHERE = Endpoint("127.0.0.1", 1)  # Nothing listens there.
 QUICK = LinkLimits(
     ping_interval_ms=40,
     idle_timeout_ms=400,
@@ -153,7 +153,7 @@ def make(
 
 
 def introduce(*peers: Peer) -> None:
-    """Tell each started node the addresses of those that are its peers."""
+    """Tell each started node the addresses of its peers."""
     for one in peers:
         for other in peers:
             if other.node_id in one.addresses:
@@ -201,7 +201,7 @@ class Stranger:
         return self._frames.pop(0)
 
     async def ended(self, timeout_s: float = 5) -> None:
-        """Wait until the other side closed."""
+        """Wait until the other side has closed."""
         async with asyncio.timeout(timeout_s):
             while await self._read():
                 pass

@@ -22,7 +22,7 @@ from raftstore.store.ownership.snapshot import FrozenState, _header
 
 
 def pack(op: Operation, seq: int, deadline_ms: int, *fields: Any) -> bytes:
-    """The operation as a node packs it. Fields at the end may be left out."""
+    """The operation as a node packs it. Fields at the end may be omitted."""
     left_out = [False if isinstance(field, Flag) else None for field in op.fields[len(fields) :]]
     return pack_op(op, seq, deadline_ms, (*fields, *left_out))
 
@@ -52,12 +52,12 @@ def encode_batch(
 
 
 def records_of(machine: StateMachine) -> dict[str, SessionRecord]:
-    """All sessions of a machine by id, in the order of their creation."""
+    """All sessions of a machine by id, in creation order."""
     return {record.session_id: record for record in machine.sessions.values()}
 
 
 def outcome(step: Step) -> tuple[Any, ...]:
-    """What an entry has done, in a form that can be compared."""
+    """What an entry has done, in a comparable form."""
     return (
         (step.now_ms, step.groups, step.events, step.events_packed, step.head),
         (step.changed, step.due_earlier, step.node_changed, step.resumed),
@@ -67,7 +67,7 @@ def outcome(step: Step) -> tuple[Any, ...]:
 def state_digest(machine: StateMachine) -> bytes:
     """SHA-256 of the whole state in sorted order.
 
-    Two replicas have the same digest exactly if their states are equal.
+    Two replicas have the same digest if and only if their states are equal.
     """
     pack, state = msgpack.Packer().pack, FrozenState(machine)
     try:
@@ -145,7 +145,7 @@ def _check_nodes(machine: StateMachine) -> list[str]:
 
 
 def drop_forgotten(known: dict[str, SessionRecord], machine: StateMachine) -> None:
-    """Take out of `known` what the machine has forgotten since, which must be tombstones up to the floor."""
+    """Remove from `known` what the machine has forgotten since, which must be tombstones up to the floor."""
     for session_id in [session_id for session_id in known if session_id not in machine.sessions]:
         record = known.pop(session_id)
         assert record.state == r.TERMINATED and record.state_version <= machine.floor
@@ -154,7 +154,7 @@ def drop_forgotten(known: dict[str, SessionRecord], machine: StateMachine) -> No
 def check_change(old: SessionRecord | None, new: SessionRecord, floor: int = 0) -> list[str]:
     """All rules that a transition breaks, as sentences.
 
-    The version must grow by one. The epoch must grow by one exactly if the owner changes.
+    The version must grow by one. The epoch must grow by one if and only if the owner changes.
     """
     if old is None:
         first = new.state_version == new.epoch == floor + 1

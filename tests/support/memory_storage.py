@@ -1,4 +1,4 @@
-"""A clock and a disk for the Raft cluster in memory. The test decides what is durable, and a crash loses the rest."""
+"""A clock and a disk for the in-memory Raft cluster. The test decides what is durable, and a crash loses the rest."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MS = 1_000_000
 
 
 class VirtualClock:
-    """The local time of one node. The test moves it, and each node has an offset of its own."""
+    """The local time of one node. The test advances it, and each node has its own offset."""
 
     def __init__(self, offset_ns: int = 0) -> None:
         self.ns = 1_000_000_000

@@ -1,4 +1,4 @@
-"""Parts of one node without a cluster: a clock that the test moves, and a replica whose entries the test makes."""
+"""Parts of one node without a cluster: a clock that the test advances, and a replica whose entries the test creates."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ REQUESTS = Asked(Requests(make_config()))
 
 
 class FakeClock:
-    """A clock that moves only when the test says so."""
+    """A clock that only the test advances."""
 
     def __init__(self) -> None:
         self.ns = 10**12
@@ -75,7 +75,7 @@ class News:
 
 
 class ReplicaRig:
-    """A replica of vpn-1 whose entries the test makes. All three nodes have joined, and vpn-1 holds a lease."""
+    """A replica of vpn-1 whose entries the test creates. All three nodes have joined, and vpn-1 holds a lease."""
 
     def __init__(self) -> None:
         self.clock = FakeClock()
@@ -126,7 +126,7 @@ class ReplicaRig:
         self.replica.apply(self.index, 1, encode_map(1, members, settings, level=level, stamp_ms=self.stamp_ms))
 
     def submit(self, request: Request, *, timeout_ms: int = 2_000) -> Told:
-        """Submit an operation of a caller, as the core does it."""
+        """Submit a caller's operation, as the core does."""
         if request.gives_up and request.session_id is not None:
             self.owned.begin_giving_up(request.session_id)
         told = Told()
@@ -142,7 +142,7 @@ class ReplicaRig:
         return told
 
     def group(self, *told: Told) -> tuple[str, int, int, list[bytes]]:
-        """The operations as this node sends them, with its `low_seq` of that time."""
+        """The operations as this node sends them, with its `low_seq` at that time."""
         return (ME, INCARNATION, min(t.low_seq for t in told), [t.ticket.op for t in told])
 
     def commit(self, *told: Told) -> None:
@@ -154,7 +154,7 @@ class ReplicaRig:
         return told.answers[0]
 
     def by(self, node_id: str, op: ops.Operation, *args: Any, inc: int | None = None) -> None:
-        """Apply an operation of another node."""
+        """Apply another node's operation."""
         self.entry(self.group_by(node_id, op, *args, inc=inc))
 
     def group_by(
@@ -164,7 +164,7 @@ class ReplicaRig:
         return (node_id, inc or OTHERS[node_id], 0, [pack(op, 100 + self._seq_of_others, 2**50, *args)])
 
     def tell_unknown(self, told: Told) -> None:
-        """Let time pass until the caller is told that the outcome is unknown. The lease is renewed meanwhile."""
+        """Advance time until the caller is told that the outcome is unknown. The lease is renewed meanwhile."""
         self.clock.pass_ms(3_000)
         for pending, answer in self.proposals.timed_out(self.clock.ns, self.replica.machine.clock_ms):
             self.replica.finish(pending, answer, self.clock.ns)

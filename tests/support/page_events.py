@@ -1,4 +1,4 @@
-"""Audit events for the tests of the page."""
+"""Audit events for the page tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The beginning of a program in which every module of raftstore is imported and any unpickling raises an error."""
+"""The preamble of a program in which every module of raftstore is imported and any unpickling raises an error."""
 
 POISONED = """
 import pickle

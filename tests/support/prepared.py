@@ -1,7 +1,7 @@
-"""Runs `raftstore` as a copy of a process that has imported everything already.
+"""Runs `raftstore` as a fork of a process that has already imported everything.
 
-The imports of a node take half a second of processor time. The tests start hundreds of nodes and commands, so without
-this they would take minutes longer. A copy is a process of its own, which can be killed and frozen like any other.
+A node's imports take half a second of CPU time. The tests start hundreds of nodes and commands, so without this they
+would take minutes longer. A copy is a separate process, which can be killed and frozen like any other.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ NAMESPACES = {"--net": "net", "--mount": "mnt"}  # the options of `nsenter`, and
 PR_SET_PDEATHSIG = 1
 
 _context = get_context("forkserver")
-_one_thread = threading.Lock()  # because a start also asks which of the other processes have ended
+_one_thread = threading.Lock()  # because a start also polls which of the other processes have exited
 
 
 class PreparedProcess(ChildProcess):
-    """Does what `ChildProcess` does, but a command like `python -m raftstore run` starts faster.
+    """Like `ChildProcess`, but a command like `python -m raftstore run` starts faster.
 
-    The command may begin with `nsenter`. With a library that must be there before Python, it starts as usual.
+    The command may start with `nsenter`. With a library that must be preloaded, it starts as usual.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class PreparedProcess(ChildProcess):
 
 
 def run(arguments: Sequence[str], wait_s: float) -> subprocess.CompletedProcess[str]:
-    """Run `raftstore ARGUMENTS`, wait for its end, and return its exit status and what it has printed."""
+    """Run `raftstore ARGUMENTS`, wait for it to exit, and return its exit status and output."""
     with tempfile.TemporaryDirectory() as directory:
         paths = [Path(directory, name) for name in ("stdout", "stderr")]
         copy = _Copy(["raftstore", *arguments], *map(str, paths), {**os.environ, "COLUMNS": "200"})
@@ -94,7 +94,7 @@ def run(arguments: Sequence[str], wait_s: float) -> subprocess.CompletedProcess[
 def _start_original() -> None:
     """Start the process of which all others are copies.
 
-    Each copy begins in this module. So the original imports it too, and it must not import pytest, which is slow.
+    Each copy starts in this module, so the original imports it too, and it must not import pytest, which is slow.
     """
     commands = ("audit", "member", "run", "session", "snapshot", "status", "wireguard")
     imports = [*(f"raftstore.cli.{name}" for name in commands), "cryptography.hazmat.backends.openssl", MODULES[1]]
@@ -137,7 +137,7 @@ class _Copy:
 
     def send_signal(self, number: int) -> None:
         if self.poll() is None:
-            with contextlib.suppress(ProcessLookupError):  # It has ended, and the original has not told that yet.
+            with contextlib.suppress(ProcessLookupError):  # It has exited, but the original has not reported that yet.
                 os.kill(self.pid, number)
 
 
@@ -149,9 +149,9 @@ def _begin(
     within: Sequence[str],
     talk: socket.socket | None,
 ) -> None:
-    """Run the command in the copy, which ends when the tests end.
+    """Run the command in the copy, which exits when the tests end.
 
-    `within` is the beginning with `nsenter`. `talk` takes the place of the standard input and output.
+    `within` is the `nsenter` prefix. `talk` replaces standard input and output.
     """
     gc.freeze()  # A collection would touch, and so copy, all memory that this process shares with the original.
     kernel = ctypes.CDLL(None)
@@ -174,5 +174,5 @@ def _begin(
     try:
         runpy.run_module(command[0], run_name="__main__", alter_sys=True)
     finally:
-        atexit._run_exitfuncs()  # A copy ends with `os._exit`, which would lose a node's last lines in their queue.
+        atexit._run_exitfuncs()  # A copy exits with `os._exit`, which would lose a node's last queued lines.
         sys.stderr = sys.__stderr__  # for the traceback that `multiprocessing` may print

@@ -28,7 +28,7 @@ def _labels(names, values):
 
 
 class Recording:
-    """The series of one job. Its time begins at 0, and grows by `interval_s` with each scrape."""
+    """The series of one job. Its time starts at 0, and advances by `interval_s` with each scrape."""
 
     def __init__(self, directory, interval_s=EVALUATION_S):
         self._file = directory / "rules_test.json"
@@ -41,7 +41,7 @@ class Recording:
         return (len(self._scrapes) - 1) * self._interval_s
 
     def scrape(self, pages):
-        """Add the page of each instance. None stands for one that has not answered."""
+        """Add the page of each instance. None stands for one that has not responded."""
         samples = {}
         for instance, page in pages.items():
             for line in [f"up {int(page is not None)}", *(page or "").splitlines()]:
@@ -52,13 +52,13 @@ class Recording:
         self._scrapes.append(samples)
 
     def hold(self, duration_s):
-        """Let so much time pass in which nothing changes."""
+        """Advance time by this much, with no changes."""
         self._scrapes += self._scrapes[-1:] * int(duration_s / self._interval_s)
 
     def assert_raised(self, wanted, *, by="alertname", only="", since_s=0):
         """Check the alerts that have fired, each as the values of the labels `by` with spaces between them.
 
-        `only` selects alerts by their labels, and `since_s` leaves out those that had ended by then.
+        `only` selects alerts by their labels, and `since_s` omits those that had resolved by then.
         """
         until_s = self.now_s - self.now_s % self._evaluation_s
         fired = f'last_over_time(ALERTS{{alertstate="firing",{only}}}[{until_s - since_s}s])'

@@ -1,6 +1,6 @@
-"""A whole Raft cluster in memory, with virtual time, seeded randomness, and disks and links that obey the test.
+"""A whole Raft cluster in memory, with virtual time, seeded randomness, and disks and links that the test controls.
 
-It uses only the ports of `raftstore.store.raft` and the names that a node shows. Each message has the bytes that
+It uses only the ports of `raftstore.store.raft` and the names that a node exposes. Each message has the bytes that
 production sends and passes the same outbox. A crash loses everything that was not durable.
 """
 
@@ -34,10 +34,10 @@ TIMING = RaftTiming(
     snapshot_window_chunks=3,
     append_bytes_max=700,
     inflight_appends_max=4,
-    read_lease_ns=0,  # So every read asks a majority.
+    read_lease_ns=0,  # So every read needs a majority.
 )
 LEASED = replace(TIMING, read_lease_ns=RaftTiming().read_lease_ns)
-ELECTION_MS = "timing.election_timeout_min_ms"  # the only setting of a map that counts here
+ELECTION_MS = "timing.election_timeout_min_ms"  # the only setting of a map that matters here
 Message = dict[str, Any]
 
 
@@ -77,7 +77,7 @@ class Member:
         self.clock.ns = self.world.now
         disk = self.storage
         self.state: list[Any] = disk.state()  # Rows of [index, payload], without empty entries.
-        self.applied: list[tuple[int, int, bytes]] = []  # What was applied since this start.
+        self.applied: list[tuple[int, int, bytes]] = []  # What was applied since the last start.
         self.journal = HardenedJournal(
             disk,
             base=disk.snapshot,
@@ -140,7 +140,7 @@ class Member:
         return self.raft.cluster_id if self.journal.durable_index or self.storage.cluster_map else ""
 
     def keep_seats(self) -> None:
-        """Give and take seats, as a leader does that has a whole node around it."""
+        """Assign and revoke seats, as a leader inside a full node does."""
         raft, now = self.raft, self.journal.map
         if raft.role != LEADER or now is None or not raft.takes_proposals:
             return
@@ -149,7 +149,7 @@ class Member:
             self.world.seats_changed += 1
 
     def change_map(self, wanted: ClusterMap) -> str | None:
-        """Propose another cluster map. Returns why that is refused, or None."""
+        """Propose another cluster map. Returns the reason for a refusal, or None."""
         raft, now = self.raft, self.journal.map
         assert now is not None
         is_settled = self.journal.map_index <= raft.commit_index
@@ -171,7 +171,7 @@ class Member:
         self.raft.receive(peer, decode(data))
 
     def sync(self, count: int | None = None) -> None:
-        """Let the disk finish `count` jobs."""
+        """Complete `count` disk jobs."""
         job = self.storage.sync(count)
         if not job:
             return
@@ -184,7 +184,7 @@ class Member:
         self.step()
 
     def snapshot(self, keep: int = 0) -> None:
-        """Write a snapshot of the applied state. Once it is durable, cut the log but keep `keep` entries."""
+        """Write a snapshot of the applied state. Once it is durable, truncate the log but keep `keep` entries."""
         raft, process = self.raft, self.raft
         index = raft.last_applied
         term = self.journal.term_at(index)
@@ -201,7 +201,7 @@ class Member:
 
 
 class Cluster:
-    """Members and the links between them. `step_ms` lets time pass. The same seed always gives the same run."""
+    """Members and the links between them. `step_ms` advances time. The same seed always gives the same run."""
 
     def __init__(
         self,
@@ -214,7 +214,7 @@ class Cluster:
         auto_sync: bool = True,
         new: bool = False,
     ) -> None:
-        """Make the members of a cluster, or the nodes that can found one if it is `new`."""
+        """Create the members of a cluster, or the nodes that can bootstrap one if it is `new`."""
         self.rng = Random(seed)
         self.stores = 0  # How many data directories there have been.
         self.seats_changed = 0
@@ -244,7 +244,7 @@ class Cluster:
         return MemoryStorage(self.stores, cluster_map)
 
     def bootstrap(self) -> bool:
-        """Let the member with the smallest id found a cluster, if all others are connected and all disks are empty."""
+        """Bootstrap a cluster at the member with the lowest id, if all others are connected and all disks are empty."""
         founder = self[min(self.ids)]
         others = [i for i in self.ids if i != founder.id]
         if not founder.is_running or not all(self.is_linked(founder.id, i) for i in others):
@@ -355,12 +355,12 @@ class Cluster:
         self[a].storage.crash()
 
     def restart(self, a: str, *, wiped: bool = False, disk: MemoryStorage | None = None, connect: bool = True) -> None:
-        """Start a member again: with the directory that it had, with an empty one, or with the given one."""
+        """Restart a member: with its previous directory, with an empty one, or with the given one."""
         if self[a].up:
             self.crash(a)
         if wiped or disk is not None:
             self[a].storage = disk or self.new_storage()
-            # No connection delivers what another directory has promised, as the transport makes sure.
+            # No connection delivers what another directory has promised, because the transport guarantees that.
             self.links = {pair: queue for pair, queue in self.links.items() if pair[0] != a}
         self[a].start()
         if connect:
@@ -370,7 +370,7 @@ class Cluster:
 
     # --- time
     def step_ms(self, ms: float = 1) -> None:
-        """Let `ms` pass at once: links deliver, disks sync (if `auto_sync`), and each running member takes a step."""
+        """Advance time by `ms`: links deliver, disks sync (if `auto_sync`), and each running member takes a step."""
         self.now += int(ms * MS)
         self.deliver_due()
         for member in self.members.values():
@@ -382,10 +382,10 @@ class Cluster:
         self.tend_links()
 
     def refuses(self, a: str, b: str) -> bool:
-        """Whether `a` certainly knows that `b` was removed.
+        """Whether `a` knows for sure that `b` was removed.
 
-        It has applied a map without `b`, and the log of neither holds a newer map that may have taken `b` back. If only
-        the applied maps counted, two members with old snapshots could refuse each other for ever after a restart.
+        It has applied a map without `b`, and the log of neither holds a newer map that may have re-added `b`. If only
+        the applied maps counted, two members with old snapshots could refuse each other forever after a restart.
         """
         applied, newest, others = self[a].cluster_map, self[a].journal.map, self[b].journal.map
         if applied is None or newest is None or applied.member(b) or newest.member(b):
@@ -393,7 +393,7 @@ class Cluster:
         return others is None or others.version < applied.version
 
     def tend_links(self) -> None:
-        """Connect those anew that belong to a cluster since, and end the connections to removed members."""
+        """Reconnect members that have since joined a cluster, and close the connections to removed members."""
         for a, member in self.members.items():
             if member.is_running and member.known_cluster != member.named_cluster:
                 self.greet_again(a)
@@ -402,7 +402,7 @@ class Cluster:
                 self.cut(a, b)
 
     def greet_again(self, a: str) -> None:
-        """Connect a member anew, because it belongs to a cluster now."""
+        """Reconnect a member, because it now belongs to a cluster."""
         linked = [b for b in self.ids if b != a and self.is_linked(a, b)]
         self.isolate(a)
         self[a].named_cluster = self[a].known_cluster
@@ -420,7 +420,7 @@ class Cluster:
             assert self.now < end, f"not reached within {limit_ms} ms: {self.describe()}"
             self.step_ms(step_ms)
 
-    # --- looking
+    # --- inspection
     def leaders(self) -> list[str]:
         return [m.id for m in self.members.values() if m.up and m.raft.role == LEADER]
 

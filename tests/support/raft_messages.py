@@ -1,4 +1,4 @@
-"""Short ways to write Raft messages, and a single member that receives them."""
+"""Shorthands for Raft messages, and a single member that receives them."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def ack(term: int, match: int, *, probe: int = 0, sent_ns: int = 0, success: boo
 def chunks(
     state: list[Any], index: int, term: int = 1, size: int = 10, cluster_map: ClusterMap | None = None
 ) -> list[dict[str, Any]]:
-    """The messages that carry a snapshot of `state`, in pieces of `size` bytes."""
+    """The messages that carry a snapshot of `state`, in chunks of `size` bytes."""
     data = msgpack.packb([cluster_map or first_map("abc"), state])
     return [
         {
@@ -126,7 +126,7 @@ class Alone:
         return [m for _, _, m in self.take()]
 
     def hear_only(self, peer: str, message: dict[str, Any]) -> None:
-        """Deliver a message while the disk finishes nothing."""
+        """Deliver a message without completing any disk job."""
         self.member.clock.ns = self.cluster.now
         self.raft.receive(peer, decode(encode(message)))
         self.member.step()
@@ -140,12 +140,12 @@ class Alone:
         self.raft = self.member.raft
 
     def replace_disk(self, peer: str, disk: MemoryStorage | None = None) -> None:
-        """Let another member come back with an empty data directory, which has no seat, or with the given one."""
+        """Bring another member back with an empty data directory, which has no seat, or with the given one."""
         self.cluster.restart(peer, wiped=disk is None, disk=disk)
         self.cluster[peer].paused_until = 1 << 62
 
     def lead(self, term: int = 1) -> None:
-        """Let the member win the election of `term`."""
+        """Make the member win the election of `term`."""
         others = [i for i in self.cluster.ids if i != self.member.id]
         while self.raft.term < term:
             self.cluster.now += 700_000_000
@@ -158,5 +158,5 @@ class Alone:
         assert self.raft.role == LEADER, self.cluster.describe()
 
     def terms(self) -> list[int]:
-        """The terms of the entries behind the base."""
+        """The terms of the entries after the base."""
         return [e[2] for e in self.member.journal[1:]]

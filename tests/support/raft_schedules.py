@@ -1,9 +1,9 @@
 """Random schedules for the Raft cluster in memory, and a checker that watches them.
 
 The seed decides everything. Links may reorder and repeat messages, and deliver those of replaced connections. There are
-cuts, crashes that lose what was not durable, pauses, slow disks, compactions, transfers and reads. Disks are replaced
-by empty ones, and old ones come back. Members are added and removed, and the election timeouts change. The checker
-knows the five properties of figure 3 of the Raft paper, and that nothing acknowledged may be lost.
+partitions, crashes that lose what was not durable, pauses, slow disks, compactions, transfers and reads. Disks are
+replaced by empty ones, and old ones come back. Members are added and removed, and the election timeouts change. The
+checker verifies the five properties of figure 3 of the Raft paper, and that nothing acknowledged may be lost.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from tests.support.raft_cluster import ELECTION_MS, LEASED, MS, TIMING, Cluster,
 
 
 class SafetyViolation(AssertionError):  # noqa: N818 - the name says what happened
-    """A property that must always hold does not."""
+    """An invariant is violated."""
 
 
 class Checker:
-    """Looks at every member after every event."""
+    """Checks every member after every event."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -60,7 +60,7 @@ class Checker:
         """Check election safety and leader completeness (figure 3)."""
         term = member.raft.term
         if member.storage.term < term:
-            return  # The only seat can lead before its term is on disk. Nobody hears of that before it is.
+            return  # The only seat can lead before its term is on disk. No other member learns of that until it is.
         known = self.leader_of.get((member.raft.cluster_id, term))
         if known == member.id:
             return
@@ -96,7 +96,7 @@ class Checker:
         for position, one in enumerate(running):
             for two in running[position + 1 :]:
                 if one.raft.cluster_id != two.raft.cluster_id:
-                    continue  # A founding was interrupted, and another one has begun.
+                    continue  # A bootstrap was interrupted, and another one has started.
                 low = max(one.journal.base_index, two.journal.base_index) + 1
                 high = max(low - 1, min(one.journal.last_index, two.journal.last_index))
                 a, b = (m.journal[low - m.journal.base_index : high + 1 - m.journal.base_index] for m in (one, two))
@@ -106,7 +106,7 @@ class Checker:
                     self.fail(f"{one.id} and {two.id} differ below their common entry {low + len(a) - 1}")
 
     def read_alone(self, member: Member) -> None:
-        """Look at the state of a leader from another thread, if the leader says that this is up to date."""
+        """Read the state of a leader from another thread, if the leader says that it is up to date."""
         member.clock.ns = self.cluster.now
         if member.raft.holds_read_lease() and member.raft.last_applied < self.commit_max:
             self.fail(f"{member.id} has a read lease, but lacks entry {self.commit_max}, which is committed")
@@ -137,7 +137,7 @@ class Mode:
     crash: bool = True
     wipe: bool = False
     pause: bool = True
-    new: bool = False  # Whether all directories are empty at the beginning, so that the members found the cluster.
+    new: bool = False  # Whether all directories are empty at the start, so that the members bootstrap the cluster.
     change: bool = False  # Whether members come and go, and timeouts change.
     lease: bool = False  # Whether all faults aim at leaders that read alone.
 
@@ -193,10 +193,10 @@ class Schedule:
             self.cluster.timing, self.cluster.delay_ns = LEASED, MS
             self.disk_speed, self.fault_rate, self.tick_ms = 0.9, 0.1, [5, 10, 20]
         self.proposed = self.changes = 0
-        self.aside: dict[str, list[tuple[str, MemoryStorage]]] = {}  # (cluster, disk) of each node's former disks
+        self.aside: dict[str, list[tuple[str, MemoryStorage]]] = {}  # (cluster, disk) of each node's previous disks
 
     def run(self) -> None:
-        """Cause random faults, and then none. The cluster must always be safe, and work again at the end."""
+        """Inject random faults, then stop. The cluster must always be safe, and work again at the end."""
         for step in range(self.steps):
             if self.mode.new and step < 60 and self.rng.random() < 0.3:
                 self.cluster.connect(*self.rng.sample(self.cluster.ids, 2))
@@ -284,7 +284,7 @@ class Schedule:
                 leader.raft.transfer_leadership(rng.choice([None, a]))
 
     def _tempt_leader(self) -> None:
-        """Let somebody else try to win an election while a leader may still read alone."""
+        """Make another member try to win an election while a leader may still read alone."""
         rng, cluster, leader = self.rng, self.cluster, self.cluster.leader()
         if leader is None or rng.random() < 0.2:
             cluster.connect_all()
@@ -303,14 +303,14 @@ class Schedule:
             if rng.random() < 0.5:
                 cluster.isolate(leader.id)
             else:
-                leader.paused_until = cluster.now + 700 * MS  # Its event loop hangs, but other threads go on reading.
+                leader.paused_until = cluster.now + 700 * MS  # Its event loop hangs, but other threads keep reading.
             rival = cluster[rng.choice(others)]
             rival.clock.ns = cluster.now
             rival.raft._election_deadline_ns = rival.clock.now_ns() + rng.choice([0, 100, 200]) * MS
 
     def _replace_disk(self, who: str) -> None:
         """Start a node with an empty disk, or with one that it had before."""
-        # The disk of a founding that came to nothing is of no use in the cluster that has begun since.
+        # The disk of a failed bootstrap is useless in the cluster that has been bootstrapped since.
         wanted = ("", self.checker.cluster_id)
         old = [found for found in self.aside.get(who, []) if found[0] in wanted or not self.checker.cluster_id]
         back = old.pop()[1] if old and self.rng.random() < 0.4 else None
@@ -320,9 +320,9 @@ class Schedule:
         self.checker.wiped += 1
 
     def _may_lose(self, who: str) -> bool:
-        """Whether the cluster can lose this disk too: under each map that may count, a majority of seats must stay.
+        """Whether the cluster can lose this disk too: each map that may apply must keep a majority of its seats.
 
-        While nothing is committed, it can lose every disk. It may have to begin anew then.
+        While nothing is committed, it can lose every disk. It may then have to bootstrap again.
         """
         if self.checker.commit_max == 0:
             return True
@@ -366,7 +366,7 @@ class Schedule:
 
     # --- the end
     def peace(self, limit_ms: int = 12_000) -> None:
-        """Let everybody work again, but for some machines that are gone for good. An operator removes those."""
+        """Heal everything, except for some machines that are permanently gone. An operator removes those."""
         cluster = self.cluster
         gone = self._lose_machines() if self.mode.change or self.mode.wipe else set()
         has_outage = self.rng.random() < 0.3  # Then the whole site loses power first.
@@ -389,7 +389,7 @@ class Schedule:
             if self.mode.new:
                 cluster.bootstrap()
             if self.checker.commit_max == 0 and self.checker.wiped and cluster.now > end - limit_ms * MS // 2:
-                # A disk was lost during the founding. So an operator empties all nodes, and begins again.
+                # A disk was lost during bootstrap, so an operator wipes all nodes and starts over.
                 self.checker.wiped = 0
                 for member in cluster.members.values():
                     cluster.restart(member.id, wiped=True, connect=False)
@@ -409,7 +409,7 @@ class Schedule:
             self.checker.fail("the state machines differ")
 
     def _lose_machines(self) -> set[str]:
-        """Let some machines die with their disks, as many as the cluster can lose."""
+        """Destroy some machines and their disks, as many as the cluster can lose."""
         gone = set()
         for who in self.rng.sample(self.cluster.ids, len(self.cluster.ids)):
             if self.rng.random() < 0.4 and self.checker.commit_max and self._may_lose(who):
@@ -425,7 +425,7 @@ class Schedule:
         return [] if now is None else [self.cluster[i] for i in now.node_ids]
 
     def _is_settled(self, target: int) -> bool:
-        """Whether all members have applied the entry, and everybody has the seat that its role needs."""
+        """Whether all members have applied the entry, and each has the seat that its role needs."""
         members = self._members()
         return bool(members) and all(
             m.raft.last_applied >= target

@@ -19,11 +19,11 @@ from raftstore.store.transport.certs import GATEWAY, OPERATOR, READ, create_ca, 
 from raftstore.store.transport.tls import TlsContexts, TlsFiles
 from tests.support.fake_node import FakeNode
 
-WAIT_S = 30.0  # The longest that a test waits. It is generous, because machines are shared.
+WAIT_S = 30.0  # Upper bound on any wait. It is generous, because machines are shared.
 
 
 class Api(AdminServer):
-    """The API of a fake node at any endpoint, also on a free port, for which cluster.conf cannot ask."""
+    """The API of a fake node at any endpoint, including an ephemeral port, which cluster.conf cannot request."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Api(AdminServer):
 
     @property
     def connections(self) -> int:
-        """How many callers have a place now."""
+        """How many callers currently hold a slot."""
         return len(self._slots.taken)
 
 
@@ -97,7 +97,7 @@ async def serving(directory: Path, node: FakeNode | None = None, **options: Any)
 
 
 class Pki:
-    """Certificates of a node, of a user with each role, and of somebody from another authority with the same name."""
+    """Certificates of a node, of a user with each role, and of a user from another CA with the same name."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

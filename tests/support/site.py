@@ -1,4 +1,4 @@
-"""A cluster of real nodes in this process. Each has a directory of its own, as if it were a machine."""
+"""A cluster of real nodes in this process. Each has its own directory, as if it were a machine."""
 
 import asyncio
 import shutil

@@ -1,8 +1,8 @@
 """A whole cluster of `Core`s in one thread, on virtual time. Links, storage and clocks are simulated, the rest is real.
 
-When a node crashes, its storage forgets what was not durable. A cut loses the messages on their way. While a node is
-paused, its clock goes on but none of its code runs. At every event the world asks every node what it owns, even if it
-is paused. The test fails at once if one session has two owners at the same instant.
+When a node crashes, its storage forgets what was not durable. A cut loses the messages in flight. While a node is
+paused, its clock keeps running but none of its code runs. At every event the world asks every node what it owns, even
+if it is paused. The test fails immediately if one session has two owners at the same instant.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ class World:
         self.now = 10**12
         self.config = make_config(size, policy) if config is None else config
         self.drift_ppm = drift_ppm
-        self.latency_ms = 0.0  # what each message takes beside its random time
+        self.latency_ms = 0.0  # fixed latency of each message, on top of its random delay
         self.cut_pairs: set[frozenset[str]] = set()
         self.owner_checks = 0
         self.snapshots_installed = 0
-        self.history: dict[int, tuple[Any, ...]] = {}  # Audit events by number. All nodes must tell the same ones.
+        self.history: dict[int, tuple[Any, ...]] = {}  # Audit events by number. All nodes must report the same ones.
         self._events: list[tuple[int, int, tuple[VirtualNode, int] | None, Handle, Callable[..., Any], Any]] = []
         self._count = 0
         self.nodes = {node_id: self.make_node(node_id) for node_id in self.config.node_ids}
@@ -67,7 +67,7 @@ class World:
         return VirtualNode(self, node_id)
 
     def at(self, when: int, node: VirtualNode | None, callback: Callable[..., Any], *args: Any) -> Handle:
-        """Run `callback` at the time `when`, unless `node` crashes before."""
+        """Run `callback` at the time `when`, unless `node` crashes first."""
         self._count += 1
         handle = Handle(when)
         life = None if node is None else (node, node.life)
@@ -78,7 +78,7 @@ class World:
         self.run_until(lambda: False, ms)
 
     def run_until(self, condition: Callable[[], bool], ms: float = 30_000) -> bool:
-        """Let time pass until `condition` holds, but at most `ms`. Returns whether it holds."""
+        """Advance time until `condition` holds, but at most `ms`. Returns whether it holds."""
         end = self.now + int(ms * MS)
         while self._events and self._events[0][0] <= end:
             if condition():
@@ -128,7 +128,7 @@ class World:
                 self.connect(node.node_id, peer)
 
     def connect(self, one: str, other: str) -> None:
-        """Make a link between two running nodes that have none."""
+        """Create a link between two running nodes that have none."""
         a, b = self.nodes[one], self.nodes[other]
         if one == other or frozenset((one, other)) in self.cut_pairs or a.core is None or b.core is None:
             return
@@ -159,12 +159,12 @@ class World:
     # --- views -------------------------------------------------------------------------------------------------
     @property
     def leader(self) -> str | None:
-        """The node that leads the highest term among the running ones."""
+        """The running leader with the highest term."""
         leading = [n for n in self.nodes.values() if n.core is not None and n.core.raft.is_leader_ready]
         return max(leading, key=lambda n: n.cor.raft.term).node_id if leading else None
 
     def wait_ready(self) -> None:
-        """Wait until every running node serves."""
+        """Wait until every running node is serving."""
         running = [n for n in self.nodes.values() if n.core is not None]
         assert self.run_until(lambda: all(n.cor.why_refused() is None for n in running)), [
             str(n.cor.why_refused()) for n in running
@@ -195,7 +195,7 @@ class VirtualNode:
         # Each has the arrival time, the peer, the link and the message.
         self._unflushed: list[tuple[int, str, int, bytes]] = []
         self.paused_until = 0
-        self.life = 0  # Grows with each crash, so that the plans of a dead process are never carried out.
+        self.life = 0  # Grows with each crash, so that a dead process's callbacks never run.
         self.sync_ms = 1.0
         self.wall_offset_ms = 0
         self.drift_ppm = world.rng.randint(-world.drift_ppm, world.drift_ppm)
@@ -279,7 +279,7 @@ class VirtualNode:
         self.cor.receive(peer_id, payload)
         self.cor.end_of_inputs()
 
-    # --- life
+    # --- lifecycle
     def start(self) -> None:
         disk = self.disk
         self.core = Core(
@@ -354,12 +354,12 @@ class VirtualNode:
 
     # --- callers
     def submit(self, request: Request) -> Caller:
-        """Submit an operation. The result has its answer later, or its refusal at once."""
+        """Submit an operation. The result has its answer later, or its refusal immediately."""
         caller = Caller()
         caller.refused = self.cor.why_not_taken()
         if caller.refused is None:
             caller.seq = self.cor.submit(Ticket(request, lambda answer: self._answered(request, caller, answer)))
-            if request.gives_up:  # The core has taken that back if the cluster will certainly refuse.
+            if request.gives_up:  # The core has withdrawn it if the cluster is sure to refuse.
                 self.believed.pop(request.session_id or "", None)
         return caller
 
@@ -384,7 +384,7 @@ class VirtualNode:
 
 
 class Caller:
-    """Somebody who waits for an answer."""
+    """A caller waiting for an answer."""
 
     def __init__(self) -> None:
         self.seq = 0
@@ -407,7 +407,7 @@ def make_config(
 
 
 def ready_world(seed: int = 1, **options: Any) -> World:
-    """A cluster whose nodes all serve."""
+    """A cluster whose nodes are all serving."""
     world = World(seed, **options)
     world.start_all()
     world.wait_ready()

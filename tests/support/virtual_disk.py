@@ -27,7 +27,7 @@ MS = 1_000_000
 Done = Callable[[ClusterMap | None], None]
 
 
-STORES = itertools.count(1)  # Every data directory has a number of its own.
+STORES = itertools.count(1)  # Every data directory has a unique number.
 
 
 class VirtualDisk:
@@ -47,9 +47,9 @@ class VirtualDisk:
         self._incoming: SnapshotInfo | None = None
         self._received = b""
         self.writing = False
-        self.stalled_until = 0  # No write that begins before this time ends before it.
+        self.stalled_until = 0  # No write that starts before this time completes before it.
 
-    # --- life
+    # --- lifecycle
     def open(self, node: VirtualNode) -> HardenedJournal:
         self._node = node
         self._submitted = 0
@@ -129,7 +129,7 @@ class VirtualDisk:
 
     # --- snapshots of our own
     def write_snapshot(self, keep_entries: int) -> None:
-        """Write a snapshot of the applied state. Once it is durable, cut the log but keep `keep_entries` entries."""
+        """Snapshot the applied state. Once that is durable, truncate the log but keep `keep_entries` entries."""
         assert self._node is not None
         core = self._node.cor
         if self.writing or core.raft.is_installing or core.raft.last_applied <= core.journal.base_index:
@@ -162,7 +162,7 @@ class VirtualDisk:
         self._put(compact)
 
     def _adopt(self, snapshot: SnapshotInfo, data: bytes) -> None:
-        """Use a snapshot that is durable now. Entries behind it stay if the log holds its last entry."""
+        """Use a snapshot that is durable now. Entries after it are kept if the log holds its last entry."""
         if self.snapshot is not None and self.snapshot.index >= snapshot.index:
             return
         same = any(index == snapshot.index and term == snapshot.term for _, index, term in self.durable_log)

@@ -8,7 +8,7 @@ from unittest import mock
 
 @contextmanager
 def local_zone(name):
-    """Make `name` the local zone, as the variable TZ does."""
+    """Make `name` the local zone, as the TZ variable does."""
     try:
         with mock.patch.dict(os.environ, TZ=name):
             time.tzset()

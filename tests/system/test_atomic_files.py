@@ -1,4 +1,4 @@
-"""Tests of the writer of keys, certificates and installed files."""
+"""Atomic writes of keys, certificates and installed files."""
 
 import os
 import stat

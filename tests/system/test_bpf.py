@@ -1,4 +1,4 @@
-"""The system call bpf() on machines unlike this one. A mock plays their kernel."""
+"""The bpf() system call on machines unlike this one, with a mock kernel."""
 
 import ctypes
 import errno
@@ -66,7 +66,7 @@ def test_a_later_kernel_keeps_its_limit_and_is_not_blamed_for_it(kernel, release
 
 
 def test_a_32_bit_python_makes_no_system_call(kernel, monkeypatch):
-    """The kernel's number for bpf() means another call to such a process."""
+    """The kernel's number for bpf() is a different call in such a process."""
     monkeypatch.setattr(sys, "maxsize", 2**31 - 1)
     with pytest.raises(bpf.GateError, match="64-bit Python"):
         bpf.create_map(16)

@@ -1,4 +1,4 @@
-"""Each reader of a user's text file names a file of another kind."""
+"""Every reader of a user's text file identifies a file of the wrong type."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A program that is killed has ended before its caller goes on, so that a loop which closes leaves nothing behind."""
+"""A killed program has exited before its caller continues, so a closing event loop leaves nothing behind."""
 
 import asyncio
 import signal
@@ -11,7 +11,7 @@ from raftstore.system.programs import start_program, wait_or_kill
 
 @pytest.mark.parametrize("cancellations", [1, 2])
 async def test_a_cancelled_wait_returns_when_the_program_has_ended(cancellations):
-    """The second cancellation is that of `asyncio.run` at its end."""
+    """The second cancellation comes from `asyncio.run` as it shuts down."""
     process = await start_program("sleep", "600", stdin=subprocess.DEVNULL)
     waiting = asyncio.ensure_future(wait_or_kill(process))
     for _ in range(cancellations):

@@ -1,6 +1,7 @@
-"""On another system than Linux, the operator's commands work, and whatever needs a node refuses in one line.
+"""On systems other than Linux, the operator's commands work, and anything that needs a node refuses in one line.
 
-No Mac runs these tests. They imitate one: `sys.platform` says "darwin", and Python lacks the names that only Linux has.
+No Mac runs these tests. They simulate one: `sys.platform` says "darwin", and Python lacks the names that only Linux
+has.
 """
 
 import asyncio
@@ -44,7 +45,7 @@ def python(code, *arguments, cwd, **variables):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    """The directory that `init` has written on the imitated Mac. The paths of its sockets are too long to bind."""
+    """The directory that `init` has written on the simulated Mac. The paths of its sockets are too long to bind."""
     directory = tmp_path_factory.mktemp("mac") / ("deep" * 25)
     done = python(IMITATION + COMMAND, "init", directory, cwd=directory.parent)
     assert done.returncode == 0, done.stderr
@@ -99,7 +100,7 @@ def test_a_node_refuses_msgpack_in_pure_python(cluster):
 
 @pytest.mark.parametrize("statement", ["from raftstore import Node", "from raftstore.client import Client"])
 def test_a_lazy_import_shows_its_real_error(tmp_path, statement):
-    """`from ... import` would take an AttributeError for a missing name, and drop it."""
+    """`from ... import` would mistake an AttributeError for a missing name, and drop it."""
     for library in ("msgpack", "aiohttp"):
         (tmp_path / f"{library}.py").write_text("import os; os.only_elsewhere")
     last_line = python(statement, cwd=tmp_path).stderr.splitlines()[-1]
@@ -108,7 +109,7 @@ def test_a_lazy_import_shows_its_real_error(tmp_path, statement):
 
 @pytest.fixture
 def full_syncs(monkeypatch):
-    """The errors with which the next calls of F_FULLFSYNC fail, and a list of all syncs."""
+    """The errors for the next F_FULLFSYNC calls, and a list of all syncs."""
     errors, calls = [], []
 
     def control(descriptor, command):

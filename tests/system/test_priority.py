@@ -1,4 +1,4 @@
-"""Programs that a node starts do not share its reserve."""
+"""Programs that a node starts do not inherit its resource reservation."""
 
 import os
 import subprocess
@@ -43,7 +43,7 @@ def test_a_hook_never_runs_above_normal_priority(of_node, of_hook):
 
 
 def test_a_long_program_gets_a_normal_oom_score_and_wireguard_go_keeps_that_of_the_node(monkeypatch):
-    """Few test machines may lower a score. So the node pretends, and a higher score stands for the normal one."""
+    """Few test machines may lower a score, so the node pretends, and a higher score stands for the normal one."""
     inherited = priority.oom_score_adjust()
     monkeypatch.setattr(priority, "oom_score_adjust", lambda: -900)
     monkeypatch.setattr(priority, "NORMAL_OOM_SCORE", 1_000)

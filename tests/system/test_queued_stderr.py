@@ -1,4 +1,4 @@
-"""The log of `raftstore run` holds up no thread, and does not keep the process from ending."""
+"""The log of `raftstore run` blocks no thread, and does not keep the process from exiting."""
 
 import asyncio
 import contextlib

@@ -28,7 +28,7 @@ def every_option():
 
 
 def is_about_time(option):
-    """Its names tell, or the first words of its help."""
+    """Decide by the option's names, or by the first words of its help."""
     words = [*option.opts, option.name.replace("_", " "), option.metavar or ""]
     return bool(ABOUT_TIME.search(" ".join(words)) or re.match(r"How (long|many \w*seconds)", option.help or ""))
 

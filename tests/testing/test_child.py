@@ -42,7 +42,7 @@ def test_a_child_runs_and_dies_with_its_parent(setpriv):
                 assert ours.recv(100) == b"started\n"
             finally:
                 parent.kill()
-        assert ours.recv(100) == b""  # Nobody has the other end any more.
+        assert ours.recv(100) == b""  # No process holds the other end any longer.
 
 
 @pytest.mark.parametrize("number", [signal.SIGPIPE, signal.SIGXFSZ])

@@ -1,4 +1,4 @@
-"""The helpers with which tests, the demo and `jepsen_like` wait for a condition."""
+"""The helpers that tests, the demo and `jepsen_like` use to wait for a condition."""
 
 import asyncio
 

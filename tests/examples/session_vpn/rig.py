@@ -1,4 +1,4 @@
-"""A client of the example VPN that keeps all it sends and hears, and three servers in this process."""
+"""A client of the example VPN that records everything it sends and receives, and three servers in this process."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from tests.support.effort import BUSY_TIMING
 
 ALICE = User("alice", os.urandom(32), IPv4Address("10.9.0.2"))
 KEYS = NodeKeys(os.urandom(32), {"alice": ALICE})
-# No lease lapses, and a busy machine causes no election. So only the test changes a binding.
+# No lease lapses, and a busy machine causes no election, so only the test changes a binding.
 STEADY = {"lease_ttl_ms": 60_000, "election_timeout_min_ms": 1_000, "election_timeout_max_ms": 1_500}
 
 
@@ -38,7 +38,7 @@ class EmbeddedServer(Server):
 
 
 class WatchedClient(Client):
-    """Without `run` it asks only when the test says so."""
+    """Without `run`, it sends requests only when the test tells it to."""
 
     def __init__(self, user, nodes=()):
         self.sent, self.heard, self.echoes = [], [], []

@@ -1,4 +1,4 @@
-"""What the example VPN must refuse: strangers, copied and replayed requests, and two holders of one inner address."""
+"""What the example VPN must refuse: unauthenticated, copied and replayed requests, and a duplicate inner address."""
 
 import os
 from dataclasses import replace
@@ -14,19 +14,19 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 
 async def answers_to(client, server, *requests):
-    """Send these requests, and return all that the server answers."""
+    """Send these requests, and return all of the server's replies."""
     await client.challenge_from(client.node or server.address)  # Echoes of earlier packets arrive before it.
     client.heard.clear()
     for request in requests:
         client.transmit(request, server.address)
-    barriers = [await client.challenge_from(server.address)]  # Loopback keeps the order, so the requests have arrived.
+    barriers = [await client.challenge_from(server.address)]  # Loopback preserves order, so the requests have arrived.
     await until(lambda: not server._requests)
     barriers.append(await client.challenge_from(server.address))
     return [message for message in client.heard if message not in barriers]
 
 
 async def test_a_request_without_a_valid_mac_gets_no_answer():
-    """Not even the refusal that the session has ended, which a stranger could save for the user's next session."""
+    """Not even the refusal that the session has ended, which an attacker could replay in the user's next session."""
     async with three_servers(timing=STEADY) as (servers, client):
         server = servers[0]
         await server.tunnels["alice"].handle.logout()

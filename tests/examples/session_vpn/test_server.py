@@ -20,7 +20,7 @@ async def test_a_replayed_packet_is_not_passed_under_its_own_binding_or_the_next
         await until(lambda: b"once" in client.echoes)
         for _ in range(2):
             client.transmit(packet, owner.address)
-            await client.wait_echo()  # Loopback keeps the order, so the replay has been dealt with.
+            await client.wait_echo()  # Loopback preserves order, so the replay has been handled.
             await client.arrive_at(owner.address)
         assert client.echoes.count(b"once") == 1
 
@@ -28,7 +28,7 @@ async def test_a_replayed_packet_is_not_passed_under_its_own_binding_or_the_next
 async def test_a_drained_node_sends_the_client_to_the_owner():
     async with three_servers(timing=STEADY) as (servers, client):
         drained = servers[0]
-        await client.open_socket()  # So it does not hear the next owner, which calls its former address.
+        await client.open_socket()  # So it misses the next owner, which contacts its previous address.
         await drained.node.drain()
         await until(lambda: any(server.tunnels for server in servers[1:]), "the next owner")
         [owner] = [server for server in servers if server.tunnels]

@@ -1,4 +1,4 @@
-"""The example VPN with TUN devices. Each node and the client has a network namespace of its own."""
+"""The example VPN with TUN devices. Each node and the client has its own network namespace."""
 
 import asyncio
 import os

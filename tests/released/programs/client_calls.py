@@ -1,4 +1,4 @@
-"""Calls vpn-1 of a new cluster through `Client`, and prints how each call ended. Calls that it lacks are left out."""
+"""Calls vpn-1 of a new cluster through `Client`, and prints each result. Calls that it lacks are skipped."""
 
 import asyncio
 import inspect
@@ -46,7 +46,7 @@ CALLS = [
 
 
 async def ending(method, positional, named):
-    """Return what is the same about the result in each run."""
+    """Return the parts of the result that are the same in every run."""
     try:
         called = method(*positional, **named)
         result = [each async for each in called] if inspect.isasyncgen(called) else await called

@@ -1,6 +1,6 @@
 """Prints facts about the commands of the installed programs: their flags, arguments and choices.
 
-It reads `scripts`, the table [project.scripts], and `wanted`, words to look for although no group may list them.
+It reads `scripts`, the table [project.scripts], and `wanted`, words to look for even if no group lists them.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Does one thing that the gateway "vpn" would do with its gate on the device `cable`: gate_step.py STEP PORT"""
+"""Performs one step of the gateway "vpn" on its gate at the device `cable`: gate_step.py STEP PORT"""
 
 import sys
 
@@ -6,7 +6,7 @@ from raftstore.gate import FOR_GOOD, Gate, Passage
 
 step, port = sys.argv[1], int(sys.argv[2])
 if step == "uninstall":
-    from raftstore.install.gate_remains import GateRemains  # This takes long, so the other steps do without.
+    from raftstore.install.gate_remains import GateRemains  # This is slow, so the other steps skip it.
 
     remains = GateRemains("vpn", "/sys/fs/bpf")
     remains.shut()
@@ -15,7 +15,7 @@ if step == "uninstall":
         planned.take()
 else:
     gate = Gate.open("vpn")
-    for_everybody = "jeq r0 0 gated\n jne r0 0 pass\ngated:\n"  # stands for the passage of a warm standby's probes
+    for_everybody = "jeq r0 0 gated\n jne r0 0 pass\ngated:\n"  # represents the exemption for a warm standby's probes
     passage = Passage(for_everybody, for_everybody) if step == "stand by" else Passage()
     gate.attach_port("cable", port, _passage=passage)
     gate.open_until({"serve": FOR_GOOD, "lose the lease": 1_000, "stand by": 0, "shut": 0}[step])

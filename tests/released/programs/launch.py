@@ -1,7 +1,7 @@
 """Runs `raftstore`, or a program of this folder, with the code of one tree: launch.py TREE PROGRAM [ARGUMENT...]
 
-Every process of these tests begins here. Today's raftstore is installed too, and a test that ran it in the place of a
-release would always pass. So the process ends unless the package comes from the tree.
+Every process of these tests starts here. Today's raftstore is installed too, and a test that ran it instead of a
+release would always pass. So the process exits unless the package comes from the tree.
 """
 
 import os

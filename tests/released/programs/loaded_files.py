@@ -1,4 +1,4 @@
-"""Imports what a node runs, and prints from which files the modules of raftstore came."""
+"""Imports what a node runs, and prints the files that the raftstore modules came from."""
 
 import json
 import sys

@@ -65,7 +65,7 @@ def signature_facts(path, function):
 
 
 def takes_order(cls, order):
-    """Return whether a dataclass takes its fields in this order. It may do so beside the one of its signature."""
+    """Return whether a dataclass accepts its fields in this order, which may differ from its signature."""
     try:
         made = cls(*order)
     except (TypeError, ValueError, AttributeError):

@@ -1,4 +1,4 @@
-"""Prints a fact for each route of the HTTP API. It starts vpn-1 of the cluster.conf here, and ends before it serves."""
+"""Prints a fact for each route of the HTTP API. It starts vpn-1 of the local cluster.conf, and exits before serving."""
 
 import json
 import os
@@ -14,6 +14,6 @@ def print_routes(application):
     os._exit(0)
 
 
-web.Application.freeze = print_routes  # aiohttp calls this when the node has named all its routes.
+web.Application.freeze = print_routes  # aiohttp calls this when the node has registered all its routes.
 sys.argv = ["raftstore", "run", "--node", "vpn-1", "--debug-faults"]
 runpy.run_module("raftstore", run_name="__main__")
