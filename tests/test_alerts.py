@@ -137,7 +137,7 @@ def test_every_metric_in_the_rules_exists():
     assert METRICS_IN_RULES - known == {"up"}
 
 
-def test_the_metrics_tell_the_release(real):
+def test_the_metrics_report_the_release(real):
     status = real["vpn-1"]
     assert f'raftstore_release_info{{release="{status["release"]}"}} 1.0' in pages_of(real)["vpn-1"]
 
@@ -233,7 +233,7 @@ def test_the_wait_for_unanswered_clients_outlasts_departures_and_moves(tmp_path,
 
 
 @pytest.mark.parametrize(("home", "away"), [("vpn-1", 0), (None, 0), ("vpn-2", 1)])
-def test_the_metrics_tell_of_trials_of_the_virtual_ip(gateways, home, away):
+def test_the_metrics_report_trials_of_the_virtual_ip(gateways, home, away):
     gateways["vpn-1"]["address"] |= {"home": home, "tried": ["vpn-2", "vpn-3"]}
     pages = pages_of(gateways)
     assert f"raftstore_virtual_ip_away {away}.0" in pages["vpn-1"]
@@ -282,7 +282,7 @@ def test_a_leader_that_only_prometheus_misses_is_a_ticket(tmp_path, real):
 
 
 @pytest.mark.parametrize("standby", [{}, UNABLE], ids=["healthy standbys", "unfit standbys"])
-def test_a_holder_that_only_prometheus_misses_pages_nobody(tmp_path, gateways, standby):
+def test_a_holder_that_only_prometheus_misses_does_not_page(tmp_path, gateways, standby):
     recorded(tmp_path, gateways, changed(gateways, (AWAY, standby, standby)), PAGE_WITHIN_S).assert_raised(
         [], only=PAGES
     )
@@ -317,6 +317,6 @@ def test_a_silent_sticky_node_pages_unless_it_was_drained(tmp_path, real, sessio
     [(20 * 3_600_000, []), (1, ["RaftstoreCertificateEnds"]), (None, ["RaftstoreCertificateEnds"])],
     ids=["fresh", "due", "an earlier release"],
 )
-def test_a_certificate_of_one_day_alerts_only_when_it_is_due(tmp_path, real, renew_ms, alerts):
+def test_a_one_day_certificate_alerts_only_when_it_is_due(tmp_path, real, renew_ms, alerts):
     views = changed(real, ({}, {}, {"certificate_end_ms": 86_400_000, "certificate_renew_ms": renew_ms}))
     recorded(tmp_path, views, views, PAGE_WITHIN_S).assert_raised(alerts)

@@ -76,7 +76,7 @@ def test_the_rules_for_an_earlier_release_agree_with_the_table():
         assert {SEVERITIES[kind] for kind in kinds.split("|")} == {severity}
 
 
-def test_good_news_and_a_paused_witness_page_nobody(node):
+def test_good_news_and_a_paused_witness_do_not_page(node):
     node.report("LOOP_STALLED", "DISK_SHORT_OVER", "AUDIT_DISK_RECOVERED", "SNAPSHOT_INSTALLED")
     node.run(1)
     node.recording.assert_raised(["LOOP_STALLED ticket"], by="kind,severity")
@@ -110,7 +110,7 @@ def test_a_restart_delays_no_page(node):
     node.recording.assert_raised(GRAVE_ALERTS, only=PAGES, since_s=restart_s)
 
 
-def test_a_page_outlasts_the_process_that_has_caused_it(node):
+def test_a_page_outlives_the_process_that_caused_it(node):
     node.report(*GRAVE)
     node.run(0.5)
     node.run(5, is_reached=False)

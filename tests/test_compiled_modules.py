@@ -32,7 +32,7 @@ def test_a_name_stands_for_exceptions_of_one_type(module: str) -> None:
     assert names_of_two_exceptions((ROOT / module.lstrip("/")).read_text()) == []
 
 
-def test_the_check_sees_such_a_name() -> None:
+def test_the_check_detects_such_a_name() -> None:
     source = "def f():\n try:\n  g()\n except ValueError as p:\n  h(p)\n except Exception as p:\n  h(p)\n"
     assert names_of_two_exceptions(source) == ["f: p"]
     assert names_of_two_exceptions(source.replace("Exception as p", "Exception as q")) == []

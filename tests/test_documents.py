@@ -119,7 +119,7 @@ def test_every_planted_defect_names_a_check_that_exists() -> None:
     assert [name for name, defect in MUTANTS.items() if set(defect.noticed_by.split(" or ")) - checks] == []
 
 
-def test_the_map_shows_each_part_on_the_floor_that_the_import_contract_gives_it() -> None:
+def test_the_map_shows_each_part_in_the_layer_that_the_import_contract_gives_it() -> None:
     """Readers start there, so it must also name nothing that was removed, and fit on one screen."""
     section = (ROOT / "docs" / "architecture.md").read_text().partition("## Where things are")[2].partition("\n## ")[0]
     assert len(section.splitlines()) <= 36
@@ -164,7 +164,7 @@ def test_every_file_that_is_named_exists(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_every_command_that_is_shown_can_be_typed(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_command_that_is_shown_is_valid(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its options exist, and it takes these arguments. A sentence may name a command without them."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "hook").touch(0o700)  # An example names this program.
@@ -186,7 +186,7 @@ def test_every_command_that_is_shown_can_be_typed(page: Path, tmp_path: Path, mo
 
 
 @pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"])
-def test_links_between_files_lead_somewhere(name: str) -> None:
+def test_links_between_files_resolve(name: str) -> None:
     """Sphinx checks the links of the site. People also read these files outside the site."""
     for target in re.findall(r"\]\(([^)]+)\)", (ROOT / name).read_text()):
         path, _, section = target.partition("#")

@@ -35,7 +35,7 @@ def import_graph():
     return graph
 
 
-def test_no_files_import_each_other_in_a_circle():
+def test_there_are_no_import_cycles():
     """The contracts look at whole packages, and cannot ignore the imports that are only for annotations."""
     try:
         TopologicalSorter(import_graph()).prepare()
@@ -43,7 +43,7 @@ def test_no_files_import_each_other_in_a_circle():
         pytest.fail(" imports ".join(reversed(error.args[1])))
 
 
-def test_each_module_of_compat_stands_on_a_floor():
+def test_each_compat_module_belongs_to_a_layer():
     """The layers contract is exhaustive only for the top-level names."""
     floors = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"][0]["layers"]
     listed = {name.strip() for floor in floors for name in floor.split(":")}

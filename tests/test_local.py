@@ -23,7 +23,7 @@ def temporary(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         yield Path(directory)
 
 
-async def test_a_setting_that_cannot_work_is_named(temporary: Path) -> None:
+async def test_an_invalid_setting_is_reported(temporary: Path) -> None:
     """This holds for nodes in this process and for nodes in separate processes."""
     with pytest.raises(ConfigError, match="lease_ttl_ms"):
         async with local_cluster(1, timing={"lease_ttl_ms": 1}):
@@ -43,7 +43,7 @@ async def test_nodes_that_are_never_ready_say_why(temporary: Path, monkeypatch: 
     assert os.listdir(temporary) == []
 
 
-async def test_a_node_that_ends_at_its_start_is_named_with_its_log(temporary: Path) -> None:
+async def test_a_node_that_exits_at_startup_is_reported_with_its_log(temporary: Path) -> None:
     """Another program uses the node's port."""
     cluster = LocalProcesses(1)
     peer = cluster.config.node("vpn-1").peer

@@ -105,7 +105,7 @@ def test_example_lists_and_prints_every_file():
 
 
 @pytest.mark.parametrize("name", ["alerts", "__init__.py", "../codec.py"])
-def test_example_answers_another_name_with_those_that_it_has(name):
+def test_example_lists_the_available_names_for_an_unknown_one(name):
     result = CliRunner().invoke(main, ["example", name])
     assert (result.exit_code, result.stdout) == (2, "")
     assert "alerts.yml" in result.stderr

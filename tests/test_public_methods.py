@@ -87,7 +87,7 @@ def test_the_api_takes_the_arguments_of_the_methods() -> None:
         assert {name: field.required for name, field in route.takes.items()} == expected, op
 
 
-def test_the_node_of_the_api_tests_is_like_a_real_one() -> None:
+def test_the_fake_node_of_the_api_tests_matches_a_real_one() -> None:
     """Its methods have the same arguments as those of a real node."""
     node, fake = methods(Node), methods(FakeNode)
     assert fake.keys() - node.keys() == {"add_event"}

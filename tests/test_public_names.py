@@ -51,6 +51,6 @@ def test_a_gateway_has_exactly_its_public_members():
     assert {name for name in dir(gateway) if not name.startswith("_")} == GATEWAY_MEMBERS
 
 
-def test_a_subclass_of_gateway_must_fill_in_no_more_than_before():
+def test_a_gateway_subclass_needs_to_implement_no_more_than_before():
     """A new abstract method would keep every existing subclass from starting."""
     assert Gateway.__abstractmethods__ == GATEWAY_MUST_FILL_IN

@@ -34,7 +34,7 @@ HOLDERS = [
 
 
 @pytest.mark.parametrize("holder", HOLDERS, ids=lambda holder: type(holder).__name__)
-def test_a_repr_holds_no_key(holder):
+def test_a_repr_contains_no_key(holder):
     assert SECRET[:20] not in f"{holder!r} {holder}"
 
 

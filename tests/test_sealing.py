@@ -23,7 +23,7 @@ def test_sealed_bytes_show_neither_the_secret_nor_that_two_are_equal():
     assert SECRET not in first and first != second
 
 
-def test_a_text_counts_as_its_utf_8_bytes():
+def test_a_string_is_treated_as_its_utf_8_bytes():
     sealed = Seal(KEY, "schlüssel").seal(SECRET, "zoë")
     assert Seal(bytearray(KEY), "schlüssel".encode()).open(memoryview(sealed), "zoë".encode()) == SECRET
 
@@ -52,7 +52,7 @@ def test_purposes_that_differ_only_at_their_end_are_different():
         Seal(KEY, purpose + "2").open(Seal(KEY, purpose + "1").seal(SECRET, "alice"), "alice")
 
 
-def test_changed_or_cut_bytes_do_not_open():
+def test_changed_or_truncated_bytes_do_not_open():
     seal = Seal(KEY)
     sealed = seal.seal(SECRET, "alice")
     for place in range(len(sealed)):

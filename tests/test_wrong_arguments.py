@@ -15,14 +15,14 @@ BINDING = ("t1", "udp", "h:1")
 @pytest.mark.parametrize(
     ("given", "offered"), [("José", "Jose"), ("Alice Smith", "Alice_Smith"), ("李", "%E6%9D%8E"), ("a\udcff", "a?")]
 )
-def test_an_id_is_offered_in_ascii(given, offered):
+def test_an_ascii_id_is_suggested(given, offered):
     with pytest.raises(InvalidArgument, match=re.escape(f"such as '{offered}'")):
         ops.SESSION_ID.validate(given)
     ops.SESSION_ID.validate(offered)
 
 
 @pytest.mark.parametrize("given", ["", " ", "x" * 65, "李" * 30, None])
-def test_no_id_is_offered_that_would_be_refused(given):
+def test_no_id_is_suggested_that_would_be_refused(given):
     with pytest.raises(InvalidArgument, match=r"without spaces$"):
         ops.SESSION_ID.validate(given)
 
@@ -35,7 +35,7 @@ def test_a_clock_fits_into_a_nonce_in_microseconds(nonce):
         op.validate((*before, time.time_ns() // 1000))
 
 
-async def test_a_value_of_the_table_that_is_no_bytes_is_named_with_its_type():
+async def test_a_table_value_that_is_not_bytes_is_reported_with_its_type():
     problem = "the value of 'client/alice' has the type str, but must be bytes or None"
     with pytest.raises(InvalidArgument, match=problem):
         ops.change_table.validate((0, [("bob", None), ("client/alice", "10.0.0.7")]))

@@ -59,7 +59,7 @@ def test_the_owner_at_a_moment_is_one_sentence(config: Path) -> None:
     assert owner(config, "21:15", session="vpn-2").startswith("vpn-3 owned vpn-2 "), "an id can look like a node"
 
 
-def test_between_two_owners_the_answer_says_so(config: Path) -> None:
+def test_a_moment_between_two_owners_is_reported_as_such(config: Path) -> None:
     """During a move, and between an owner's death and the failover, the session may have no acting owner."""
     write(config.parent / "data/vpn-1/audit")
     assert owner(config, "21:11").endswith(" It was being moved at that moment, so no node could act for it.")
@@ -69,14 +69,14 @@ def test_between_two_owners_the_answer_says_so(config: Path) -> None:
     assert owner(config, "21:55").startswith(f"{ended} (REATTACH_WINDOW) (event 9, chain head")
 
 
-def test_nobody_owns_a_session_in_the_future(config: Path) -> None:
+def test_a_future_time_has_no_owner(config: Path) -> None:
     """An auditor may have mistyped the date."""
     write(config.parent / "data/vpn-1/audit")
     result = cli("audit", "owner", "alice", "--at", "2999-12-17 21:05", "-c", str(config))
     assert (result.exit_code, "is in the future" in result.stderr, result.stdout) == (2, True, "")
 
 
-def test_what_the_files_do_not_hold_is_named(config: Path) -> None:
+def test_holes_in_the_history_are_reported(config: Path) -> None:
     """This covers times before the first event, times after the last one, and a lost file."""
     directory = config.parent / "data/vpn-1/audit"
     write(directory)
@@ -118,7 +118,7 @@ def test_another_node_fills_a_gap(config: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_search_finds_the_same_in_blocks_of_any_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_search_results_do_not_depend_on_the_block_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A block can end within a batch, before a gap, or in a partial line left by a crash."""
     write(tmp_path, skipped=[5], file_bytes_max=100_000)
     [path] = tmp_path.iterdir()
@@ -197,7 +197,7 @@ def test_archived_files_still_answer(config: Path) -> None:
         (directory / damaged.stem).write_bytes(before[damaged.stem])  # as left by an interrupted archive run
 
 
-def test_another_archive_must_be_written_down(config: Path) -> None:
+def test_a_custom_archive_directory_must_be_configured(config: Path) -> None:
     """Otherwise the other commands would not find it."""
     write(config.parent / "data/vpn-1/audit")
     place = config.parent / "elsewhere"

@@ -61,7 +61,7 @@ CONVERSIONS = {
 
 @pytest.mark.parametrize("which", [0, 1, -1])
 @pytest.mark.parametrize("cause", CONVERSIONS)
-def test_a_converted_copy_is_named_and_is_not_called_damaged(tmp_path, cause, which):
+def test_a_converted_copy_is_identified_and_not_reported_as_damaged(tmp_path, cause, which):
     path = write(tmp_path / "a", 12)[which]
     write(tmp_path / "b", 12, node="vpn-2")
     path.write_bytes(CONVERSIONS[cause](path.read_bytes()))
@@ -88,7 +88,7 @@ def test_damage_beside_a_converted_copy_is_still_damage(tmp_path):
     assert "DAMAGED" in cli("audit", "verify", str(tmp_path)).stdout
 
 
-def test_a_file_that_is_no_audit_file_is_named(tmp_path):
+def test_a_non_audit_file_is_reported(tmp_path):
     [path] = write(tmp_path / "a", 2)
     with tarfile.open(tmp_path / "trail.tar.gz", "w:gz") as archive:
         archive.add(path, path.name)
@@ -103,7 +103,7 @@ def test_a_file_that_is_no_audit_file_is_named(tmp_path):
     assert "is a pipe or a device" in cli("audit", "verify", str(tmp_path / "fifo")).stderr
 
 
-def test_an_archived_file_that_a_download_has_unpacked_is_read(tmp_path):
+def test_an_archive_decompressed_by_a_download_is_read(tmp_path):
     first, *_ = write(tmp_path, 12)
     first.rename(f"{first}.gz")
     assert cli("audit", "verify", str(tmp_path)).exit_code == 0
@@ -151,7 +151,7 @@ def test_tail_needs_no_memory_for_the_events_that_it_prints(cluster, monkeypatch
 
 
 @pytest.mark.parametrize(("second", "gaps"), [(1, [24, 44]), (6, [24, 44]), (8, [44]), (12, [44]), (13, [])])
-def test_tail_begins_at_the_time_and_shows_the_gaps_since(cluster, second, gaps):
+def test_tail_starts_at_the_given_time_and_shows_later_gaps(cluster, second, gaps):
     paths = write(cluster.config.node("vpn-1").audit_dir, 12, skipped=(5, 10))  # A gap includes the next batch.
     paths[-1].with_name("audit-0000000000000049.jsonl").touch()  # The node has only just created it.
     events = tail(cluster, "--since", format_timestamp(BEGIN_MS + 1_000 * second))

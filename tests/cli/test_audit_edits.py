@@ -71,7 +71,7 @@ def test_no_edit_of_one_line_gives_a_false_answer(tmp_path, file_bytes_max):
     ids=range(7),
 )
 @pytest.mark.parametrize("at", [0, 2])
-def test_a_monstrous_line_gets_a_short_message(tmp_path, line, at):
+def test_a_huge_line_gets_a_short_message(tmp_path, line, at):
     write(tmp_path, file_bytes_max=100_000)
     [path] = list_files(tmp_path)
     lines = path.read_bytes().splitlines(keepends=True)
@@ -92,7 +92,7 @@ def test_a_long_line_is_one_problem(tmp_path):
     ]
 
 
-def test_an_archive_cannot_take_all_memory_or_time(tmp_path, monkeypatch):
+def test_an_archive_cannot_consume_all_memory_or_time(tmp_path, monkeypatch):
     monkeypatch.setattr(search, "FOUND_BYTES_MAX", 100_000)
     (tmp_path / "audit-0000000000000001.jsonl.gz").write_bytes(gzip.compress(b"{\n" * 100_000))
     assert "FOUND_BYTES_MAX" in ask(tmp_path, 15).stderr

@@ -79,7 +79,7 @@ def piped(data: bytes, *arguments: str) -> Result:
 
 
 @pytest.mark.parametrize("data", [gzip.compress(BACKUP), gzip.compress(BACKUP[:3]) + gzip.compress(BACKUP[3:])])
-def test_a_backup_in_gzip_is_read(data):
+def test_a_gzipped_backup_is_read(data):
     assert json.loads(inspect(data).stdout)["index"] == 7
     assert cli("snapshot", "restore", "monday.packed", "--node", "vpn-1", "-c", "own.conf").exit_code == 0
     assert manage.load_backup(io.BytesIO(data)).end == (7, 2)
@@ -113,7 +113,7 @@ OTHER_KINDS = {
 
 
 @pytest.mark.parametrize("kind", OTHER_KINDS)
-def test_another_kind_of_file_is_named(kind):
+def test_another_file_type_is_identified(kind):
     for refused in (inspect(OTHER_KINDS[kind]), piped(OTHER_KINDS[kind], "inspect", "-", "-o", "json")):
         assert (refused.exit_code, json.loads(refused.stdout)) == (1, {"whole": False})
         assert kind in refused.stderr and "damaged" not in refused.stderr and "not intact" not in refused.stderr
@@ -149,7 +149,7 @@ def test_a_node_does_not_start_from_a_compressed_snapshot():
         Store.open(OsDisk(), str(Path("data/vpn-1").absolute()), cluster="test", node_id="vpn-1")
 
 
-def test_what_is_unpacked_has_a_limit(monkeypatch):
+def test_the_decompressed_size_is_limited(monkeypatch):
     monkeypatch.setattr(LIMIT, 10_000)
     for refused in (inspect(gzip.compress(BACKUP + bytes(10_000))), piped(BACKUP + bytes(10_000), "inspect", "-")):
         assert refused.exit_code == 1 and "more than 10,000 bytes" in refused.stderr
@@ -169,7 +169,7 @@ def test_a_backup_is_read_from_dev_stdin():
     assert json.loads(subprocess.run(command, input=BACKUP, capture_output=True, check=True).stdout)["index"] == 7
 
 
-def test_a_restore_from_standard_input_needs_the_option_to_confirm(monkeypatch):
+def test_a_restore_from_stdin_needs_the_confirmation_option(monkeypatch):
     monkeypatch.setattr(recovery, "_probe_others", lambda *_: ["vpn-2"])
     restore = ("restore", "-", "--node", "vpn-1", "-c", "own.conf")
     refused = piped(BACKUP, *restore)

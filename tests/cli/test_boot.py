@@ -174,7 +174,7 @@ def probe(port: int, path: str) -> int:
         return connection.getresponse().status
 
 
-def test_a_node_waits_for_the_renewal_of_its_certificate_and_is_alive_meanwhile(machine) -> None:
+def test_a_node_stays_alive_while_it_waits_for_certificate_renewal(machine) -> None:
     """The renewer writes the certificate and the key one after the other, and then sends SIGHUP."""
     peer_port, health_port = free_ports(2)
     node = machine(keys={"peer": f"127.0.0.1:{peer_port}"})
@@ -197,7 +197,7 @@ def test_a_node_waits_for_the_renewal_of_its_certificate_and_is_alive_meanwhile(
     wait_until(lambda: (probe(health_port, "/livez"), probe(health_port, "/readyz")) == (200, 200))
 
 
-def test_signals_of_other_tools_end_no_node_and_sighup_reloads_its_certificates(machine) -> None:
+def test_signals_from_other_tools_stop_no_node_and_sighup_reloads_certificates(machine) -> None:
     node = machine()
     node.run()
     process = node.processes["vpn-1"]
@@ -218,7 +218,7 @@ def test_signals_of_other_tools_end_no_node_and_sighup_reloads_its_certificates(
     assert node.stop() == 0
 
 
-async def test_attempts_that_fail_alike_are_logged_once_and_come_ever_more_seldom(monkeypatch, caplog) -> None:
+async def test_identical_failures_are_logged_once_and_retried_with_backoff(monkeypatch, caplog) -> None:
     pauses = []
 
     async def note(_boot, seconds: float) -> None:
@@ -232,7 +232,7 @@ async def test_attempts_that_fail_alike_are_logged_once_and_come_ever_more_seldo
     assert caplog.messages == [f"vpn-1 {WAITS}: lo has no address"]
 
 
-def test_a_command_that_hangs_counts_as_a_problem_that_may_pass(monkeypatch) -> None:
+def test_a_hung_command_counts_as_a_transient_problem(monkeypatch) -> None:
     """A gateway that gave up because its data path hung would otherwise fail permanently at its next start."""
     monkeypatch.setattr(programs, "COMMAND_TIMEOUT_S", 0.01)
     with pytest.raises(programs.NotReadyYet, match="did not finish"):
@@ -258,7 +258,7 @@ def test_a_gateway_that_gives_up_is_restarted(machine) -> None:
 
 
 @pytest.mark.parametrize(("hook", "status"), [("#!/bin/sh\nexit 3\n", 75), ("#!/no/such/shell\n", 1)])
-def test_a_hook_that_fails_at_the_start_is_tried_again_unless_it_cannot_run(machine, hook: str, status: int) -> None:
+def test_a_hook_that_fails_at_startup_is_retried_unless_it_cannot_run(machine, hook: str, status: int) -> None:
     node = machine()
     node.run("--hook", node.hook(hook))
     assert node.exit_status() == status

@@ -28,7 +28,7 @@ def cluster(tmp_path: Path) -> Path:
     return tmp_path / "cluster.conf"
 
 
-def test_a_renewed_certificate_fits_its_node(cluster: Path) -> None:
+def test_a_renewed_certificate_matches_its_node(cluster: Path) -> None:
     """The new files belong to the same node and are signed by the same CA."""
     config = ClusterConfig.load(cluster)
     node = config.node("vpn-2")
@@ -51,7 +51,7 @@ def test_a_certificate_names_the_host_of_the_api(cluster, api_host, more):
     assert [str(name.value) for name in names][1:] == ["gw1.example", *more]
 
 
-def test_the_certificate_of_operators_is_renewed_like_that_of_a_node(cluster: Path, tmp_path: Path) -> None:
+def test_the_operator_certificate_is_renewed_like_a_node_certificate(cluster: Path, tmp_path: Path) -> None:
     """It keeps its role. If one name is wrong, nothing is written."""
     before = (tmp_path / "operator.pem").read_bytes()
     assert "no node 'vpn-9'" in cli("cert", "renew", "-c", str(cluster), "operator", "vpn-9").stderr
@@ -62,7 +62,7 @@ def test_the_certificate_of_operators_is_renewed_like_that_of_a_node(cluster: Pa
     assert uri == "raftstore-client://vpn/operator/operator"
 
 
-def test_revoking_an_unknown_name_says_so(cluster: Path, tmp_path: Path) -> None:
+def test_revoking_an_unknown_name_is_reported(cluster: Path, tmp_path: Path) -> None:
     """It is revoked anyway, because its holder's files may be elsewhere."""
     assert cli("cert", "client", "-c", str(cluster), "alice", str(tmp_path / "people")).exit_code == 0
     assert cli("cert", "revoke", "-c", str(cluster), "alice", "vpn-1").stderr == ""
@@ -123,7 +123,7 @@ def test_a_revoked_name_gets_a_newer_certificate(cluster: Path, tmp_path: Path) 
     assert "all certificates of this name are revoked" in cli("cert", "renew", "-c", str(cluster), "vpn-2").stderr
 
 
-def test_an_authority_that_has_ended_can_be_replaced(cluster: Path, tmp_path: Path) -> None:
+def test_an_expired_ca_can_be_replaced(cluster: Path, tmp_path: Path) -> None:
     """New certificates would expire with it, so `cert renew` names the fix. That command can reach no node."""
     past = datetime.now(UTC) - timedelta(days=3_651)
     create_ca("vpn", now=past).write(tmp_path / "ca.pem", tmp_path / "ca.key", overwrite=True)
@@ -139,7 +139,9 @@ def test_an_authority_that_has_ended_can_be_replaced(cluster: Path, tmp_path: Pa
     assert cli("cert", "renew", "-c", str(cluster), "vpn-1").stderr == ""
 
 
-def test_every_command_uses_the_certificate_of_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_command_uses_the_certificate_from_the_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """This includes commands that contact a node only if they can, and have no certificate options."""
     cli("init", str(tmp_path), *(part for i in (1, 2, 3) for part in ("--host", f"10.0.0.{i}")))
     first, second = (Target(tmp_path / "cluster.conf") for _ in range(2))
@@ -149,7 +151,7 @@ def test_every_command_uses_the_certificate_of_the_environment(tmp_path: Path, m
         second.client(second.nodes[0])
 
 
-def test_what_cannot_be_issued_is_said_in_one_line(cluster: Path, tmp_path: Path) -> None:
+def test_a_failure_to_issue_is_reported_in_one_line(cluster: Path, tmp_path: Path) -> None:
     """Tries an unknown node, and a CA whose key is missing."""
     unknown = cli("cert", "renew", "-c", str(cluster), "vpn-9")
     assert (unknown.exit_code, "no node 'vpn-9'" in unknown.stderr) == (2, True)
@@ -159,13 +161,13 @@ def test_what_cannot_be_issued_is_said_in_one_line(cluster: Path, tmp_path: Path
     assert "ca.key: there is no such file. Run this on the machine that has it" in missing.stderr
 
 
-def test_whoever_renews_a_client_is_led_to_the_command_for_that(cluster: Path, tmp_path: Path) -> None:
+def test_renewing_a_client_points_to_the_right_command(cluster: Path, tmp_path: Path) -> None:
     assert cli("cert", "client", "-c", str(cluster), "alice", str(tmp_path)).exit_code == 0
     refused = cli("cert", "renew", "-c", str(cluster), "alice")
     assert (refused.exit_code, "raftstore cert client alice DIR --role ROLE" in refused.stderr) == (2, True)
 
 
-def test_a_desk_without_the_operators_files_is_told_once_how_to_name_its_own(tmp_path: Path) -> None:
+def test_a_workstation_without_the_operator_files_gets_one_hint_about_its_own(tmp_path: Path) -> None:
     assert cli("init", str(tmp_path), *(f"--host=127.0.0.{number}" for number in (1, 2, 3))).exit_code == 0
     for file in tmp_path.glob("*.key"):
         file.unlink()
@@ -176,7 +178,7 @@ def test_a_desk_without_the_operators_files_is_told_once_how_to_name_its_own(tmp
     assert said.count("there is no such file") == 1
 
 
-def test_config_check_says_who_is_revoked_and_which_line_is_unclear(cluster: Path, tmp_path: Path) -> None:
+def test_config_check_lists_revoked_names_and_ambiguous_lines(cluster: Path, tmp_path: Path) -> None:
     (tmp_path / "revoked").write_text("alice\n", encoding="utf-16")
     assert cli("cert", "revoke", "-c", str(cluster), "bob").exit_code == 0
     result = cli("config", "check", str(cluster))

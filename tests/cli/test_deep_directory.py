@@ -32,7 +32,7 @@ async def test_the_api_of_a_new_cluster_answers_in_a_deep_directory(tmp_path):
         assert not path.exists()
 
 
-async def test_a_client_follows_a_directory_that_is_made_anew_and_gives_its_descriptor_back(tmp_path):
+async def test_a_client_follows_a_recreated_directory_and_closes_its_descriptor(tmp_path):
     directory = tmp_path / ("deep" * 30) / "mycluster"
     assert cli("init", str(directory)).exit_code == 0
     node = FakeNode()

@@ -24,7 +24,7 @@ NODES = ("vpn-1", "vpn-2", "vpn-3")
     ("other", "problem"),
     [(("--policy", "terminate"), "no meaning with --strategy sticky"), (("--wireguard",), "a separate demo")],
 )
-def test_options_without_meaning(other: tuple[str, ...], problem: str) -> None:
+def test_pointless_options_are_refused(other: tuple[str, ...], problem: str) -> None:
     """If one option makes another one useless, the demo refuses to start."""
     result = CliRunner().invoke(main, ["demo", "--strategy", "sticky", *other])
     assert result.exit_code == 2
@@ -53,7 +53,7 @@ def test_wireguard_without_its_programs(monkeypatch: pytest.MonkeyPatch) -> None
     assert "run `apt install wireguard-tools wireguard-go` first." in result.output
 
 
-def test_the_kernel_needs_no_wireguard_go_unless_that_is_forced(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_kernel_mode_needs_no_wireguard_go_unless_it_is_forced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(devices, "_kernel_has_wireguard", lambda: True)
     monkeypatch.setattr(devices, "which", lambda program: None if program == "wireguard-go" else program)
     monkeypatch.delenv(devices.FORCE_WIREGUARD_GO, raising=False)
@@ -62,7 +62,7 @@ def test_the_kernel_needs_no_wireguard_go_unless_that_is_forced(monkeypatch: pyt
     assert devices.why_no_tunnel() == "run `apt install wireguard-go` first"
 
 
-def test_help_teaches() -> None:
+def test_help_explains_usage() -> None:
     """The help names every form of the demo and explains the exit status."""
     result = CliRunner().invoke(main, ["demo", "--help"])
     assert result.exit_code == 0

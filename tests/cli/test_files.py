@@ -64,7 +64,7 @@ def test_every_command_explains_itself(path: tuple[str, ...], command: click.Com
             assert parameter.help, parameter.name
 
 
-def test_the_first_help_teaches(tmp_path: Path) -> None:
+def test_the_top_level_help_explains_usage(tmp_path: Path) -> None:
     """The help says how to start, shows an example of a change, and lists every exit status."""
     text = cli("--help").stdout
     for part in ("raftstore init", "session migrate", *(f"\n    {status}  " for status in range(6))):
@@ -74,7 +74,7 @@ def test_the_first_help_teaches(tmp_path: Path) -> None:
 # ---- init and config check
 
 
-def test_init_makes_a_cluster_that_can_run(tmp_path: Path) -> None:
+def test_init_creates_a_cluster_that_can_run(tmp_path: Path) -> None:
     """The configuration is valid, each node has its certificate, and only the owner can read the keys."""
     directory = tmp_path / "c"
     result = cli("init", str(directory), "--cluster", "prod", "--base-port", "9000")
@@ -121,7 +121,7 @@ def test_init_takes_hosts_as_people_type_them(tmp_path: Path, arguments: str, pe
     assert [str(node.peer) for node in ClusterConfig.load(tmp_path / "cluster.conf").nodes] == peers.split()
 
 
-def test_init_makes_a_sticky_cluster_of_any_size(tmp_path: Path) -> None:
+def test_init_creates_a_sticky_cluster_of_any_size(tmp_path: Path) -> None:
     """`--strategy sticky` is written to the file and allows any number of nodes."""
     path = tmp_path / "cluster.conf"
     result = cli("init", str(tmp_path), "--strategy", "sticky", "--nodes", "4")
@@ -176,7 +176,7 @@ def test_init_overwrites_nothing(tmp_path: Path) -> None:
         (["--base-port", "70000"], "is not in the range"),
     ],
 )
-def test_init_refuses_what_could_not_run(tmp_path: Path, arguments: list[str], problem: str) -> None:
+def test_init_refuses_an_invalid_configuration(tmp_path: Path, arguments: list[str], problem: str) -> None:
     """`init` checks the whole configuration before it writes anything."""
     result = cli("init", str(tmp_path / "c"), *arguments)
     assert result.exit_code == 2
@@ -184,7 +184,7 @@ def test_init_refuses_what_could_not_run(tmp_path: Path, arguments: list[str], p
     assert not (tmp_path / "c").exists()
 
 
-def test_config_check_finds_certificates_that_do_not_fit(tmp_path: Path) -> None:
+def test_config_check_finds_mismatched_certificates(tmp_path: Path) -> None:
     """A wrong certificate is always found. A missing one matters only if `--node` asks for that node."""
     cli("init", str(tmp_path))
     path = str(tmp_path / "cluster.conf")
@@ -262,7 +262,7 @@ def copied(config: ClusterConfig, directory: Path) -> Path:
     return directory / "data"
 
 
-def test_run_serves_until_a_signal_and_tells_the_service_manager(ran: ClusterConfig) -> None:
+def test_run_serves_until_a_signal_and_notifies_the_service_manager(ran: ClusterConfig) -> None:
     """The fixture checks the notifications. No socket is left behind."""
     path = ran.node("vpn-1").api.path
     assert path is not None
@@ -336,7 +336,7 @@ def test_run_refuses_the_data_of_the_other_strategy(tmp_path: Path, before: str,
     Store.open(OsDisk(), str(data), cluster="vpn", node_id="vpn-1", strategy=before, limits=SMALL_LOG)[0].close()
 
 
-def test_wal_commands_show_a_whole_log(ran: ClusterConfig) -> None:
+def test_wal_commands_show_an_intact_log(ran: ClusterConfig) -> None:
     """`verify` finds every part of the directory intact, and `dump` shows operations by name."""
     directory = str(ran.node("vpn-1").data_dir)
     result = cli("wal", "verify", directory)
@@ -414,7 +414,7 @@ def test_audit_verify_of_nothing_is_an_error(tmp_path: Path) -> None:
     assert cli("audit", "verify", str(tmp_path / "none.jsonl")).exit_code == 1
 
 
-async def test_a_node_that_is_not_ready_soon_says_why(
+async def test_a_node_that_is_slow_to_become_ready_logs_why(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Otherwise the log of a node that waits for `raftstore bootstrap` or for other nodes would be silent."""
@@ -428,7 +428,7 @@ async def test_a_node_that_is_not_ready_soon_says_why(
     assert "vpn-1 is not ready yet: it waits for others" in caplog.text
 
 
-def test_a_reader_that_leaves_early_gets_no_complaint(tmp_path: Path) -> None:
+def test_a_closed_pipe_causes_no_error(tmp_path: Path) -> None:
     """This is normal for `raftstore ... | head`."""
     reading, writing = os.pipe()
     os.close(reading)

@@ -51,7 +51,7 @@ def test_the_hint_for_a_damaged_client_names_it(name):
     assert words == (["--", name] if name.startswith("-") else [name])
 
 
-def test_the_hint_to_start_a_node_keeps_the_spaces_of_its_path(tmp_path):
+def test_the_hint_to_start_a_node_preserves_spaces_in_its_path(tmp_path):
     path = tmp_path / "a  b\u3000c's"
     path.write_text(CONFIG)
     said = cli("session", "list", "--config", str(path)).stderr

@@ -41,7 +41,7 @@ def libraries(modules: set[str]) -> set[str]:
 
 
 @pytest.mark.parametrize("option", ["--version", "--help"])
-def test_the_first_options_need_click_alone(option: str) -> None:
+def test_top_level_options_import_only_click(option: str) -> None:
     modules = imported_by(option)
     assert libraries(modules) == {"click"}
     assert "asyncio" not in modules
@@ -51,14 +51,14 @@ def test_help_on_a_command_needs_no_client() -> None:
     assert libraries(imported_by("status", "--help")) <= {"click", "rich", "attr"}  # rich 14 imports attr
 
 
-def test_a_command_that_asks_a_node_needs_no_node(cluster: FakeCluster) -> None:
+def test_a_command_that_queries_a_node_does_not_import_the_node(cluster: FakeCluster) -> None:
     """It needs the HTTP client, but neither Raft nor certificates nor the ownership machine."""
     modules = imported_by("status", "--config", str(cluster.path))
     assert {"aiohttp", "rich"} <= modules
     assert not modules & {"pysyncobj", "cryptography", "msgpack", "orjson", "prometheus_client", "uvloop"}
 
 
-def test_public_names_are_there_when_asked_for() -> None:
+def test_public_names_are_loaded_on_demand() -> None:
     """`dir` lists them too, for help(), editors and `from raftstore import *`."""
     assert set(raftstore.__all__) <= set(dir(raftstore))
     for name in raftstore.__all__:

@@ -17,7 +17,7 @@ TEXTS = [
 
 @pytest.mark.parametrize("texts", [TEXTS, []])
 @pytest.mark.parametrize("width", [3, 7, 16, 60])
-def test_it_looks_like_a_table_of_rich(capsys, texts, width):
+def test_it_looks_like_a_rich_table(capsys, texts, width):
     cells = {"FIRST": texts, "LAST MOVE": texts[::-1], "LAST": texts}
     widths = {"FIRST": width, "LAST MOVE": 20, "LAST": width}
     table = table_of(list(cells), zip(*cells.values(), strict=True))
@@ -32,5 +32,5 @@ def test_it_looks_like_a_table_of_rich(capsys, texts, width):
 @pytest.mark.parametrize(
     ("width", "expected"), [(80, [30, 5, 20]), (54, [25, 5, 20]), (29, [10, 5, 10]), (2, [1, 1, 1])]
 )
-def test_the_widest_columns_give_way_first(width, expected):
+def test_the_widest_columns_shrink_first(width, expected):
     assert list(narrowed({"A": 30, "B": 5, "C": 20}, width).values()) == expected

@@ -57,7 +57,7 @@ def said(cluster: FakeCluster, *arguments: str, status: int = 1) -> str:
 # --- bootstrap
 
 
-def test_a_cluster_begins_once(cluster: FakeCluster) -> None:
+def test_a_cluster_is_bootstrapped_once(cluster: FakeCluster) -> None:
     """Until then every command says what to do, and a second bootstrap reports that it has no effect."""
     cluster.nodes["vpn-1"].extra_status = {
         "role": "new",
@@ -71,7 +71,7 @@ def test_a_cluster_begins_once(cluster: FakeCluster) -> None:
     assert (again.exit_code, again.stdout) == (0, "Cluster test is bootstrapped already, so nothing was changed.\n")
 
 
-def test_status_says_that_the_nodes_wait(cluster: FakeCluster) -> None:
+def test_status_reports_that_the_nodes_are_waiting(cluster: FakeCluster) -> None:
     """One sentence names the command to run. It replaces the one about a lost majority."""
     for node in cluster.nodes.values():
         node.leader, node.extra_status = None, {"role": "new"}
@@ -117,7 +117,7 @@ def test_a_new_member_comes_with_instructions(begun: FakeCluster) -> None:
 
 
 @pytest.mark.usefixtures("no_node_answers")
-def test_a_new_member_gets_its_files_where_the_authority_is(tmp_path: Path) -> None:
+def test_a_new_member_gets_its_files_where_the_ca_is(tmp_path: Path) -> None:
     """Its API is on a TCP port if the others have one. Existing files are left unchanged."""
     cli("init", str(tmp_path), *(part for i in (1, 2, 3) for part in ("--host", f"10.0.0.{i}")))
     file = tmp_path / "cluster.conf"
@@ -171,7 +171,7 @@ def test_a_table_with_comments_is_commented_out(tmp_path: Path, table: str, left
     assert ("commented out" in said) == ("rack 7" in table)
 
 
-def test_a_file_that_cannot_be_written_becomes_a_step(tmp_path: Path) -> None:
+def test_an_unwritable_file_becomes_a_manual_step(tmp_path: Path) -> None:
     """cluster.conf may be managed by someone else."""
     cli("init", str(tmp_path))
     target = Target(tmp_path / "cluster.conf")
@@ -191,7 +191,7 @@ def test_a_member_that_cannot_be_added_is_refused(begun: FakeCluster) -> None:
     assert "'VPN 4' is not allowed. Use 1 to 32 of" in said(begun, "member", "add", "VPN 4", NEW, status=2)
 
 
-def test_a_member_that_would_spoil_cluster_conf_is_refused(begun: FakeCluster) -> None:
+def test_a_member_that_would_break_cluster_conf_is_refused(begun: FakeCluster) -> None:
     """Otherwise no command or node could read the file."""
     with begun.path.open("a") as file:
         file.write('[wireguard]\naddress = "198.51.100.10"\nclients = ["10.0.0.128/25"]\n')
@@ -223,7 +223,7 @@ def test_one_field_of_a_member_changes(begun: FakeCluster) -> None:
 # --- remove and replace
 
 
-def test_a_member_that_leaves_gives_everything_away_first(begun: FakeCluster) -> None:
+def test_a_departing_member_hands_everything_over_first(begun: FakeCluster) -> None:
     """It is drained and transfers leadership. Then another node is asked to remove it."""
     assert begun.run("session", "create", "s").exit_code == 0
     result = begun.run("member", "remove", "vpn-1")
@@ -238,7 +238,7 @@ def test_a_member_that_leaves_gives_everything_away_first(begun: FakeCluster) ->
     assert now(begun).version == 2
 
 
-def test_a_dead_member_is_removed_only_if_somebody_says_that_it_is_lost(begun: FakeCluster) -> None:
+def test_a_dead_member_is_removed_only_if_it_is_declared_lost(begun: FakeCluster) -> None:
     """A member that responds is not lost."""
     assert "vpn-3 is still running, so it is not lost" in said(begun, "member", "remove", "vpn-3", "--lost")
     begun.stop("vpn-3")
@@ -248,7 +248,7 @@ def test_a_dead_member_is_removed_only_if_somebody_says_that_it_is_lost(begun: F
     assert now(begun).node_ids == ("vpn-1", "vpn-2")
 
 
-def test_a_member_on_another_machine_must_be_emptied_there(begun: FakeCluster) -> None:
+def test_a_member_on_another_machine_must_be_drained_there(begun: FakeCluster) -> None:
     """Its API cannot be reached from here, but the other nodes are connected to it, so it may own sessions."""
     begun.stop("vpn-3")
     row = {"node": "vpn-3", "live": True, "draining": False, "left": False, "sessions": 7}
@@ -312,7 +312,7 @@ def test_sessions_that_cannot_move_keep_their_node(begun: FakeCluster) -> None:
     assert "2 sessions of vpn-3 did not move, so it stays" in line and "s: SESSION_FROZEN" in line
 
 
-def test_a_new_member_takes_the_place_of_an_old_one(begun: FakeCluster) -> None:
+def test_a_new_member_replaces_an_old_one(begun: FakeCluster) -> None:
     """The old one leaves once the new one votes. Rerunning the command after that changes nothing."""
     begun.nodes["vpn-1"].gives_seats = True
     for _ in range(2):
@@ -335,14 +335,14 @@ def test_a_replacement_that_makes_no_sense_is_refused(begun: FakeCluster) -> Non
 # --- concurrent changes, and missing answers
 
 
-def test_a_change_survives_a_seat_that_the_leader_gives_meanwhile(begun: FakeCluster) -> None:
+def test_a_change_survives_a_concurrent_seat_assignment(begun: FakeCluster) -> None:
     """Only the version has changed since the command read the map. No other operator has made a change."""
     begun.nodes["vpn-1"].before_change = lambda: begun.maps.append(now(begun)._replace(version=now(begun).version + 1))
     assert begun.run("member", "update", "vpn-1", "--weight", "2").exit_code == 0
     assert now(begun).version == 3
 
 
-def test_of_two_operators_the_slower_one_decides_again(begun: FakeCluster) -> None:
+def test_the_slower_of_two_operators_must_decide_again(begun: FakeCluster) -> None:
     """The other operator's change may call for a different decision."""
     begun.nodes["vpn-1"].before_change = lambda: begun.maps.append(now(begun).without_member("vpn-3"))
     result = begun.run("member", "remove", "vpn-2")
@@ -351,7 +351,7 @@ def test_of_two_operators_the_slower_one_decides_again(begun: FakeCluster) -> No
     assert now(begun).node_ids == ("vpn-1", "vpn-2")
 
 
-def test_the_leader_s_reason_is_shown(begun: FakeCluster) -> None:
+def test_the_leaders_reason_is_shown(begun: FakeCluster) -> None:
     begun.nodes["vpn-1"].refusals = ["the cluster would lose its majority"]
     line = said(begun, "member", "add", "vpn-4", NEW)
     assert "CHANGE_REFUSED: the cluster would lose its majority. Nothing was changed" in line
@@ -364,7 +364,7 @@ def test_an_unknown_outcome_says_where_to_look(begun: FakeCluster) -> None:
     assert line == ("raftstore: outcome unknown: nobody knows yet. Check `raftstore member list`, or run this again.")
 
 
-def test_a_command_that_waits_says_for_what(begun: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_waiting_command_says_what_it_is_waiting_for(begun: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise users would think that it has hung."""
     monkeypatch.setattr(progress, "REPORT_EVERY_S", 0.001)
     node = begun.nodes["vpn-1"]
@@ -402,7 +402,7 @@ def test_an_even_number_of_votes_is_reported(begun: FakeCluster) -> None:
     assert begun.run("member", "remove", "vpn-3", "--lost").stderr == begun.run("member", "list").stderr == report
 
 
-def test_people_see_who_votes(begun: FakeCluster) -> None:
+def test_the_table_shows_who_votes(begun: FakeCluster) -> None:
     """A row shows the address, the role, the vote, the weight, and how far the node is behind."""
     begun.maps.append(now(begun).with_member(Member("vpn-4", NEW)).with_member(Member("vpn-5", "h:1", LEARNER)))
     rows = [line.split() for line in begun.run("member", "list").stdout.splitlines()]
@@ -442,7 +442,7 @@ def test_settings_that_cannot_work_are_refused(begun: FakeCluster) -> None:
     assert "lease_ttl_ms has no value" in said(begun, "config", "set", "timing.lease_ttl_ms", status=2)
 
 
-def test_the_level_rises_when_all_nodes_run_a_newer_release(begun: FakeCluster) -> None:
+def test_the_level_can_be_raised_when_all_nodes_run_a_newer_release(begun: FakeCluster) -> None:
     """`status` reports this and names the command. The leader decides whether the level may be raised."""
     for level_max, says_so in ((1, False), (2, True)):
         for node in begun.nodes.values():  # There is nothing to report until the last node is upgraded.

@@ -21,7 +21,7 @@ def begun(cluster):
     return cluster
 
 
-def test_a_node_moves_by_the_steps_that_the_commands_name(begun):
+def test_following_the_printed_steps_moves_a_node(begun):
     assert begun.run("config", "check").stderr == ""
     moved = begun.run("member", "update", "vpn-2", "--address", NEW)
     assert "raftstore cert renew vpn-2" in moved.stdout
@@ -39,12 +39,12 @@ def test_a_node_moves_by_the_steps_that_the_commands_name(begun):
     assert NEW in begun.path.read_text()
 
 
-def test_a_change_that_would_spoil_cluster_conf_is_refused(begun):
+def test_a_change_that_would_break_cluster_conf_is_refused(begun):
     refused = begun.run("member", "update", "vpn-2", "--address", "127.0.0.1:7401")
     assert (refused.exit_code, len(begun.maps), begun.path.read_text()) == (2, 1, CONFIG)
 
 
-def test_a_change_that_the_cluster_refuses_leaves_the_file(begun):
+def test_a_change_that_the_cluster_refuses_leaves_the_file_unchanged(begun):
     begun.nodes["vpn-1"].refusals = ["no"]
     assert begun.run("member", "update", "vpn-2", "--address", NEW).exit_code == 1
     assert begun.path.read_text() == CONFIG
@@ -68,7 +68,7 @@ def test_only_the_values_change_in_the_file(tmp_path, encoding, newline):
     assert file.read_bytes() == after.encode(encoding)
 
 
-def test_an_api_on_another_host_stays(tmp_path):
+def test_an_api_on_another_host_is_left_unchanged(tmp_path):
     file = tmp_path / "cluster.conf"
     file.write_text('cluster = "c"\n[[node]]\nid = "a"\npeer = "10.0.0.1:7400"\napi = "tcp:0.0.0.0:7500"\n')
     changed(file)
@@ -77,7 +77,7 @@ def test_an_api_on_another_host_stays(tmp_path):
 
 
 @pytest.mark.parametrize("nodes", ['node = [{id = "a", peer = "h:1"}]', '[[node]]\nid = "a"\npeer = """\nh:1"""'])
-def test_a_table_that_cannot_be_changed_safely_becomes_a_step(tmp_path, nodes):
+def test_a_table_that_cannot_be_changed_safely_becomes_a_manual_step(tmp_path, nodes):
     file = tmp_path / "cluster.conf"
     file.write_text(text := f'cluster = "c"\n{nodes}\n')
     assert changed(file) == f'Write this into its [[node]] table in {file}: peer = "10.0.0.9:7409".'

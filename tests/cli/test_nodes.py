@@ -44,7 +44,7 @@ def test_status_fits_into_80_columns(cluster: FakeCluster) -> None:
     assert wide[2].split()[7:] == ["0", "7", "41", "41", "12", "ms", "yes", "abababababab", "@41"]
 
 
-def test_status_says_what_to_type_for_the_sessions_of_a_dead_node(cluster: FakeCluster) -> None:
+def test_status_names_the_command_for_the_sessions_of_a_dead_node(cluster: FakeCluster) -> None:
     """They stay in the table. The exit status is 6, because the cluster is serving but needs attention."""
     cluster.stop("vpn-3")
     result = cluster.run("status")
@@ -60,7 +60,7 @@ def test_status_says_what_to_type_for_the_sessions_of_a_dead_node(cluster: FakeC
     assert (result.exit_code, "no session waits for it. Start it again" in result.stdout) == (6, True)
 
 
-def test_a_node_may_serve_although_it_cannot_be_asked_from_here(cluster: FakeCluster) -> None:
+def test_a_node_may_be_serving_although_it_is_unreachable_from_here(cluster: FakeCluster) -> None:
     """Its API may be a Unix socket on another machine. The others know that it is serving."""
     cluster.stop("vpn-2")
     result = cluster.run("status")
@@ -77,7 +77,7 @@ def test_status_names_a_node_that_refuses(cluster: FakeCluster) -> None:
     assert cluster.run("status").exit_code == 0
 
 
-def test_status_tells_lost_quorum_and_silence_apart(cluster: FakeCluster) -> None:
+def test_status_distinguishes_lost_quorum_from_no_response(cluster: FakeCluster) -> None:
     """The exit status is 3 if nodes answer but have no majority, and 1 if none answers."""
     for node in cluster.nodes.values():
         node.leader = None
@@ -105,7 +105,7 @@ def test_a_revoked_operator_is_not_told_to_start_nodes(cluster: FakeCluster, mon
         assert (result.exit_code, result.output) == (1, "raftstore: this certificate is revoked\n")
 
 
-def test_status_shows_divergence_and_troubles(cluster: FakeCluster) -> None:
+def test_status_shows_divergence_and_problems(cluster: FakeCluster) -> None:
     """Different chain heads at the same log index are an error."""
     cluster.nodes["vpn-2"].extra_status = {"chain_head": "cd" * 32, "stopped": "STATE_DIVERGENCE"}
     kept = [{"session_id": "s", "problem": "the device is busy"}]
@@ -143,7 +143,7 @@ def test_status_is_silent_about_a_node_that_was_removed(cluster: FakeCluster) ->
     assert "vpn-4" not in cluster.run("status").stdout
 
 
-def test_status_warns_long_before_there_is_no_room_for_sessions(cluster: FakeCluster) -> None:
+def test_status_warns_well_before_the_session_limit_is_reached(cluster: FakeCluster) -> None:
     """Only live sessions count, because the cluster forgets ended ones eventually. One warning is enough."""
     for node in cluster.nodes.values():
         node.extra_status = {"sessions_total": 90, "sessions_ended": 20, "sessions_max": 100}
@@ -154,7 +154,7 @@ def test_status_warns_long_before_there_is_no_room_for_sessions(cluster: FakeClu
     assert text.count("There are 71 live sessions, and sessions.sessions_max is 100.") == 1
 
 
-def test_status_for_programs_and_as_a_watch(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_supports_json_and_watch(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The JSON has each node's complete status. `--watch` repeats the table until Ctrl-C."""
     found = cluster.json("status")
     assert [node["node"] for node in found["nodes"]] == ["vpn-1", "vpn-2", "vpn-3"]
@@ -166,7 +166,7 @@ def test_status_for_programs_and_as_a_watch(cluster: FakeCluster, monkeypatch: p
     assert (result.exit_code, "The cluster serves." in result.stdout) == (0, True)
 
 
-def test_the_first_node_that_answers_is_asked(cluster: FakeCluster) -> None:
+def test_the_first_node_that_responds_is_used(cluster: FakeCluster) -> None:
     """With `--node` the command asks only that node."""
     cluster.stop("vpn-1")
     assert cluster.json("session", "create", "s")["session"]["owner"] == "vpn-2"
@@ -177,7 +177,7 @@ def test_the_first_node_that_answers_is_asked(cluster: FakeCluster) -> None:
     assert "raftstore run --node ID" in result.stderr
 
 
-def test_when_nobody_answers_all_are_named(cluster: FakeCluster) -> None:
+def test_all_nodes_are_listed_when_none_responds(cluster: FakeCluster) -> None:
     """One line says which nodes were tried, why each failed, and how to start one."""
     cluster.stop()
     result = cluster.run("session", "list")
@@ -195,7 +195,7 @@ def test_when_nobody_answers_all_are_named(cluster: FakeCluster) -> None:
         ("vpn-1", "vpn-1", "the certificate of vpn-1 is revoked"),
     ],
 )
-def test_a_stolen_node_key_deceives_no_operator(
+def test_a_stolen_node_key_cannot_deceive_an_operator(
     cluster: FakeCluster, tmp_path: Path, asked: str, revoked: str, problem: str
 ) -> None:
     """An impostor uses the key of vpn-1. That works only under that name, and only until the key is revoked."""
@@ -209,7 +209,7 @@ def test_a_stolen_node_key_deceives_no_operator(
     assert (problem in result.stderr, thief.drained) == (True, not problem), result.output
 
 
-def test_programs_learn_that_the_role_does_not_allow_it(
+def test_programs_can_detect_a_permission_error(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The outcome has the same name as in the API response."""
@@ -224,7 +224,7 @@ def test_programs_learn_that_the_role_does_not_allow_it(
     assert (result.exit_code, json.loads(result.stdout)["outcome"]) == (1, "forbidden")
 
 
-def test_drain_moves_sessions_or_says_which_could_not(cluster: FakeCluster) -> None:
+def test_drain_moves_sessions_and_lists_those_it_could_not_move(cluster: FakeCluster) -> None:
     """The command names the node to drain and shows how many sessions have moved."""
     cluster.run("session", "create", "s")
     assert "moved   1" in cluster.run("drain", "-n", "vpn-1").stdout
@@ -250,7 +250,7 @@ def test_undrain_needs_a_node_and_level_3(cluster: FakeCluster) -> None:
     assert not cluster.nodes["vpn-1"].drained
 
 
-def test_failover_says_who_has_taken_how_many_sessions(cluster: FakeCluster) -> None:
+def test_failover_reports_how_many_sessions_each_node_took(cluster: FakeCluster) -> None:
     """If some were refused, the exit status is 1, and the last reason is shown."""
     done = cluster.nodes["vpn-1"].taken_over
     done |= {"taken": {"vpn-1": 7, "vpn-2": 5}, "refused": 0, "last_problem": None}
@@ -263,7 +263,7 @@ def test_failover_says_who_has_taken_how_many_sessions(cluster: FakeCluster) -> 
     assert (result.exit_code, expected in result.stderr) == (1, True)
 
 
-def test_failover_waits_for_the_end_of_the_lease(cluster: FakeCluster) -> None:
+def test_failover_waits_for_the_lease_to_expire(cluster: FakeCluster) -> None:
     """The lost node may act until then. If it renews its lease, it is not lost, and its sessions stay."""
     node = cluster.nodes["vpn-1"]
     node.taken_over |= {"taken": {"vpn-1": 1}, "refused": 0, "last_problem": None}
@@ -287,7 +287,7 @@ def test_failover_waits_for_the_end_of_the_lease(cluster: FakeCluster) -> None:
     assert len(node.calls) == calls
 
 
-def test_leadership_is_asked_of_the_leader(cluster: FakeCluster) -> None:
+def test_a_leadership_transfer_is_sent_to_the_leader(cluster: FakeCluster) -> None:
     """The command asks any node for the leader, and sends the request there."""
     for node in cluster.nodes.values():
         node.leader = "vpn-3"
@@ -300,7 +300,7 @@ def test_leadership_is_asked_of_the_leader(cluster: FakeCluster) -> None:
     assert cluster.run("leader", "transfer").exit_code == 1
 
 
-def test_the_outcome_of_an_operation_is_asked_of_its_node(cluster: FakeCluster) -> None:
+def test_an_outcome_is_queried_at_the_node_that_ran_the_operation(cluster: FakeCluster) -> None:
     """The id in the "outcome unknown" error identifies the node to ask."""
     op_id = OpId("vpn-2", 0xA1, 7)
     cluster.nodes["vpn-2"].outcomes[op_id] = {"outcome": "committed", "reason": None, "session": None}
@@ -352,7 +352,7 @@ def test_a_bad_configuration_is_one_line_and_status_2(tmp_path: Path, command: s
         (("status",), "peers", [{"lag": 1}]),
     ],
 )
-def test_an_answer_of_another_release_is_one_sentence(
+def test_an_incompatible_response_is_reported_in_one_sentence(
     cluster: FakeCluster, command: tuple[str, ...], field: str, value: Any
 ) -> None:
     """A field is missing (None here) or has the wrong type. The error names the field and the node."""
@@ -367,7 +367,7 @@ def test_an_answer_of_another_release_is_one_sentence(
     assert line.startswith("raftstore: vpn-1 at unix:") and repr(named) in line and "another release" in line
 
 
-def test_status_says_in_time_that_a_certificate_ends(cluster: FakeCluster) -> None:
+def test_status_warns_before_a_certificate_expires(cluster: FakeCluster) -> None:
     """It names the node and the command."""
     for name, days in (("vpn-1", 29), ("vpn-2", 31)):
         cluster.nodes[name].extra_status = {"certificate_end_ms": (time.time() + 86_400 * days) * 1_000}
@@ -393,7 +393,7 @@ def test_status_shows_the_problems_of_a_link(cluster: FakeCluster) -> None:
     assert "vpn-1 warns: check the MTU" in cluster.run("status").stdout
 
 
-def test_a_node_that_was_added_and_never_started_is_not_gone(cluster: FakeCluster) -> None:
+def test_a_node_that_was_added_but_never_started_is_not_reported_as_gone(cluster: FakeCluster) -> None:
     """It has no vote yet, and the cluster has never heard from it. A witness that is gone has a vote."""
     cluster.stop("vpn-3")
     status = cluster.nodes["vpn-1"].status()
@@ -406,7 +406,7 @@ def test_a_node_that_was_added_and_never_started_is_not_gone(cluster: FakeCluste
     assert "vpn-3 is gone" in cluster.run("status").stdout
 
 
-def test_certificates_that_have_ended_are_named(cluster: FakeCluster, tmp_path: Path) -> None:
+def test_expired_certificates_are_reported(cluster: FakeCluster, tmp_path: Path) -> None:
     """Their nodes are running, so advice to start them would not help."""
     ended_ms = (time.time() - 86_400) * 1_000
     cluster.nodes["vpn-2"].extra_status = {"certificate_end_ms": ended_ms}
@@ -452,7 +452,7 @@ def test_a_follower_learns_that_its_node_has_gone_away(cluster: FakeCluster) -> 
     assert result.stderr == "raftstore: vpn-1 stopped answering. Resume with --after 1.\n"
 
 
-def test_nobody_takes_over_from_a_sticky_node(cluster: FakeCluster) -> None:
+def test_no_node_takes_over_from_a_sticky_node(cluster: FakeCluster) -> None:
     """Its sessions come back with it. The status says which command starts it."""
     cluster.path.write_text(CONFIG.replace('cluster = "test"', 'cluster = "test"\nstrategy = "sticky"'))
     for node in cluster.nodes.values():

@@ -31,7 +31,7 @@ def found(*options):
     return json.loads(cli("config", "check", "-o", "json", *options).stdout)["cluster"]
 
 
-def test_the_nearest_file_counts(places, monkeypatch):
+def test_the_nearest_file_wins(places, monkeypatch):
     write(places / "etc" / "cluster.conf", "machine")
     assert found() == "machine"
     write(places / "here" / "cluster.conf", "directory")
@@ -43,20 +43,20 @@ def test_the_nearest_file_counts(places, monkeypatch):
     assert found("--config=~/b.conf") == found("~/b.conf") == "option"
 
 
-def test_without_a_file_the_message_says_how_to_name_one(places):
+def test_without_a_file_the_message_says_how_to_specify_one(places):
     result = cli("status")
     assert result.exit_code == 2
     assert f"no such file here or in {places / 'etc'}. Name it with --config FILE or RAFTSTORE_CONFIG" in result.stderr
 
 
-def test_a_file_that_was_meant_is_never_replaced_by_that_of_the_machine(places):
+def test_an_explicit_file_never_falls_back_to_the_system_file(places):
     write(places / "etc" / "cluster.conf", "machine")
     assert "raftstore: cluster.conf: there is no such file." in cli("status", "-c", "cluster.conf").stderr
     (places / "here" / "cluster.conf").symlink_to("gone")
     assert "raftstore: cluster.conf: there is no such file." in cli("status").stderr
 
 
-def test_a_file_in_a_closed_directory_is_named_as_unreadable(places, monkeypatch):
+def test_a_file_in_an_inaccessible_directory_is_reported_as_unreadable(places, monkeypatch):
     """Permissions do not apply to root, so the test simulates the denial."""
     file = places / "etc" / "cluster.conf"
 

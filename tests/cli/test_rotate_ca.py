@@ -87,7 +87,7 @@ def machines(cluster: FakeCluster) -> Machines:
     return Machines(cluster)
 
 
-def test_the_nodes_never_lose_each_other(machines: Machines) -> None:
+def test_the_nodes_stay_connected_throughout(machines: Machines) -> None:
     """The command refuses to continue until all nodes have their files. Each step is idempotent."""
     nodes, old = machines.cluster.nodes, short(certificates_in(machines.here / "ca.pem")[0])
     assert machines.type() == (0, "Step 1 of 3")
@@ -111,7 +111,7 @@ def test_the_nodes_never_lose_each_other(machines: Machines) -> None:
 
 
 @pytest.mark.parametrize("written", [1, 2, 3, 7, 13])
-def test_an_interrupted_step_is_typed_again(machines: Machines, monkeypatch: pytest.MonkeyPatch, written: int) -> None:
+def test_an_interrupted_step_can_be_rerun(machines: Machines, monkeypatch: pytest.MonkeyPatch, written: int) -> None:
     """Steps 1 and 2 write 14 files. The operator presses Ctrl-C after this many of them, and reruns the command."""
     old, left, write = certificates_in(machines.here / "ca.pem")[0], [written], certs._write
 
@@ -134,7 +134,7 @@ def test_an_interrupted_step_is_typed_again(machines: Machines, monkeypatch: pyt
     assert not list(machines.here.glob("ca-new*"))
 
 
-def test_without_the_old_key_nothing_begins(machines: Machines) -> None:
+def test_a_rotation_does_not_start_without_the_old_key(machines: Machines) -> None:
     (machines.here / "ca.key").unlink()
     for _ in range(2):
         code, said = machines.type()

@@ -35,7 +35,7 @@ def test_route_shows_the_node_of_each_key(conf: str) -> None:
     assert rows == [["KEY", "NODE"], ["alice", EQUAL.preferred_node("alice")], [minted, "vpn-2"]]
 
 
-def test_route_tells_programs_the_formula_too(conf: str) -> None:
+def test_route_includes_the_formula_in_json(conf: str) -> None:
     """The JSON names the formula, so that programs can tell whether two answers are comparable."""
     found = json.loads(cli("route", "alice", "-c", conf, "-o", "json").stdout)
     assert found["routes"] == [{"key": "alice", "session_id": "alice", "node": EQUAL.preferred_node("alice")}]
@@ -89,7 +89,7 @@ def test_route_prints_maps_for_load_balancers(conf: str, form: str) -> None:
         (["x" * 65], "key: must be 1 to 64 printable ASCII"),
     ],
 )
-def test_a_wrong_question_is_a_usage_error(conf: str, arguments: list[str], problem: str) -> None:
+def test_a_bad_query_is_a_usage_error(conf: str, arguments: list[str], problem: str) -> None:
     """The exit status is 2, stderr says what was wrong, and stdout is empty."""
     result = cli("route", *arguments, "-c", conf)
     assert (result.exit_code, result.stdout) == (2, "")

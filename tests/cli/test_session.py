@@ -49,7 +49,7 @@ def test_a_session_is_moved_through_its_states(cluster: FakeCluster) -> None:
     assert (calls[8][0], calls[8][2]["expected_version"]) == ("revive", 8)
 
 
-def test_attach_sends_only_the_terms_that_were_typed(cluster: FakeCluster) -> None:
+def test_attach_sends_only_the_options_that_were_given(cluster: FakeCluster) -> None:
     """A node of an earlier release refuses unknown fields."""
     cluster.run("session", "create", "s")
     attach = ("session", "attach", "s", "-b", "t1", "udp", "h:1")
@@ -72,7 +72,7 @@ def test_a_value_comes_from_a_file_and_is_never_shown(cluster: FakeCluster, tmp_
     assert "No such file" in cluster.run("session", "create", "t", "--value-file", str(tmp_path / "none")).stderr
 
 
-def test_explain_asks_the_owner_whether_it_acts(cluster: FakeCluster) -> None:
+def test_explain_asks_the_owner_whether_it_is_acting(cluster: FakeCluster) -> None:
     cluster.run("session", "create", "s", "-b", "t1", "udp", "h:1", "--node", "vpn-2")
     cluster.nodes["vpn-1"].sessions = cluster.nodes["vpn-2"].sessions
     assert "served by" not in cluster.run("session", "explain", "s", "--node", "vpn-1").stdout
@@ -83,7 +83,7 @@ def test_explain_asks_the_owner_whether_it_acts(cluster: FakeCluster) -> None:
     assert alone.exit_code == 0 and "Only the owner vpn-2 knows" in alone.stderr
 
 
-def test_tables_are_for_people(cluster: FakeCluster) -> None:
+def test_tables_are_human_readable(cluster: FakeCluster) -> None:
     """A single session has a line for each field, and many sessions have a table. A pipe gets every value in full."""
     name = "a-very-long-session-id-that-must-not-be-cut-off-anywhere-in-here"
     made = cluster.run("session", "create", name, "-b", "t1", "udp", "h:1").stdout
@@ -112,7 +112,7 @@ def test_every_view_of_a_session_shows_where_it_belongs(cluster: FakeCluster) ->
     assert [s["preferred_owner"] for s in listed] == [prefers(s["session_id"]) for s in listed]
 
 
-def test_where_no_node_takes_sessions_none_is_preferred(cluster: FakeCluster) -> None:
+def test_no_node_is_preferred_if_none_takes_sessions(cluster: FakeCluster) -> None:
     """The preferred owner is empty if every node has weight 0."""
     cluster.nodes["vpn-1"].places = Placement({"vpn-1": 0})
     assert re.search(r"^preferred owner +- *$", cluster.run("session", "create", "s").stdout, re.M)
@@ -147,7 +147,7 @@ def test_a_refusal_names_the_node_to_ask(cluster: FakeCluster) -> None:
         assert (body["reason"], body["preferred_owner"]) == ("SESSION_NOT_FOUND", node.preferred_owner("none"))
 
 
-def test_operators_find_every_reason(cluster: FakeCluster) -> None:
+def test_every_reason_is_documented(cluster: FakeCluster) -> None:
     """docs/trouble.md has a row for each reason. If nothing was proposed, the command says that nothing was changed."""
     handbook = (Path(__file__).parents[2] / "docs" / "trouble.md").read_text()
     no_refusals = (Reason.DEADLINE_PASSED, Reason.MAPPING_UNSETTLED)
@@ -157,7 +157,7 @@ def test_operators_find_every_reason(cluster: FakeCluster) -> None:
         assert "Nothing was changed." in cluster.run("session", "create", "s").stderr, reason
 
 
-def test_markup_in_names_is_shown_as_it_is(cluster: FakeCluster) -> None:
+def test_markup_in_names_is_shown_literally(cluster: FakeCluster) -> None:
     """A session id cannot color or hide anything on an operator's screen."""
     cluster.run("session", "create", "[red]x[/red]")
     assert "[red]x[/red]" in cluster.run("session", "list").stdout
@@ -174,7 +174,7 @@ def test_lists_are_filtered_and_paged(cluster: FakeCluster) -> None:
     assert "--after s1" in cluster.run("session", "list", "--limit", "2").stderr
 
 
-def test_explain_says_who_since_when_and_why_not(cluster: FakeCluster) -> None:
+def test_explain_shows_the_owner_since_when_and_why_a_reattach_would_fail(cluster: FakeCluster) -> None:
     """Shows the owner, the log index since which it has owned the session, and why a reattach here would be refused."""
     cluster.run("session", "create", "s")
     shown = cluster.run("session", "explain", "s").stdout
@@ -194,7 +194,7 @@ def test_explain_does_not_deny_a_session_that_belongs_to_another_node(cluster: F
     assert "the id names vpn-2: ask there. Ask that node with --node vpn-2." in refused.stderr
 
 
-def test_explain_denies_no_session_while_the_node_cannot_know(cluster: FakeCluster) -> None:
+def test_explain_does_not_deny_a_session_while_the_node_cannot_know(cluster: FakeCluster) -> None:
     """A node without a majority may lack the newest sessions, so it must not claim that one does not exist."""
     cluster.nodes["vpn-1"].failure = Unavailable(Reason.NO_QUORUM, "no leader")
     refused = cluster.run("session", "explain", "s")
@@ -235,21 +235,23 @@ def test_every_outcome_has_its_exit_status(
     assert (result.exit_code, json.loads(result.stdout)["outcome"]) == (code, outcome)
 
 
-def test_a_rejection_shows_the_session_as_it_stands(cluster: FakeCluster) -> None:
+def test_a_rejection_shows_the_current_session(cluster: FakeCluster) -> None:
     """The error has everything the operator needs for the next command."""
     cluster.run("session", "create", "s")
     result = cluster.run("session", "detach", "s", "-e", "9")
     assert "s is RECOVERING at vpn-1, epoch 1, version 1" in result.stderr
 
 
-def test_a_read_tells_the_node_how_long_it_may_take(cluster: FakeCluster) -> None:
+def test_a_read_passes_its_timeout_to_the_node(cluster: FakeCluster) -> None:
     """This lets the node still report why it has no answer, for example that it has no majority."""
     cluster.run("session", "create", "s")
     cluster.run("session", "get", "s", "--timeout", "7")
     assert cluster.nodes["vpn-1"].calls[-1][2]["timeout_ms"] == 7_000
 
 
-def test_no_answer_in_time_is_unknown_for_changes_only(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_timeout_means_an_unknown_outcome_only_for_changes(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With a hung node, a change may have happened (5), whereas a read has simply failed (1)."""
     monkeypatch.setattr("raftstore.client.client.ANSWER_MARGIN_S", 0.05)
     node = cluster.nodes["vpn-1"]
@@ -301,7 +303,7 @@ def test_the_words_of_a_reason_are_joined(cluster: FakeCluster) -> None:
     assert cluster.nodes["vpn-1"].sessions["s"].reason == "lost_laptop"
 
 
-def test_a_refused_id_or_nonce_comes_with_a_form_that_works(cluster: FakeCluster) -> None:
+def test_a_refused_id_or_nonce_comes_with_a_valid_suggestion(cluster: FakeCluster) -> None:
     for arguments, offer in (
         (["create", "Alice Smith"], "such as 'Alice_Smith'"),
         (["create", "Jos\udce9"], "printable ASCII"),  # from a terminal that does not send UTF-8

@@ -81,7 +81,7 @@ def test_the_timeout_option_waits_even_for_a_lost_node(cluster, monkeypatch):
     assert "vpn-3 does not answer" not in cluster.run("status", "--timeout", "30").stdout
 
 
-def test_a_verdict_without_a_majority_admits_that_a_node_may_only_be_slow(cluster, hang):
+def test_a_verdict_without_a_majority_warns_that_a_node_may_only_be_slow(cluster, hang):
     hang("vpn-2")
     cluster.stop("vpn-3")
     cluster.nodes["vpn-1"].leader = None

@@ -64,7 +64,7 @@ def saved(tmp_path: Path) -> Path:
     return path
 
 
-def test_inspect_tells_what_is_in_a_file(conf, saved):
+def test_inspect_shows_the_contents_of_a_file(conf, saved):
     """The file holds only a digest of the cluster name, so the name is shown only if cluster.conf matches it."""
     shown = json.loads(cli("snapshot", "inspect", str(saved), "-c", str(conf), "-o", "json").stdout)
     expected = {"whole": True, "cluster": "test", "cluster_id": "c1", "index": 2, "sessions": {"ATTACHED": 2}}
@@ -101,7 +101,7 @@ def test_a_data_directory_that_is_a_mount_point_is_refused(conf, saved, monkeypa
     assert refused.exit_code == 1 and "is a mount point, which cannot be renamed. Make a directory" in refused.stderr
 
 
-def test_restore_refuses_while_the_former_cluster_runs(conf, saved, monkeypatch):
+def test_restore_refuses_while_the_previous_cluster_is_running(conf, saved, monkeypatch):
     """It may run at addresses that `cluster.conf` does not list, and the restored node would serve alongside it."""
     monkeypatch.setattr(recovery, "_accepts_connections", lambda address: address == "vpn-3:1")
     refused = cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf))
@@ -157,7 +157,7 @@ def test_a_recovery_completes_the_audit_trail(conf):
     assert found == ["MapChanged", "NodeJoined", "SessionCreated", "SessionCreated"]
 
 
-def test_a_recovery_adds_nothing_to_a_trail_that_tells_another_history(conf):
+def test_a_recovery_adds_nothing_to_a_trail_with_a_different_history(conf):
     """The end of the log was never committed, and the audit files contain what replaced it. They must stay intact."""
     node = ClusterConfig.load(conf).node("vpn-1")
     trail = AuditTrail(node.audit_dir, cluster="test", node_id="vpn-1", bounds=AuditTable(), on_trouble=print)
@@ -209,7 +209,7 @@ def of_data_format(version: int) -> bytes:
 @pytest.mark.parametrize(
     ("version", "advice"), [(1, "run `raftstore upgrade`"), (max(SNAPSHOT_FORMATS) + 1, "use the newer release")]
 )
-def test_a_backup_of_another_release_is_not_called_damaged(conf, saved, version, advice):
+def test_a_backup_of_another_release_is_not_reported_as_damaged(conf, saved, version, advice):
     saved.write_bytes(of_data_format(version))
     seen = cli("snapshot", "inspect", str(saved), "-o", "json")
     assert json.loads(seen.stdout) == {"whole": None, "format_version": version}
@@ -279,9 +279,7 @@ def test_a_program_restores_and_recovers_without_the_command_line(conf, saved, c
         ({"last_index": 50}, {"last_term": 3, "last_index": 45}, "vpn-2"),  # An older release reports no term.
     ],
 )
-def test_a_local_backup_without_a_majority_is_that_of_the_newest_log(
-    cluster, saved, monkeypatch, second, third, newest
-):
+def test_a_local_backup_without_a_majority_uses_the_newest_log(cluster, saved, monkeypatch, second, third, newest):
     asked = []
 
     async def pieces(client, consistency):

@@ -118,7 +118,7 @@ def test_a_damaged_download_fails_and_leaves_no_file(cluster, serve, file, later
 
 
 @pytest.mark.parametrize("level_max", [LEVEL_MAX, LATER_LEVEL])
-def test_invalid_content_fails_at_a_level_that_this_release_speaks(cluster, serve, file, level_max):
+def test_invalid_content_fails_at_a_level_that_this_release_supports(cluster, serve, file, level_max):
     serve(WITH_UNKNOWN_FIELD, level=LEVEL_MAX, level_max=level_max)
     result = cluster.run("snapshot", "save", str(file))
     assert result.exit_code == 1 and "not intact" in result.stderr
@@ -132,7 +132,7 @@ def test_a_local_backup_may_be_ahead_of_the_level_in_the_status(cluster, serve, 
     assert cluster.run("snapshot", "save", "--local", str(file)).exit_code == exit_code
 
 
-def test_an_unknown_frame_is_kept_but_is_no_success(cluster, serve, file):
+def test_an_unknown_frame_is_kept_but_the_command_fails(cluster, serve, file):
     """Without the frame nothing proves that the download is complete."""
     body = struct.pack("<I", 2) + READABLE[16:HEADER_BYTES]
     data = READABLE[:8] + struct.pack("<I", crc32(body)) + body + READABLE[HEADER_BYTES:]

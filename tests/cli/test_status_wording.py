@@ -25,18 +25,18 @@ def status_with(cluster, *extras):
         UNFIT | {"ready": False, "not_ready": FAULT, "warnings": [FAULT]},
     ],
 )
-def test_the_verdict_has_the_whole_fault_and_no_remark_repeats_it(cluster, gateway):
+def test_the_verdict_has_the_full_fault_and_no_remark_repeats_it(cluster, gateway):
     text = status_with(cluster, gateway, gateway, {"is_witness": True})
     assert text.splitlines()[-1] == f"The VPN may be down, because no gateway is fit. At vpn-1 and vpn-2, {FAULT}."
     assert text.count(FAULT) == 1
 
 
-def test_what_several_nodes_report_is_one_line(cluster):
+def test_a_problem_reported_by_several_nodes_takes_one_line(cluster):
     warning = {"warnings": ["the MTU is too large"]}
     assert status_with(cluster, warning, warning, warning).count("the MTU is too large") == 1
 
 
-def test_a_problem_of_the_machine_is_reported_once(cluster):
+def test_a_machine_problem_is_reported_once(cluster):
     found = {"name": "disk", "verdict": "problem", "detail": "the disk is read-only", "remedy": "Remount it."}
     assert status_with(cluster, {"doctor": [found]}, {}, {}).count("the disk is read-only") == 1
 

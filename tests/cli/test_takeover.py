@@ -91,7 +91,7 @@ def test_workers_are_shown_only_if_there_are_any(cluster):
     assert told["causes"] == []
 
 
-def test_the_vpn_may_be_down_if_no_gateway_is_fit(cluster):
+def test_the_vpn_may_be_down_if_no_gateway_is_healthy(cluster):
     failing = troubled("doubtful", "probes fail", forwarding="fails")
     lines, told = status_with(cluster, failing, failing)
     assert (
@@ -114,7 +114,7 @@ def test_a_healthy_gateway_that_is_drained_does_not_help(cluster):
     assert lines[-1].endswith("At vpn-2, eth0 has no link.") and told["causes"][0] == "no_gateway_fit"
 
 
-def test_a_gateway_of_which_nothing_is_known_may_serve(cluster):
+def test_a_gateway_of_unknown_state_may_be_serving(cluster):
     _, told = status_with(cluster, troubled("unable", "eth0 has no link"), EARLIER)
     assert told["causes"] == ["gateway_warns"]
 

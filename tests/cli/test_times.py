@@ -7,7 +7,7 @@ from raftstore.errors import InvalidArgument
 from tests.support.zones import local_zone
 
 
-def test_a_time_of_audit_tail_selects_that_very_event(cluster):
+def test_a_time_printed_by_audit_tail_selects_exactly_that_event(cluster):
     node = cluster.nodes["vpn-1"]
     for wall_ms in (1_761_438_600_047, 1_761_442_200_047, 1_761_442_200_049):  # 02:30 happened twice on that day.
         cluster.call(lambda wall_ms=wall_ms: node.add_event(session_id="alice", wall_ms=wall_ms))
@@ -17,7 +17,7 @@ def test_a_time_of_audit_tail_selects_that_very_event(cluster):
         assert [len(cluster.run("audit", "tail", "--since", time).stdout.splitlines()) for time in times] == [3, 2, 1]
 
 
-def test_a_ttl_beyond_the_limit_of_the_cluster_is_told_in_days(cluster):
+def test_a_ttl_above_the_cluster_limit_is_reported_in_days(cluster):
     """Programs get the node's response unchanged."""
     problem = "must be an integer from 1 to 604800000"
     cluster.nodes["vpn-1"].failure = InvalidArgument("ttl_ms", problem)

@@ -69,7 +69,7 @@ def peer_file(directory, endpoint):
 
 
 @pytest.mark.parametrize("host", TYPOS)
-def test_no_command_takes_a_mistyped_endpoint(gateways, tmp_path, host):
+def test_no_command_accepts_a_mistyped_endpoint(gateways, tmp_path, host):
     typo = f"{host}:51820"
     done(gateways, "add", "north")
     before = table(gateways)
@@ -95,7 +95,7 @@ def test_no_command_takes_a_mistyped_endpoint(gateways, tmp_path, host):
         ("gw.1:443", "gw.1:443"),
     ],
 )
-def test_all_commands_take_the_same_spellings_of_an_endpoint(gateways, typed, usual):
+def test_all_commands_accept_the_same_spellings_of_an_endpoint(gateways, typed, usual):
     done(gateways, "add", "north", "--endpoint", typed)
     assert clients_in(table(gateways))["north"].endpoint == usual
     assert gateways.json("wireguard", "client-settings", "--endpoint", typed)["endpoint"] == usual
@@ -120,7 +120,7 @@ def test_a_cluster_conf_that_a_release_wrote_stays_readable(tmp_path):
 
 @pytest.mark.parametrize("option", ["--dns", "--endpoint"])
 @pytest.mark.parametrize("word", ["none", "None", "null", "off"])
-def test_a_word_for_nothing_is_not_stored_as_a_name(gateways, tmp_path, option, word):
+def test_a_word_meaning_none_is_not_stored_as_a_name(gateways, tmp_path, option, word):
     refused = gateways.run("wireguard", "client-settings", option, word)
     assert refused.exit_code == 2 and 'Give ""' in refused.stderr and table(gateways) == {}
     refused = cli("init", str(tmp_path / "new"), *GATEWAYS, option, word)
@@ -138,7 +138,7 @@ def test_a_word_for_nothing_is_not_stored_as_a_name(gateways, tmp_path, option, 
         "172.16.1.0 / 24,\N{NO-BREAK SPACE}172.16.2.0/24\r\n",
     ],
 )
-def test_all_commands_take_the_same_lists_of_networks(gateways, tmp_path, typed):
+def test_all_commands_accept_the_same_lists_of_networks(gateways, tmp_path, typed):
     usual = ("172.16.1.0/24", "172.16.2.0/24")
     done(gateways, "add", "north", "--network", typed)
     assert clients_in(table(gateways))["north"].networks == usual
@@ -230,18 +230,18 @@ async def test_other_procedures_refuse_one_too(gateways):
 
 
 @pytest.mark.parametrize("procedure", [manage.revoke_certificates, manage.share_revocations, manage.forget_revocations])
-async def test_an_empty_name_is_neither_nobody_nor_everybody(gateways, procedure):
+async def test_an_empty_name_means_neither_none_nor_all(gateways, procedure):
     with pytest.raises(InvalidArgument, match="names: is empty"):
         await procedure(manage.Cluster(gateways.path), "")
 
 
 @pytest.mark.parametrize("field", ["cert_path", "key_path"])
-def test_an_empty_path_does_not_choose_the_certificate_of_the_operator(tmp_path, field):
+def test_an_empty_path_does_not_select_the_operator_certificate(tmp_path, field):
     with pytest.raises(InvalidArgument, match=f"{field}: is empty"):
         manage.Cluster(tmp_path / "cluster.conf", **{field: ""})
 
 
-def test_an_empty_value_takes_a_setting_away(gateways):
+def test_an_empty_value_clears_a_setting(gateways):
     done(gateways, "add", "north", "--keepalive", "25", "--expires", "1d", "--label", "x")
     done(gateways, "set", "north", "--keepalive", "", "--expires", "", "--label", "")
     entry = clients_in(table(gateways))["north"]
@@ -254,7 +254,7 @@ def test_an_empty_value_takes_a_setting_away(gateways):
 
 
 @pytest.mark.parametrize(("typed", "days"), [("P30D", 30), ("PT48H", 2), ("in P1W", 7)])
-def test_an_iso_duration_counts_from_now_on(gateways, typed, days):
+def test_an_iso_duration_is_relative_to_now(gateways, typed, days):
     before = time.time()
     done(gateways, "add", "guest", "--expires", typed)
     assert before - 1 <= expiry_of(table(gateways), "guest").at_s - days * 86_400 <= time.time() + 1

@@ -72,7 +72,7 @@ def test_clients_that_no_gateway_answers_are_an_outage(cluster, first, second, i
     [(2, True, False), (0, True, True), (2, False, True)],
     ids=["it has clients", "it is a standby", "it is gone"],
 )
-def test_a_gateway_out_of_reach_may_answer_only_the_clients_that_it_has(cluster, sessions, is_live, is_outage):
+def test_an_unreachable_gateway_may_be_answering_only_its_own_clients(cluster, sessions, is_live, is_outage):
     arrange(cluster, gateway(2), gateway(), sessions=(2, sessions), second_is_live=is_live)
     cluster.nodes["vpn-1"].extra_status["peers"] = [{"node": "vpn-2", "connected": is_live}]
     cluster.stop("vpn-2")
@@ -101,7 +101,7 @@ def test_the_verdict_names_a_closed_step(cluster):
     [(["vpn-1"], False, ["clients_unanswered"]), (["vpn-1"], True, []), ([], False, [])],
     ids=["a trial", "a successful trial", "an ordinary move"],
 )
-def test_an_outage_lasts_while_the_next_holder_begins_to_count(cluster, tried, is_answering, causes):
+def test_an_outage_lasts_while_the_next_holder_starts_to_count(cluster, tried, is_answering, causes):
     arrange(cluster, gateway(), gateway(is_answering=is_answering) | holding(tried=tried, held_ms=3_000))
     assert causes_of(cluster) == causes
 
@@ -119,7 +119,7 @@ def test_a_virtual_ip_at_home_needs_no_remark(cluster, address):
     assert [line for line in lines_of(cluster) if "virtual IP" in line] == ["vpn-1 holds the virtual IP."]
 
 
-def test_a_failing_holder_is_reported_with_its_remedy_if_no_gateway_is_fit(cluster):
+def test_a_failing_holder_is_reported_with_its_remedy_if_no_gateway_is_healthy(cluster):
     arrange(cluster, gateway() | DOUBTFUL, gateway(2, forwarding="fails") | DOUBTFUL | holding())
     lines = lines_of(cluster)
     assert lines[-1] == "The VPN may be down, because no gateway is fit. At vpn-2, the probe fails at forwarding."
@@ -130,7 +130,7 @@ def test_a_failing_holder_is_reported_with_its_remedy_if_no_gateway_is_fit(clust
 
 @pytest.mark.parametrize("step", ["forwarding", "return_path"])
 @pytest.mark.parametrize("standby", [gateway(), {"clients": {}}], ids=["fit", "unknown"])
-def test_a_failing_holder_is_reported_with_the_move_if_another_gateway_may_be_fit(cluster, standby, step):
+def test_a_failing_holder_is_reported_with_the_move_if_another_gateway_may_be_healthy(cluster, standby, step):
     """It still answers, as a resolver on the gateway does."""
     arrange(cluster, standby, gateway(is_answering=True, **{step: "fails"}) | DOUBTFUL | holding())
     lines = lines_of(cluster)
@@ -143,6 +143,6 @@ def test_a_failing_holder_is_reported_with_the_move_if_another_gateway_may_be_fi
 @pytest.mark.parametrize(
     "holder", [gateway(forwarding="fails"), gateway(tunnel="fails") | DOUBTFUL], ids=["not its fault", "only pings"]
 )
-def test_other_failed_probes_of_the_holder_are_no_outage(cluster, holder):
+def test_other_failed_probes_of_the_holder_are_not_an_outage(cluster, holder):
     arrange(cluster, gateway(), holder | holding())
     assert "holder_fails_probe" not in causes_of(cluster)

@@ -47,7 +47,7 @@ def serve(cluster: FakeCluster, name: str, owner: str = "vpn-1") -> None:
         node.sessions[name] = node.sessions[name]._replace(owner=owner)
 
 
-def test_a_new_client_gets_all_that_it_needs(gateways: FakeCluster) -> None:
+def test_a_new_client_gets_everything_it_needs(gateways: FakeCluster) -> None:
     """The cluster knows the public key only."""
     text = gateways.run("wireguard", "add", "alice").stdout
     private = re.findall("PrivateKey = (.*)", text)[0]
@@ -70,7 +70,7 @@ def test_a_client_may_keep_its_private_key(gateways: FakeCluster) -> None:
     assert "PrivateKey = YOUR-PRIVATE-KEY\n" in found["configuration"]
 
 
-def test_an_entry_that_nobody_can_read_is_named(gateways: FakeCluster) -> None:
+def test_an_unreadable_entry_is_reported(gateways: FakeCluster) -> None:
     """Other programs may write into the table, too."""
     gateways.on_loop(gateways.nodes["vpn-1"].change_table(0, {CLIENTS + "bob": b"10.0.0.9"}))
     for command in (("add", "alice"), ("list",)):
@@ -80,14 +80,14 @@ def test_an_entry_that_nobody_can_read_is_named(gateways: FakeCluster) -> None:
     assert gateways.run("wireguard", "add", "alice").exit_code == 0
 
 
-def test_the_key_of_the_gateways_is_no_client_s_key(gateways: FakeCluster) -> None:
+def test_the_gateway_key_is_refused_as_a_client_key(gateways: FakeCluster) -> None:
     """It is easily mixed up with the client's. WireGuard would silently ignore such a client."""
     result = gateways.run("wireguard", "add", "alice", "--public-key", public_key(SERVER_KEY))
     assert result.exit_code == 1 and "is the gateways' key" in result.stderr
     assert not entries(gateways)
 
 
-def test_two_operators_never_give_out_one_address(gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_operators_never_assign_the_same_address(gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bob's operator commits first, after the other operator has chosen the same address for Alice."""
     node = gateways.nodes["vpn-1"]
     change = node.change_table
@@ -103,7 +103,7 @@ def test_two_operators_never_give_out_one_address(gateways: FakeCluster, monkeyp
     assert [entry.addresses for entry in entries(gateways).values()] == [("10.0.0.9",), ("10.0.0.10",)]
 
 
-def test_a_table_that_changes_all_the_time_ends_the_command(
+def test_the_command_gives_up_on_a_constantly_changing_table(
     gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its retries are bounded, like every wait."""
@@ -142,7 +142,7 @@ def test_a_bad_request_is_refused_in_one_line(gateways: FakeCluster, arguments: 
     assert gateways.nodes["vpn-1"].shared_table == before
 
 
-def test_a_full_range_is_named(gateways: FakeCluster) -> None:
+def test_a_full_range_is_reported(gateways: FakeCluster) -> None:
     for number in range(6):
         assert gateways.run("wireguard", "add", f"c{number}").exit_code == 0
     result = gateways.run("wireguard", "add", "alice")
@@ -150,7 +150,7 @@ def test_a_full_range_is_named(gateways: FakeCluster) -> None:
     assert "all IPv4 addresses are taken; remove a client, or add a range to [wireguard]" in result.stderr
 
 
-def test_a_missing_part_is_named(cluster: FakeCluster, gateways: FakeCluster, tmp_path: Path) -> None:
+def test_a_missing_part_is_reported(cluster: FakeCluster, gateways: FakeCluster, tmp_path: Path) -> None:
     """Each message says what to do."""
     with_table = cluster.path.read_text()
     cluster.path.write_text(with_table.partition("[wireguard]")[0])
@@ -165,7 +165,7 @@ def test_a_missing_part_is_named(cluster: FakeCluster, gateways: FakeCluster, tm
     assert "server.key: No such file or directory" in cluster.run("wireguard", "add", "alice").stderr
 
 
-def test_the_list_joins_what_cluster_and_gateways_know(gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_list_combines_cluster_and_gateway_data(gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A gateway that reports nothing about a client leaves the last columns empty."""
     for name, owner in (("alice", "vpn-2"), ("bob", "vpn-3"), ("new", None)):
         gateways.run("wireguard", "add", name)
@@ -204,7 +204,7 @@ def test_the_list_joins_what_cluster_and_gateways_know(gateways: FakeCluster, mo
     assert gateways.json("wireguard", "list")["clients"][0]["state"] == "never_seen"
 
 
-def test_a_client_moves_from_its_present_gateway(gateways: FakeCluster) -> None:
+def test_a_client_moves_from_its_current_gateway(gateways: FakeCluster) -> None:
     """Only the owner can move a session, so the command asks the owner."""
     gateways.run("wireguard", "add", "alice")
     serve(gateways, "alice", "vpn-3")
@@ -225,7 +225,7 @@ def test_a_client_is_not_moved_to_a_witness(gateways: FakeCluster) -> None:
     assert "migrate" not in [call[0] for call in gateways.nodes["vpn-1"].calls]
 
 
-def test_an_expired_session_is_asked_about_now_and_then(gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_expired_session_is_polled_at_intervals(gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """It ends on its own within a second. Each refusal until then is an event in the audit trail."""
     node = gateways.nodes["vpn-1"]
     gateways.run("wireguard", "add", "alice")
@@ -243,7 +243,7 @@ def test_an_expired_session_is_asked_about_now_and_then(gateways: FakeCluster, m
     assert len(refused) <= 5
 
 
-def test_a_removed_client_is_served_no_more(gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_removed_client_is_no_longer_served(gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The session ends after the client has left the table, or a gateway would recreate it.
 
     The client's gateway ends the session too, and may get there first.
@@ -272,7 +272,7 @@ def test_a_removed_client_is_served_no_more(gateways: FakeCluster, monkeypatch: 
     assert gateways.json("wireguard", "remove", "new") == {"removed": "new"}
 
 
-def test_init_makes_gateways_with_one_key(tmp_path: Path) -> None:
+def test_init_creates_gateways_with_one_key(tmp_path: Path) -> None:
     """Two gateways and a witness are enough. Only the owner of the files can read the key."""
     hosts = ["--host", "10.0.0.1", "--host", "10.0.0.2", "--witness", "10.0.0.9"]
     ranges = ["--clients", "10.0.0.128/25", "--clients", "fd00::8:0/112", "--network", "10.0.0.0/24"]
@@ -321,14 +321,14 @@ def test_a_witness_needs_no_wireguard(tmp_path: Path) -> None:
         (["--strategy", "sticky", "--witness", "d"], 'it is "witness", but with the strategy "sticky"'),
     ],
 )
-def test_init_refuses_what_makes_no_gateways(tmp_path: Path, arguments: list[str], problem: str) -> None:
+def test_init_refuses_invalid_gateway_settings(tmp_path: Path, arguments: list[str], problem: str) -> None:
     result = cli("init", str(tmp_path / "c"), *arguments)
     assert (result.exit_code, problem in result.stderr) == (2, True), result.stderr
     assert not (tmp_path / "c").exists()
 
 
 @pytest.mark.parametrize("reason", [Reason.VERSION_MISMATCH, Reason.NODE_NOT_LIVE])
-def test_a_removal_ends_when_the_session_cannot_be_ended(gateways, monkeypatch, reason):
+def test_a_removal_returns_when_the_session_cannot_be_ended(gateways, monkeypatch, reason):
     """The client is out of the table by then, and the message reports that."""
 
     async def refuse(*_, **__):
@@ -345,11 +345,11 @@ def test_a_removal_ends_when_the_session_cannot_be_ended(gateways, monkeypatch, 
 
 
 @pytest.mark.parametrize("typed", ["10.0.0.12/32", " 10.0.0.12 "])
-def test_an_address_may_be_typed_as_in_the_files_of_wireguard(gateways, typed):
+def test_an_address_may_be_given_in_wireguard_syntax(gateways, typed):
     assert gateways.json("wireguard", "add", "alice", "--address", typed)["addresses"] == ["10.0.0.12"]
 
 
-def test_a_network_is_no_address(gateways):
+def test_a_network_is_not_an_address(gateways):
     result = gateways.run("wireguard", "add", "alice", "--address", "10.0.0.12/30")
     assert "10.0.0.12/30 is a network" in result.stderr
     assert entries(gateways) == {}
@@ -362,7 +362,7 @@ def test_add_says_how_long_a_client_may_wait_if_the_logged_lease_is_long(gateway
     assert "The gateways serve bob within 6 s." in gateways.run("wireguard", "add", "bob").stderr
 
 
-def test_a_site_gets_all_that_it_needs(gateways, addresses):
+def test_a_site_gets_everything_it_needs(gateways, addresses):
     edit_table(gateways, 'endpoint = "gateway.example"\ndns = ["10.0.0.9", "corp.example"]\nmtu = 1380')
     edit_table(gateways, 'tunnel_addresses = ["10.0.0.9"]')
     use_level(gateways, 2)
@@ -402,7 +402,7 @@ def test_a_preshared_key_comes_from_a_file_or_from_stdin(gateways, tmp_path):
     assert secret in CliRunner().invoke(main, arguments, input=secret).stdout
 
 
-def test_only_a_preshared_key_makes_show_need_the_key_of_the_gateways(gateways, tmp_path):
+def test_show_needs_the_gateway_key_only_for_a_preshared_key(gateways, tmp_path):
     use_level(gateways, 2)
     gateways.run("wireguard", "add", "alice", "--preshared-key")
     gateways.run("wireguard", "add", "bob")
@@ -456,7 +456,7 @@ def test_a_client_stays_disabled_if_its_address_is_gone(gateways):
 
 
 @pytest.mark.parametrize("width", [80, 100, 120])
-def test_the_list_fits_a_terminal_without_folding_an_address(gateways, monkeypatch, width):
+def test_the_list_fits_a_terminal_without_wrapping_an_address(gateways, monkeypatch, width):
     use_level(gateways, 2)
     label = "Zoë's \x1b[2Jlaptop in the [red]north office, second floor"
     gateways.run("wireguard", "add", "alice-laptop", "--label", label, "--network", "192.168.100.0/24")
@@ -474,7 +474,7 @@ def test_the_list_fits_a_terminal_without_folding_an_address(gateways, monkeypat
     assert gateways.json("wireguard", "list")["clients"][0]["label"] == label
 
 
-def test_a_qr_code_has_its_own_colours_and_its_quiet_zone_even_in_a_pipe(gateways, monkeypatch):
+def test_a_qr_code_has_its_own_colors_and_its_quiet_zone_even_in_a_pipe(gateways, monkeypatch):
     """This reads the modules back as a terminal of any theme shows them, and compares them with the expected ones."""
     monkeypatch.setattr(keys, "new_key", partial(str, new_key()))
     rows = []
@@ -487,7 +487,7 @@ def test_a_qr_code_has_its_own_colours_and_its_quiet_zone_even_in_a_pipe(gateway
     assert len(right) <= 80
 
 
-def test_a_configuration_that_no_qr_code_holds_is_not_lost(gateways):
+def test_a_configuration_too_large_for_a_qr_code_is_not_lost(gateways):
     networks = ", ".join(f'"fd00:1234:5678:{number}::/64"' for number in range(200))
     gateways.path.write_text(gateways.path.read_text().replace('"10.0.0.0/24"', networks))
     result = gateways.run("wireguard", "add", "phone", "--qr")
@@ -572,14 +572,14 @@ def test_the_address_has_moved_when_it_is_announced_under_its_new_epoch(gateways
     assert list(reports) == []
 
 
-def test_an_address_that_is_not_announced_in_time_is_no_success(gateways, monkeypatch):
+def test_an_address_that_is_not_announced_in_time_is_a_failure(gateways, monkeypatch):
     monkeypatch.setattr(wireguard_move, "ADDRESS_GRACE_S", 0.05)
     edit_table(gateways, "announce_timeout_ms = 1000")
     result = move_address(gateways, monkeypatch, repeat(FAILED))
     assert (result.exit_code, "within 1.05 s: the cloud says no" in result.stderr) == (1, True)
 
 
-def test_an_address_that_was_passed_on_is_no_success(gateways, monkeypatch):
+def test_an_address_that_was_passed_on_is_a_failure(gateways, monkeypatch):
     def reports():
         yield FAILED
         sessions = gateways.nodes["vpn-1"].sessions

@@ -27,7 +27,7 @@ def lines(text):
     return [value(text, name) for name in ("Endpoint", "DNS", "AllowedIPs", "MTU")]
 
 
-def test_each_command_prints_the_change_and_no_client_is_touched(gateways, first_file):
+def test_each_command_prints_the_change_and_no_client_is_modified(gateways, first_file):
     before = table(gateways)
     assert settings(gateways)["is_shared"] is False and table(gateways) == before
     assert settings(gateways, *ALL)["is_shared"] and before.items() < table(gateways).items()
@@ -45,7 +45,7 @@ def test_after_one_change_no_value_depends_on_the_machine(gateways, first_file):
     assert cli("wireguard", "show", "alice", "--config", str(other)).stdout == shown(gateways) != first_file
 
 
-def test_values_stay_until_they_are_taken_away_or_reset(gateways, first_file):
+def test_values_persist_until_they_are_cleared_or_reset(gateways, first_file):
     stored = settings(gateways, *ALL)
     assert settings(gateways, "--dns", "") == stored | {"dns": []}
     settings(gateways, "--endpoint", "", "--network", "", "--mtu", "0")
@@ -54,7 +54,7 @@ def test_values_stay_until_they_are_taken_away_or_reset(gateways, first_file):
     assert shown(gateways) == first_file and FILE_SETTINGS not in table(gateways)
 
 
-def test_it_says_what_the_gateways_do_not_follow(gateways):
+def test_it_reports_settings_that_the_gateways_do_not_follow(gateways):
     assert gateways.run("wireguard", "client-settings", "--network", "10.0.0.0/25").stderr == ""
     told = gateways.run("wireguard", "client-settings", "--network", "10.0.0.0/25,10.7.0.0/16", "--mtu", "1300").stderr
     assert "does not cover 10.7.0.0/16." in told and "own MTU is still set" in told
@@ -72,7 +72,7 @@ def test_it_says_what_the_gateways_do_not_follow(gateways):
         (("--network", ",".join(f"10.{n}.0.0/16" for n in range(99))), "the limit is 1024"),
     ],
 )
-def test_a_value_that_cannot_be_right_changes_nothing(gateways, options, said):
+def test_an_invalid_value_changes_nothing(gateways, options, said):
     refused = gateways.run("wireguard", "client-settings", *options)
     assert refused.exit_code == 2 and said in refused.stderr and table(gateways) == {}
 
@@ -86,7 +86,7 @@ def test_a_value_that_cannot_be_right_changes_nothing(gateways, options, said):
         (b'{"mtu": "1400\\nPostUp = id"}', ["--mtu", "0"]),
     ],
 )
-def test_what_another_program_has_stored_reaches_no_file(gateways, first_file, stored, repair):
+def test_values_stored_by_another_program_reach_no_file(gateways, first_file, stored, repair):
     gateways.on_loop(gateways.nodes["vpn-1"].change_table(1, {FILE_SETTINGS: stored}))
     before = table(gateways)
     for command in (("show", "alice"), ("add", "bob"), ("set", "alice", "--new-key")):
@@ -97,7 +97,7 @@ def test_what_another_program_has_stored_reaches_no_file(gateways, first_file, s
     assert shown(gateways) == first_file
 
 
-def test_a_huge_mtu_in_cluster_conf_stays_valid_and_is_named(gateways):
+def test_a_huge_mtu_in_cluster_conf_stays_valid_and_is_reported(gateways):
     gateways.path.write_text(gateways.path.read_text() + "mtu = 14200\n")
     assert "wireguard.mtu: 14200 is more than most networks carry" in gateways.run("config", "check").stderr
     assert gateways.run("wireguard", "client-settings", "--dns", "10.0.0.53").exit_code == 0

@@ -30,7 +30,7 @@ def let_expire(gateways):
     gateways.on_loop(node.change_table(node.shared_table.version, changes))
 
 
-def test_a_new_date_leaves_what_gateways_compare_as_it_is(gateways, guest):
+def test_a_new_date_does_not_change_what_gateways_compare(gateways, guest):
     assert listed(gateways)["expires_at"] == 4_070_908_800
     entry = table(gateways)[CLIENTS + "alice"]
     change(gateways, "--expires", "30d")
@@ -40,14 +40,14 @@ def test_a_new_date_leaves_what_gateways_compare_as_it_is(gateways, guest):
     assert table(gateways) == {CLIENTS + "alice": entry}
 
 
-def test_the_date_outlasts_a_new_key_and_goes_with_the_client(gateways, guest):
+def test_the_date_survives_a_new_key_and_is_removed_with_the_client(gateways, guest):
     change(gateways, "--new-key")
     assert listed(gateways)["expires_at"] == 4_070_908_800
     gateways.run("wireguard", "remove", "alice")
     assert table(gateways) == {}
 
 
-def test_only_more_time_brings_an_expired_client_back(gateways, guest):
+def test_only_an_extension_reactivates_an_expired_client(gateways, guest):
     let_expire(gateways)
     assert "alice expired at 2023-11-1" in gateways.run("wireguard", "enable", "alice").stderr
     change(gateways, "--label", "gone", "--new-key")
@@ -58,7 +58,7 @@ def test_only_more_time_brings_an_expired_client_back(gateways, guest):
     assert DISABLED + "alice" not in table(gateways)
 
 
-def test_more_time_does_not_enable_a_client_that_an_operator_has_disabled(gateways, guest):
+def test_an_extension_does_not_enable_a_client_that_an_operator_has_disabled(gateways, guest):
     let_expire(gateways)
     gateways.run("wireguard", "disable", "alice")
     change(gateways, "--expires", "1h")
@@ -67,14 +67,14 @@ def test_more_time_does_not_enable_a_client_that_an_operator_has_disabled(gatewa
     assert listed(gateways)["state"] == "waiting" and listed(gateways)["expires_at"] > time.time()
 
 
-def test_a_date_that_an_earlier_release_has_left_behind_concerns_no_new_client(gateways, guest):
+def test_a_date_left_by_an_earlier_release_does_not_affect_a_new_client(gateways, guest):
     left = table(gateways)
     gateways.run("wireguard", "remove", "alice")
     gateways.run("wireguard", "add", "alice")
     assert expiry_of(left | table(gateways), "alice") is None
 
 
-def test_export_names_a_date_that_gets_lost_and_lets_nobody_in_whose_time_has_come(gateways, guest):
+def test_export_reports_a_lost_date_and_admits_no_expired_client(gateways, guest):
     peer = f"\nPublicKey = {alice(gateways).key}"
     exported = gateways.run("wireguard", "export")
     assert peer in exported.stdout and "A plain server keeps serving it" in exported.stderr
@@ -89,7 +89,7 @@ def test_export_names_a_date_that_gets_lost_and_lets_nobody_in_whose_time_has_co
     ("level", "when", "said"),
     [(2, "1d", "needs protocol level 3"), (3, "yesterday", "is in the past"), (3, "30", "is not a time")],
 )
-def test_a_refused_date_adds_nobody(gateways, level, when, said):
+def test_a_refused_date_adds_no_client(gateways, level, when, said):
     use_level(gateways, level)
     result = gateways.run("wireguard", "add", "alice", "--expires", when)
     assert result.exit_code != 0 and said in result.stderr and table(gateways) == {}

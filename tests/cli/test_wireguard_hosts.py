@@ -57,7 +57,7 @@ def test_no_client_gets_the_address_of_a_node_with_a_host_name(gateways, address
     assert "the address of node vpn-3" in refusal(gateways, "wireguard", "enable", "alice")
 
 
-def test_a_name_server_that_fails_stops_no_add(gateways, addresses):
+def test_a_failing_name_server_does_not_block_add(gateways, addresses):
     name_a_node(gateways)
     assert added(gateways, "alice") == ("10.0.0.9",)
 
@@ -84,13 +84,13 @@ def test_no_node_gets_an_address_that_a_client_covers(gateways, addresses, comma
     assert (gateways.maps[-1], gateways.path.read_text()) == before
 
 
-def test_add_keeps_clear_of_a_peer_that_was_written_with_the_length_of_the_range(gateways):
+def test_add_avoids_a_peer_written_with_the_prefix_length_of_the_range(gateways):
     use_level(gateways, 2)
     assert import_peers(gateways, "10.0.0.9/29").exit_code == 0
     assert added(gateways, "alice") == ("10.0.0.10",)
 
 
-def test_the_address_that_an_imported_peer_has_written_is_taken(gateways):
+def test_the_address_written_for_an_imported_peer_is_reserved(gateways):
     use_level(gateways, 2)
     peers = ("10.0.0.9/29", "10.0.0.10/29, 192.168.7.1/24", "10.0.0.13/30", "10.0.0.13/32")
     for _ in range(2):  # The second import finds them all present.

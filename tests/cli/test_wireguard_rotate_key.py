@@ -98,7 +98,7 @@ def without_keys(entries):
     return {name: entry._replace(server_key="", sealed_key="") for name, entry in all_clients_in(entries).items()}
 
 
-def test_only_the_key_changes_and_the_next_steps_are_told(office):
+def test_only_the_key_changes_and_the_next_steps_are_printed(office):
     later = orjson.dumps(orjson.loads(office.entries[CLIENTS + "plain"]) | {"later": 1})
     before = office.entries | {CLIENTS + "plain": later}
     office.node.shared_table = Table(2, before)
@@ -115,7 +115,7 @@ def test_only_the_key_changes_and_the_next_steps_are_told(office):
     assert f"PublicKey = {public}\nPresharedKey = {SECRETS['client-0']}\n" in shown
 
 
-def test_it_asks_first(office):
+def test_it_asks_for_confirmation(office):
     before = office.files(), office.entries
     arguments = ["wireguard", "rotate-key", "--config", str(office.cluster.path)]
     refused = CliRunner().invoke(main, arguments, input="n\n")
@@ -154,7 +154,7 @@ class Interruption:
             raise problem
 
 
-def test_it_can_be_typed_again_after_an_interruption_at_each_step(office):
+def test_it_can_be_rerun_after_an_interruption_at_each_step(office):
     files, table = office.files(), office.node.shared_table
     places = []
     for number in itertools.count():
@@ -179,7 +179,7 @@ def test_it_can_be_typed_again_after_an_interruption_at_each_step(office):
     assert {"after server.key.new", "before server.key", "after server.key", "after vpn-3.bundle"} <= set(places)
 
 
-def test_no_further_key_is_made_until_all_running_gateways_have_the_new_one(office):
+def test_no_further_key_is_generated_until_all_running_gateways_have_the_new_one(office):
     office.rotate("--yes")
     public = office.check_is_rotated()
     entries = office.entries
@@ -192,7 +192,7 @@ def test_no_further_key_is_made_until_all_running_gateways_have_the_new_one(offi
     assert KeyFiles(office.key_file).all_keys().keys() - {office.check_is_rotated()} == {SERVER, public}
 
 
-def test_a_machine_with_the_former_key_changes_nothing_while_the_gateways_still_have_it(office, tmp_path):
+def test_a_machine_with_the_old_key_changes_nothing_while_the_gateways_still_have_it(office, tmp_path):
     other = office.copy(tmp_path / "other")
     office.rotate("--yes")
     entries = office.entries
@@ -207,7 +207,7 @@ def test_a_machine_with_the_former_key_changes_nothing_while_the_gateways_still_
 
 
 @pytest.mark.parametrize("is_rotation", [False, True])
-def test_what_somebody_else_changes_meanwhile_stays(office, monkeypatch, is_rotation):
+def test_concurrent_changes_are_preserved(office, monkeypatch, is_rotation):
     change = office.node.change_table
     foreign = public_key(new_key())
     late = ClientEntry(public_key(new_key()), ("10.0.1.98",), foreign if is_rotation else SERVER)
@@ -247,7 +247,7 @@ def test_a_wrong_key_file_changes_nothing(office, do_gateways_tell, said):
     assert refused.exit_code == 1 and said in refused.stderr and (office.files(), office.entries) == before
 
 
-def test_the_clients_of_a_restored_backup_get_the_present_key(office):
+def test_the_clients_of_a_restored_backup_get_the_current_key(office):
     backup = office.node.shared_table
     office.rotate("--yes")
     office.restart(*office.cluster.nodes)
@@ -257,7 +257,7 @@ def test_the_clients_of_a_restored_backup_get_the_present_key(office):
     assert office.check_is_rotated() == public
 
 
-def test_a_former_key_can_be_brought_back(office):
+def test_a_previous_key_can_be_restored(office):
     office.rotate("--yes")
     [former] = office.key_file.parent.glob("server.key.former-*")
     shutil.copy(former, office.key_file.with_name("server.key.new"))

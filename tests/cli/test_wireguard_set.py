@@ -20,7 +20,7 @@ def first_file(gateways):
 
 
 @pytest.mark.parametrize("label", ["Ålice's phone", ""])
-def test_a_label_leaves_what_gateways_compare_as_it_is(gateways, first_file, label):
+def test_a_label_does_not_change_what_gateways_compare(gateways, first_file, label):
     before = table(gateways)
     (gateways.path.parent / "server.key").unlink()
     change(gateways, "--label", label)
@@ -29,7 +29,7 @@ def test_a_label_leaves_what_gateways_compare_as_it_is(gateways, first_file, lab
     assert listed[0]["label"] == (label or None)
 
 
-def test_a_new_key_keeps_all_else(gateways, first_file):
+def test_a_new_key_keeps_everything_else(gateways, first_file):
     change(gateways, "--label", "new")
     before = alice(gateways)
     text = change(gateways, "--new-key")
@@ -41,7 +41,7 @@ def test_a_new_key_keeps_all_else(gateways, first_file):
     assert LABELS + "alice" not in table(gateways)
 
 
-def test_values_are_replaced_and_taken_away(gateways, first_file):
+def test_values_are_replaced_and_cleared(gateways, first_file):
     emptied = ("--network", "", "--endpoint", "", "--keepalive", "0", "--no-preshared-key")
     before = alice(gateways)
     text = change(gateways, "--address", "10.0.0.13", *emptied)
@@ -51,7 +51,7 @@ def test_values_are_replaced_and_taken_away(gateways, first_file):
     assert value(change(gateways, "--preshared-key"), "PresharedKey") not in ([], value(first_file, "PresharedKey"))
 
 
-def test_the_same_values_again_interrupt_nothing(gateways, first_file):
+def test_setting_the_same_values_interrupts_nothing(gateways, first_file):
     before = table(gateways)
     change(gateways, "--label", "old", *SITE)
     assert table(gateways) == before
@@ -75,7 +75,7 @@ def test_a_refusal_changes_nothing(gateways, first_file, options, said):
     assert result.exit_code != 0 and said in result.stderr and table(gateways) == before
 
 
-def test_a_disabled_client_stays_so_and_keeps_its_label_until_it_is_removed(gateways, first_file):
+def test_a_disabled_client_stays_disabled_and_keeps_its_label_until_it_is_removed(gateways, first_file):
     gateways.run("wireguard", "disable", "alice")
     change(gateways, "--address", "10.0.0.13")
     change(gateways, "--label", "new")

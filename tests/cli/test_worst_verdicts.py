@@ -76,7 +76,7 @@ def test_the_vpn_is_down_if_only_the_witness_answers(begun):
     assert "the VPN is down" in verdict_of(begun)[1]
 
 
-def test_after_a_recovery_the_former_nodes_need_empty_directories(begun):
+def test_after_a_recovery_the_old_nodes_need_empty_directories(begun):
     begun.stop("vpn-2", "vpn-3")
     begun.nodes["vpn-1"].extra_status = {"peers": [], "nodes": [], "not_rejoined": ALL[1:]}
     result = begun.run("status")
@@ -102,7 +102,7 @@ def test_two_clusters_are_the_worst_verdict(begun, first, advice):
     assert code == 1 and sentence.startswith("TWO CLUSTERS") and advice in sentence
 
 
-def test_former_nodes_of_an_older_release_are_a_second_cluster_too(begun):
+def test_old_nodes_on_an_older_release_are_a_second_cluster_too(begun):
     """Their status has no cluster id."""
     begun.maps[-1] = begun.maps[-1]._replace(cluster_id=OLD)
     begun.nodes["vpn-1"].extra_status = {"cluster_id": NEW, "leader": "vpn-1"}
@@ -112,7 +112,7 @@ def test_former_nodes_of_an_older_release_are_a_second_cluster_too(begun):
 
 
 @pytest.mark.parametrize("first", [{"cluster_id": "", "role": "new"}, {"cluster_id": NEW, "strategy": "sticky"}])
-def test_an_empty_or_sticky_node_is_no_second_cluster(begun, first):
+def test_an_empty_or_sticky_node_is_not_a_second_cluster(begun, first):
     for name, node in begun.nodes.items():
         node.extra_status = first if name == "vpn-1" else {"cluster_id": OLD}
     assert "CLUSTERS" not in verdict_of(begun)[1]
@@ -135,7 +135,7 @@ def test_two_holders_are_the_worst_verdict(begun):
 
 
 @pytest.mark.parametrize(("later", "holder"), [({}, "vpn-2"), (holding(6), "vpn-1")], ids=["one move", "and back"])
-def test_answers_from_both_sides_of_a_move_are_no_alarm(begun, later, holder):
+def test_answers_from_both_sides_of_a_move_raise_no_alarm(begun, later, holder):
     answer_in_turn(begun.nodes["vpn-1"], holding(4), later)
     answer_in_turn(begun.nodes["vpn-2"], holding(5))
     result = begun.run("status")

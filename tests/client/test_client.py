@@ -54,7 +54,7 @@ async def test_every_op_returns_the_session_of_its_transition(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("session_id", ["a/b", "..", ".", "a%2Fb", "{x}", "a?b#c", "%", "a+b&c=d;e"])
-async def test_ids_of_every_kind_arrive_whole(tmp_path: Path, session_id: str) -> None:
+async def test_ids_of_every_kind_arrive_intact(tmp_path: Path, session_id: str) -> None:
     """The client quotes ids, so that the node gets the same id."""
     async with connected(tmp_path) as (client, node):
         await client.create(session_id)
@@ -96,7 +96,7 @@ async def test_a_wrong_argument_is_refused_before_anything_is_sent(tmp_path: Pat
     assert invalid.value.field == field
 
 
-async def test_what_json_turns_into_a_right_argument_is_still_accepted(tmp_path: Path) -> None:
+async def test_an_argument_that_json_makes_valid_is_still_accepted(tmp_path: Path) -> None:
     async with connected(tmp_path) as (client, node):
         made = await client.op("create", "alice", binding=BINDING._asdict())
         assert made.session.binding == BINDING
@@ -148,7 +148,7 @@ async def test_the_preferred_owner_comes_with_the_session(tmp_path: Path) -> Non
         assert [p.session for p in placed] == await client.list_sessions(limit=3)
 
 
-async def test_a_rejection_brings_every_hint(tmp_path: Path) -> None:
+async def test_a_rejection_carries_every_hint(tmp_path: Path) -> None:
     """The exception names the node to ask instead, the detail and the preferred owner."""
     async with connected(tmp_path) as (client, node):
         with pytest.raises(Rejected) as rejected:
@@ -166,7 +166,7 @@ async def test_a_rejection_brings_every_hint(tmp_path: Path) -> None:
         assert rejected.value.preferred_owner == node.preferred_owner("s2")
 
 
-async def test_the_node_can_be_steered(tmp_path: Path) -> None:
+async def test_the_node_can_be_controlled(tmp_path: Path) -> None:
     """Covers status, drain, leadership, explanations and fault injection."""
     async with connected(tmp_path) as (client, node):
         await client.create("s")
@@ -219,7 +219,7 @@ async def test_events_are_iterated(tmp_path: Path) -> None:
             await anext(client.events(-1))
 
 
-async def test_a_node_that_is_not_there_is_unreachable(tmp_path: Path) -> None:
+async def test_a_missing_node_is_unreachable(tmp_path: Path) -> None:
     """Unreachable means that the request was definitely not sent."""
     refused = [
         (f"unix:{tmp_path}/none.sock", None, "No such file or directory"),
@@ -233,7 +233,7 @@ async def test_a_node_that_is_not_there_is_unreachable(tmp_path: Path) -> None:
                 await anext(client.events())
 
 
-async def test_silence_after_sending_says_whether_it_may_have_happened(tmp_path: Path) -> None:
+async def test_a_timeout_after_sending_says_whether_the_call_may_have_taken_effect(tmp_path: Path) -> None:
     """Without an answer, a change may have happened. A read changes nothing."""
     node = FakeNode()
     node.hold = asyncio.Event()
@@ -249,7 +249,7 @@ async def test_silence_after_sending_says_whether_it_may_have_happened(tmp_path:
         await until(lambda: "s" in node.sessions)
 
 
-async def test_calls_beyond_the_bound_wait_their_turn_and_no_longer_than_their_time(
+async def test_calls_over_the_limit_queue_no_longer_than_their_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A call that gave up waiting was definitely not sent. Event streams do not count toward the limit."""
@@ -271,7 +271,9 @@ async def test_calls_beyond_the_bound_wait_their_turn_and_no_longer_than_their_t
             follower.cancel()
 
 
-async def test_nobody_starves_where_all_come_back_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_caller_starves_when_all_call_again_immediately(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Six callers share two connections, and each calls again immediately. All are served equally often."""
     monkeypatch.setattr("raftstore.client.client.CALLS_AT_ONCE_MAX", 2)
     served_so_far = dict.fromkeys("abcdef", 0)
@@ -302,7 +304,7 @@ ANSWERS = [
 
 
 @pytest.mark.parametrize("answer", ANSWERS, ids=[a[9:12].decode() + str(i) for i, a in enumerate(ANSWERS)])
-async def test_what_is_no_answer_of_a_node_is_not_believed(tmp_path: Path, answer: bytes) -> None:
+async def test_a_response_that_is_not_from_a_node_is_rejected(tmp_path: Path, answer: bytes) -> None:
     """A response from another program or a proxy raises RequestFailed. The client follows no redirect."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -324,7 +326,7 @@ def test_bad_endpoints_are_refused(endpoint: str) -> None:
     assert invalid.value.field == "endpoint"
 
 
-def test_sessions_and_op_ids_survive_the_way_there_and_back() -> None:
+def test_sessions_and_op_ids_survive_a_round_trip() -> None:
     """The client reads what `as_dict` and `str` write."""
     session = Session("s", SessionState.FROZEN, "vpn-1", 2, 3, BINDING, 4, 5, 6, 7, "vpn-2", "MIGRATION")
     assert session_from(session.as_dict()) == session
@@ -341,7 +343,7 @@ def test_sessions_and_op_ids_survive_the_way_there_and_back() -> None:
 
 
 @pytest.mark.parametrize("knows_for_ms", [True, False])
-async def test_a_look_at_the_owner_asks_for_no_promise(tmp_path: Path, knows_for_ms: bool) -> None:
+async def test_reading_the_owner_requests_no_promise(tmp_path: Path, knows_for_ms: bool) -> None:
     """A move would wait for it. A node of an earlier release refuses the argument, and makes no promise."""
     asked = []
 

@@ -23,7 +23,7 @@ OLD = r"--cert|--key|--ca-key|--insecure|--interval|--rounds|--from-node|\|json\
 
 
 @pytest.mark.parametrize("command", ["", "status", "run", "route", "cert renew", "cert client", "session get"])
-def test_the_help_shows_nothing_old(command):
+def test_the_help_shows_nothing_deprecated(command):
     result = cli(*command.split(), "--help")
     assert result.exit_code == 0
     assert re.findall(OLD, result.stdout) == []
@@ -54,7 +54,7 @@ def test_a_watch_ends_after_its_rounds(cluster, monkeypatch):
     assert [line.split()[1] for line in result.stderr.splitlines()] == ["--interval", "--rounds"]
 
 
-def test_mapping_show_tells_when_nodes_have_different_weights(cluster):
+def test_mapping_show_reports_when_nodes_have_different_weights(cluster):
     cluster.path.write_text('strategy = "sticky"\n' + cluster.path.read_text())
     for name, node in cluster.nodes.items():
         node.extra_status = {"mapping": {"digest": name, "nodes": []}}
@@ -63,7 +63,7 @@ def test_mapping_show_tells_when_nodes_have_different_weights(cluster):
     assert "the nodes have different weights" in result.stdout
 
 
-def test_certificates_and_the_key_of_the_ca_can_be_named_by_flags(tmp_path, monkeypatch):
+def test_certificates_and_the_ca_key_can_be_given_by_flags(tmp_path, monkeypatch):
     """The environment variables do the same as --cert and --key, and are not deprecated."""
     monkeypatch.chdir(tmp_path)
     [port] = free_ports(1)

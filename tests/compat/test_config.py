@@ -45,7 +45,7 @@ def test_frame_bytes_max_can_be_read():
 
 
 @pytest.mark.parametrize(("given", "used", "notices"), [(50, 200, 1), (199, 200, 1), (200, 200, 0), (201, 201, 0)])
-def test_a_stall_that_is_too_short_becomes_the_shortest(given, used, notices):
+def test_a_stall_limit_that_is_too_short_is_raised_to_the_minimum(given, used, notices):
     timing = {"loop_stall_max_ms": given}
     found = config(timing=timing)
     assert (found.timing.loop_stall_max_ms, len(found.deprecated)) == (used, notices)

@@ -121,7 +121,7 @@ def test_every_way_to_change_the_mapping_says_what_to_do_instead(sticky):
 
 
 @pytest.mark.parametrize(("command", "asked"), [("show", 1), ("show --all", 2), ("wait", 2)])
-def test_mapping_show_and_wait_tell_the_weights(sticky, command, asked):
+def test_mapping_show_and_wait_report_the_weights(sticky, command, asked):
     result = sticky.run("mapping", *command.split(), "-o", "json")
     told = json.loads(result.stdout)
     assert (result.exit_code, told["stage"], len(told["nodes"])) == (0, "settled", asked)
@@ -135,21 +135,21 @@ def test_mapping_show_fails_without_a_sticky_node_that_answers(shared, sticky):
     assert sticky.run("mapping", "show", "--node", "vpn-2").exit_code == 1
 
 
-def test_route_from_node_goes_by_that_node_and_not_by_the_file(sticky, tmp_path):
+def test_route_from_node_uses_that_node_and_not_the_file(sticky, tmp_path):
     api = sticky.url.replace("http://", "tcp-insecure:")
     write_config(tmp_path / "other.conf", {"vpn-1": {"peer": "127.0.0.1:1", "api": api}}, strategy="sticky")
     result = cli("route", "--map", "json", "--from-node", "vpn-1", "--config", str(tmp_path / "other.conf"))
     assert [node["weight"] for node in json.loads(result.stdout)["nodes"]] == [3, 1]
 
 
-def test_the_reason_is_there_for_programs_that_name_it():
+def test_the_reason_still_exists_for_programs_that_use_it():
     assert Reason("MAPPING_UNSETTLED") is Reason.MAPPING_UNSETTLED
 
 
 # ---- plain TCP
 
 
-def test_a_client_steers_sessions_over_plain_tcp_with_positional_arguments(shared):
+def test_a_client_controls_sessions_over_plain_tcp_with_positional_arguments(shared):
     async def work(client):
         made = await client.create("alice")
         assert await client.get("alice", "local") == (await client.look("alice", "local")).session == made
@@ -164,7 +164,7 @@ def test_a_client_steers_sessions_over_plain_tcp_with_positional_arguments(share
 
 
 @plain_client
-def test_plain_tcp_gives_no_power_over_members_table_and_backups(shared):
+def test_plain_tcp_gives_no_access_to_members_table_and_backups(shared):
     now = shared.node.cluster_map()
     with pytest.raises(Forbidden, match="authenticates its callers"):
         shared.ask(lambda client: client.change_map(now.with_settings({"timing.lease_ttl_ms": 9_000})))
@@ -190,13 +190,13 @@ def test_plain_tcp_serves_only_requests_for_a_loopback_host(shared, headers, sta
 
 
 @pytest.mark.parametrize("endpoint", ["http://192.0.2.1:1", "http://127.0.0.1:1@vpn.example", "http://"])
-def test_a_client_never_leaves_the_machine_without_tls(endpoint):
+def test_a_client_never_connects_to_another_machine_without_tls(endpoint):
     """Creating a client sends nothing."""
     with pytest.raises(InvalidArgument, match="endpoint"):
         Client(endpoint)
 
 
-def test_commands_use_plain_tcp_and_say_so_once(shared):
+def test_commands_use_plain_tcp_and_warn_once(shared):
     result = shared.run("session", "list")
     assert result.exit_code == 0, result.output
     assert result.stderr.count("An API without TLS") == 1

@@ -28,7 +28,7 @@ def test_an_old_name_warns_once_at_the_line_that_uses_it(name):
     assert getattr(routing, name) is first
 
 
-def test_mapping_is_not_the_one_of_the_standard_library():
+def test_mapping_is_not_the_standard_library_class():
     with pytest.warns(DeprecationWarning, match="Use Placement"):
         from raftstore.routing import Mapping as Imported
     assert Imported is Mapping
@@ -57,7 +57,7 @@ def test_an_id_of_50_characters_names_its_node(vector):
         assert not any(re.search(pattern, other) for form in FORMS for pattern, _ in entries(form))
 
 
-def test_a_key_makes_the_id_of_the_vector():
+def test_a_key_produces_the_id_of_the_vector():
     with pytest.warns(DeprecationWarning, match="argument key"):
         assert mint(KEYED["node"], lambda n: bytes.fromhex(KEYED["nonce"]), KEY) == KEYED["session"]
     with pytest.raises(InvalidArgument, match="at least 16"):
@@ -101,7 +101,7 @@ def test_the_text_of_a_mapping_leaves_out_nodes_that_take_no_sessions():
         (1, [("a", 1, 0)], "draining"),
     ],
 )
-def test_what_is_no_mapping_is_refused(epoch, nodes, field):
+def test_an_invalid_mapping_is_refused(epoch, nodes, field):
     with pytest.raises(InvalidArgument) as invalid:
         Mapping(epoch, nodes)
     assert invalid.value.field == field

@@ -93,13 +93,13 @@ def test_the_public_endpoint_has_the_port_of_the_gateways_unless_it_names_one(wr
     assert config(wireguard=GATEWAYS | {"endpoint": written}).wireguard.public_endpoint == endpoint
 
 
-def test_wireguard_keys_may_be_written_as_wg_quick_has_them() -> None:
+def test_wireguard_keys_may_use_wg_quick_syntax() -> None:
     keys = {"tunnel_addresses": ["10.0.0.129/25"], "dns": ["fd00:0::53", "example.org"]}
     made = config(wireguard=GATEWAYS | keys).wireguard
     assert (made.tunnel_addresses, made.dns) == (("10.0.0.129",), ("fd00::53", "example.org"))
 
 
-def test_a_name_with_digits_is_no_mistyped_address() -> None:
+def test_a_name_with_digits_is_not_a_mistyped_address() -> None:
     names = ("10.0.0.1.example.org", "0.8.10.in-addr.arpa", "1.1.io", "office.lan.")
     assert config(wireguard=GATEWAYS | {"dns": list(names), "endpoint": names[0]}).wireguard.dns == names
 
@@ -156,20 +156,20 @@ def test_a_bad_wireguard_table_is_refused(changes: dict[str, Any], expected: str
     assert expected in text
 
 
-def test_a_key_in_place_of_its_file_is_not_repeated() -> None:
+def test_a_key_given_instead_of_its_file_is_not_echoed() -> None:
     """Messages end up in logs and in bug reports."""
     key = "A" * 43 + "="
     text = problem_of(three_nodes() | {"wireguard": GATEWAYS | {"key": key}})
     assert "wireguard.key: this is a key, not a file name" in text and key not in text
 
 
-def test_sticky_nodes_are_no_wireguard_gateways() -> None:
+def test_sticky_nodes_cannot_be_wireguard_gateways() -> None:
     """They have no shared table and no takeover."""
     text = problem_of(three_nodes() | {"strategy": "sticky", "wireguard": GATEWAYS})
     assert 'wireguard: with the strategy "sticky" no gateway can take over' in text
 
 
-def test_defaults_fill_what_the_file_leaves_out() -> None:
+def test_defaults_fill_in_what_the_file_omits() -> None:
     """A name and nodes are enough. Relative paths are resolved against the file's directory."""
     c = config()
     node = c.node("vpn-2")
@@ -192,7 +192,7 @@ def test_node_keys_override_the_defaults() -> None:
 
 
 @pytest.mark.parametrize("spec", [s for s in key_table() if s.low is not None], ids=lambda s: s.name)
-def test_every_number_is_held_to_its_range_and_type(spec: Any) -> None:
+def test_every_number_is_checked_for_range_and_type(spec: Any) -> None:
     """The error gives the key's full name, the bad value and the range."""
     table, name = spec.name.split(".")
     lowest = SHORT_STALLS_MS.start if name == "loop_stall_max_ms" else spec.low  # Deprecated values still load.
@@ -292,7 +292,7 @@ BAD_NODE = [
 
 
 @pytest.mark.parametrize(("changes", "expected"), BAD_NODE, ids=[str(changes)[:40] for changes, _ in BAD_NODE])
-def test_a_bad_node_table_is_refused_by_the_node_it_describes(changes: dict[str, Any], expected: str) -> None:
+def test_a_bad_node_table_is_reported_with_the_node_it_describes(changes: dict[str, Any], expected: str) -> None:
     """The error names the node by its id, or by its position if it has none."""
     data = copy.deepcopy(three_nodes())
     data["node"][1] = {k: v for k, v in (data["node"][1] | changes).items() if v is not None}
@@ -300,7 +300,7 @@ def test_a_bad_node_table_is_refused_by_the_node_it_describes(changes: dict[str,
 
 
 @pytest.mark.parametrize("count", [1, 3, 5, 7])
-def test_odd_clusters_may_begin(count: int) -> None:
+def test_an_odd_number_of_nodes_may_bootstrap(count: int) -> None:
     """One node is for development. Three, five or seven are for production."""
     ClusterConfig.from_dict({"cluster": "c", "node": nodes_of(count)}).check_founding()
 
@@ -365,7 +365,7 @@ def other_value(spec: KeySpec) -> int | str:
     return words.get(spec.name, "elsewhere")
 
 
-def test_the_settings_of_the_cluster_are_the_shared_keys() -> None:
+def test_the_cluster_settings_are_the_shared_keys() -> None:
     """The first cluster map gets them. The strategy is not among them, because it never changes.
 
     A setting that earlier releases do not know is included only if it was set explicitly.
@@ -379,7 +379,7 @@ def test_the_settings_of_the_cluster_are_the_shared_keys() -> None:
         assert changed_file.settings() == expected, spec.name
 
 
-def test_the_settings_of_the_cluster_replace_those_of_the_file() -> None:
+def test_the_cluster_settings_override_the_file() -> None:
     """Node-local settings keep the values from the file. A setting from a later release is harmless."""
     theirs = config(partition_policy="terminate", timing={"lease_ttl_ms": 9_000, "op_timeout_ms": 1_111})
     mine = config(timing={"lease_ttl_ms": 8_000, "op_timeout_ms": 2_222}, sessions={"sessions_max": 5})
@@ -487,7 +487,7 @@ def test_an_unknown_node_is_refused_with_the_known_ones() -> None:
         (b"", "cluster: this key is missing"),
     ],
 )
-def test_a_file_that_cannot_be_read_is_named(tmp_path: Path, content: bytes | None, expected: str) -> None:
+def test_an_unreadable_file_is_reported(tmp_path: Path, content: bytes | None, expected: str) -> None:
     """Whatever the file contains, the error is one line that starts with its path."""
     path = tmp_path / "cluster.conf"
     if content is not None:
@@ -498,7 +498,7 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path, content: bytes | No
     assert "\n" not in str(caught.value)
 
 
-def test_a_directory_in_place_of_the_file_is_named(tmp_path: Path) -> None:
+def test_a_directory_in_place_of_the_file_is_reported(tmp_path: Path) -> None:
     """The error has the same form."""
     with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
         ClusterConfig.load(tmp_path)

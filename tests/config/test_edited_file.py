@@ -71,7 +71,7 @@ def test_harmless_changes_alter_nothing(file, encoding):
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
-def test_members_come_and_go_and_the_rest_of_the_file_stays(file, encoding):
+def test_adding_and_removing_members_preserves_the_rest_of_the_file(file, encoding):
     for seed in range(8):
         before = edited(encoding, random.Random(seed))
         first, second = load(file, before).nodes
@@ -89,7 +89,7 @@ def test_members_come_and_go_and_the_rest_of_the_file_stays(file, encoding):
         assert (left.nodes, left.wireguard, left.timing) == ((second,), with_new.wireguard, with_new.timing), seed
 
 
-def test_new_lines_end_as_the_others_do(file):
+def test_new_lines_use_the_existing_line_endings(file):
     load(file, CLEAN.replace("\n", "\r\n"))
     prepare(Cluster(file), NEW)
     assert file.read_bytes().endswith(b'\r\n\r\n[[node]]\r\nid = "vpn-3"\r\npeer = "127.0.0.1:7403"\r\n')
@@ -103,7 +103,7 @@ def test_a_list_of_nodes_is_left_to_the_operator(file):
     assert file.read_text() == inline
 
 
-def test_a_change_that_fails_leaves_the_file_as_it_was(file, monkeypatch):
+def test_a_failed_change_leaves_the_file_unchanged(file, monkeypatch):
     def full(_file):
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -158,7 +158,7 @@ def test_valid_toml_keeps_its_meaning(quote):
         ("# one\rweight = 2", "invalid character"),
     ],
 )
-def test_a_mistake_is_named_with_its_line(file, added, problem):
+def test_a_mistake_is_reported_with_its_line(file, added, problem):
     assert re.match(f"line 17: .*{problem}", problem_of(file, CLEAN + added))
 
 
@@ -184,12 +184,12 @@ def test_input_beyond_a_limit_gets_one_line(file, text, problem):
     assert problem_of(file, text) == f"line 1: {problem}. Is it really a cluster.conf?"
 
 
-def test_a_file_without_an_end_is_refused():
+def test_an_endless_file_is_refused():
     with pytest.raises(ConfigError, match="has more than 1,048,576 bytes"):
         ClusterConfig.load("/dev/zero")
 
 
-def test_every_path_may_begin_at_the_home(file, monkeypatch):
+def test_every_path_may_start_with_a_tilde(file, monkeypatch):
     monkeypatch.setenv("HOME", "/h")
     text = CLEAN.replace("[wireguard]", '[wireguard]\nkey = "~/w"').replace("unix:/run/2", "unix:~/s")
     text += 'data_dir = "~/d"\ncert = "~/c"\nkey = "~/k"\n[storage]\ndata_dir = "~"\n'
@@ -201,7 +201,7 @@ def test_every_path_may_begin_at_the_home(file, monkeypatch):
     assert list(map(str, paths)) == [f"/h/{name}" for name in expected]
 
 
-def test_data_that_an_earlier_release_put_below_a_directory_named_tilde_is_still_found(file):
+def test_data_that_an_earlier_release_put_under_a_directory_named_tilde_is_still_found(file):
     former = file.parent / "~" / "raftstore"
     former.mkdir(parents=True)
     found = load(file, CLEAN + '[storage]\ndata_dir = "~/raftstore"')

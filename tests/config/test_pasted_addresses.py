@@ -23,7 +23,7 @@ from raftstore.config.pasted_addresses import ADDRESS_CHARS_MAX, read_address, r
         ("1.example", "1.example"),
     ],
 )
-def test_a_host_is_read(text, host):
+def test_a_host_is_parsed(text, host):
     assert read_host(text) == host
 
 
@@ -65,7 +65,7 @@ def test_what_a_cluster_has_stored_is_still_read():
 
 @settings(derandomize=True, max_examples=100, deadline=None)
 @given(st.ip_addresses(), st.integers(1, 65_535), st.sampled_from(["{}", " {} ", '"{}"', "{}\r\n"]))
-def test_what_is_printed_is_read_back(ip, port, around):
+def test_printed_addresses_parse_back(ip, port, around):
     address = Address(str(ip), port)
     assert read_address(around.format(address)) == address
     assert read_host(around.format(ip)) == address.host

@@ -35,14 +35,14 @@ def test_init_writes_the_keys_of_a_timing(tmp_path, options, timing):
 
 
 @pytest.mark.parametrize("in_file", TIMINGS.values(), ids=TIMINGS)
-def test_the_stall_limit_follows_the_timing_in_force(in_file):
+def test_the_stall_limit_follows_the_effective_timing(in_file):
     made = config(in_file.keys)
     limits = [made.with_settings(timing.settings).timing.loop_stall_max_ms for timing in TIMINGS.values()]
     assert limits == [1_000, 1_600, 3_000]
     assert made.timing == made.with_settings(in_file.settings).timing
 
 
-def test_a_stall_limit_in_the_file_stays():
+def test_a_stall_limit_in_the_file_is_kept():
     made = config({**BUSY.keys, "loop_stall_max_ms": 1_000})
     assert made.timing.loop_stall_max_ms == made.with_settings(DISTANT.settings).timing.loop_stall_max_ms == 1_000
 
@@ -66,5 +66,5 @@ def test_a_name_in_the_file_is_refused_with_the_commands_that_take_one():
         pytest.param(DEDICATED.keys | {"election_timeout_min_ms": 1_000, "short_lease_ms": 1_000}, 0, DISTANT),
     ],
 )
-def test_advice_never_names_a_timing_that_survives_less(keys, round_trip_ms, slower):
+def test_advice_never_suggests_a_less_tolerant_timing(keys, round_trip_ms, slower):
     assert slower_timing(keys, round_trip_ms=round_trip_ms) == slower

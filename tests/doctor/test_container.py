@@ -32,14 +32,14 @@ READ_ONLY_SYSCTLS = "mount --bind /proc/sys /proc/sys; mount -o remount,bind,ro 
     ],
     ids=["sysctls", "no bpffs", "read-only bpffs"],
 )
-def test_a_mount_that_lacks_is_the_one_problem(host, config, lack, detail, remedy):
+def test_a_missing_mount_is_the_only_problem(host, config, lack, detail, remedy):
     host.run("sh", "-ec", lack)
     [problem] = problems(examined(host, config))
     assert detail in problem.detail and remedy in problem.remedy
 
 
 @pytest.mark.parametrize("keys", [{}, {"address": "fd01::100", "tunnel_addresses": ("10.20.128.1",)}])
-def test_the_sysctls_of_the_remedy_are_all_that_a_gateway_needs(lone, keys):  # noqa: F811
+def test_the_suggested_sysctls_are_all_that_a_gateway_needs(lone, keys):  # noqa: F811
     gateway = lone.first
     gateway.sh(READ_ONLY_SYSCTLS)
     gateway.settings = replace(gateway.settings, **keys)
@@ -91,7 +91,7 @@ def test_wireguard_go_needs_the_tun_device(host, lack, tmp_path, monkeypatch):
         ("+chown", [], ["NET_ADMIN", "NET_RAW", "BPF"]),
     ],
 )
-def test_missing_capabilities_are_named(host, config, present, options, missing):
+def test_missing_capabilities_are_reported(host, config, present, options, missing):
     doctor = [sys.executable, "-m", "raftstore", "doctor", "--config", config.source, "--timeout", "60", "-o", "json"]
     command = [*host.enter, "setpriv", "--bounding-set", f"-all,{present}", *doctor, *options]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -120,6 +120,6 @@ def forbid_bpf():
     assert ctypes.CDLL(None).prctl(set_seccomp, ctypes.c_ulong(filter_mode), program) == 0
 
 
-def test_a_seccomp_filter_that_denies_bpf_is_named(host, config):
+def test_a_seccomp_filter_that_denies_bpf_is_reported(host, config):
     [problem] = problems(host.inside(lambda: forbid_bpf() or examine(config, timeout_s=60)))
     assert "seccomp" in problem.detail and "--cap-add SYS_ADMIN" in problem.remedy

@@ -53,7 +53,7 @@ def reissue(config: ClusterConfig, days_left: int) -> None:
     issue_node(ca, config.cluster, node.id, now=issued_at).write(node.cert, node.key, overwrite=True)
 
 
-def test_a_new_cluster_has_no_problem_and_gets_no_file(directory: Path) -> None:
+def test_a_new_cluster_has_no_problem_and_no_file_is_created(directory: Path) -> None:
     config = cluster(directory)
     before = {path: path.stat().st_mtime_ns for path in (directory, *directory.rglob("*"))}
     report = examine(config)
@@ -90,7 +90,7 @@ def test_running_nodes_are_not_disturbed(directory: Path, caplog: pytest.LogCapt
     assert {record.levelno for record in about_doctor} <= (set() if has_key else {logging.INFO})
 
 
-def test_a_port_tells_who_has_it(directory: Path) -> None:
+def test_a_busy_port_is_reported_with_its_owner(directory: Path) -> None:
     config = cluster(directory)
     first, second, third = (node.peer for node in config.nodes)
     path = directory / "mixed.conf"
@@ -136,7 +136,7 @@ def test_the_clock_is_compared_with_that_of_other_nodes(directory: Path, monkeyp
 
 
 @pytest.mark.parametrize(("state", "verdict"), [(0, Verdict.OK), (5, Verdict.WARNING), (-1, Verdict.UNCHECKED)])
-def test_the_kernel_tells_whether_the_clock_is_synchronized(monkeypatch, state: int, verdict: Verdict) -> None:
+def test_the_kernel_reports_whether_the_clock_is_synchronized(monkeypatch, state: int, verdict: Verdict) -> None:
     monkeypatch.setattr(clock.ctypes, "CDLL", lambda *_, **__: SimpleNamespace(adjtimex=lambda request: state))
     assert [check.verdict for check in clock.check_clock()] == [verdict]
 
@@ -152,7 +152,7 @@ def test_a_name_that_resolves_to_loopback_is_a_problem(directory: Path, addresse
 
 
 @pytest.mark.parametrize(("days_left", "verdict"), [(10, Verdict.WARNING), (-1, Verdict.PROBLEM)])
-def test_a_certificate_that_expires_is_named(directory: Path, days_left: int, verdict: Verdict) -> None:
+def test_an_expiring_certificate_is_reported(directory: Path, days_left: int, verdict: Verdict) -> None:
     config = cluster(directory)
     reissue(config, days_left)
     check = saying(examine(config, "vpn-1"), "expire")
@@ -160,7 +160,7 @@ def test_a_certificate_that_expires_is_named(directory: Path, days_left: int, ve
 
 
 @pytest.mark.parametrize(("ca_days_left", "remedy"), [(100, ""), (10, "cert rotate-ca")])
-def test_a_new_certificate_of_one_day_is_fine_unless_its_ca_is_due(
+def test_a_new_one_day_certificate_is_fine_unless_its_ca_is_due(
     directory: Path, monkeypatch: pytest.MonkeyPatch, ca_days_left: int, remedy: str
 ) -> None:
     config = cluster(directory)
@@ -173,7 +173,7 @@ def test_a_new_certificate_of_one_day_is_fine_unless_its_ca_is_due(
     assert check.verdict is (Verdict.WARNING if remedy else Verdict.OK) and remedy in check.remedy
 
 
-def test_wrong_certificate_files_are_named(directory: Path) -> None:
+def test_wrong_certificate_files_are_reported(directory: Path) -> None:
     config = cluster(directory)
     (directory / "revoked").write_text("vpn-1\n")
     shutil.copy(directory / "vpn-1.key", directory / "vpn-2.key")
@@ -203,7 +203,7 @@ def test_data_in_memory_gets_a_warning(directory: Path, monkeypatch) -> None:
     assert saying(examine(config, "vpn-1"), "is on tmpfs").verdict is Verdict.WARNING
 
 
-def test_what_hangs_is_left_unchecked(directory: Path, monkeypatch) -> None:
+def test_a_hung_check_is_reported_as_unchecked(directory: Path, monkeypatch) -> None:
     config, over = cluster(directory), threading.Event()
 
     def hang(*_: object, **__: object) -> None:
@@ -221,7 +221,7 @@ def test_what_hangs_is_left_unchecked(directory: Path, monkeypatch) -> None:
     assert "no answer in time" in saying(report, "peer of vpn-2").detail
 
 
-def test_the_command_prints_a_line_for_each_check_and_tells_problems_by_its_exit_status(directory: Path) -> None:
+def test_the_command_prints_a_line_for_each_check_and_reports_problems_by_its_exit_status(directory: Path) -> None:
     config = cluster(directory)
 
     def doctor(*options: str):

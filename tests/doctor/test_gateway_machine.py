@@ -18,7 +18,7 @@ from tests.doctor.rig import STATE, examined, problems, saying
 pytestmark = pytest.mark.slow
 
 
-def test_a_fit_machine_has_no_problem_and_stays_as_it_is(host: Namespace, config: ClusterConfig) -> None:
+def test_a_healthy_machine_has_no_problem_and_is_left_unchanged(host: Namespace, config: ClusterConfig) -> None:
     before = programs.run("sh", "-c", STATE, within=host.enter)
     report = examined(host, config)
     assert not problems(report), report
@@ -37,7 +37,7 @@ def test_a_fit_machine_has_no_problem_and_stays_as_it_is(host: Namespace, config
         ("ip address del 10.20.0.2/16 dev eth1", "address", "needs 10.20.0.2, which this machine does not have"),
     ],
 )
-def test_a_fault_is_named_with_its_remedy(host, config: ClusterConfig, fault: str, name: str, words: str) -> None:
+def test_a_fault_is_reported_with_its_fix(host, config: ClusterConfig, fault: str, name: str, words: str) -> None:
     host.run("sh", "-ec", fault)
     report = examined(host, config)
     assert [check for check in problems(report) if check.name == name and words in check.detail and check.remedy], (
@@ -57,7 +57,9 @@ def test_a_fault_is_named_with_its_remedy(host, config: ClusterConfig, fault: st
         ),
     ],
 )
-def test_a_fit_machine_gets_no_warning_in_any_mode(host: Namespace, config: ClusterConfig, keys, set_up: str) -> None:
+def test_a_healthy_machine_gets_no_warning_in_any_mode(
+    host: Namespace, config: ClusterConfig, keys, set_up: str
+) -> None:
     if programs.which("nft") is None:
         pytest.skip("nft must be installed")
     host.run("sh", "-ec", set_up)
@@ -75,7 +77,7 @@ def test_a_firewall_that_drops_forwarded_packets_is_a_problem(host: Namespace, c
     assert {check.name for check in problems(examined(host, config))} == {"firewall"}
 
 
-def test_a_missing_program_is_named_with_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_program_is_reported_with_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kernel, "which", lambda program: None if program == "wg" else program)
     [check] = kernel.check_programs(["ip", "wg"])
     assert check.verdict is Verdict.PROBLEM and "apt install wireguard-tools" in check.remedy
@@ -102,7 +104,7 @@ def test_the_machine_finds_its_node_and_those_that_it_cannot_reach(host: Namespa
     assert examined(host, config).node_ids == ("vpn-2",)
 
 
-def test_a_user_without_rights_learns_what_was_not_checked(host: Namespace, config: ClusterConfig) -> None:
+def test_an_unprivileged_user_learns_what_was_not_checked(host: Namespace, config: ClusterConfig) -> None:
     config.base_dir.chmod(0o755)
     examined(host, config)  # This imports everything needed from paths that the user cannot read.
 
@@ -119,7 +121,7 @@ def test_a_user_without_rights_learns_what_was_not_checked(host: Namespace, conf
     assert saying(report, "is valid until").verdict is Verdict.OK
 
 
-def test_a_range_with_a_router_or_a_named_node_is_told(host: Namespace, config: ClusterConfig, addresses) -> None:
+def test_a_range_with_a_router_or_a_named_node_is_reported(host: Namespace, config: ClusterConfig, addresses) -> None:
     addresses.append("10.20.128.7")
     host.run("ip", "route", "replace", "default", "via", "10.20.128.254")
     nodes = {"vpn-2": {"peer": "10.20.0.2:7400"}, "vpn-3": {"peer": "gateway.example:7400"}}

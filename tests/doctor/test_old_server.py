@@ -80,7 +80,7 @@ def added_and_deleted(*rules):
 
 
 @pytest.mark.parametrize("device", ["wg0", "vpn"])
-def test_what_the_switch_resolves_is_no_complaint_and_nothing_is_touched(machine, tmp_path, device):
+def test_what_the_switchover_resolves_is_not_reported_and_nothing_is_modified(machine, tmp_path, device):
     up, down = added_and_deleted("FORWARD -i %i -j ACCEPT", "POSTROUTING -t nat -o eth0 -j MASQUERADE")
     forwarding = "sysctl -w net.ipv4.ip_forward="
     machine.start(f"{forwarding}1; {up}", f"{down}; {forwarding}0; echo > {tmp_path}/ran", device=device)
@@ -112,7 +112,7 @@ def test_what_the_switch_resolves_is_no_complaint_and_nothing_is_touched(machine
     ],
     ids=["usual", "spelling", "port", "policy", "flush", "nft", "ufw-route", "ufw-port"],
 )
-def test_what_only_the_server_lets_pass_is_a_problem_while_it_serves(machine, firewall, up, down):
+def test_traffic_that_only_the_server_allows_is_a_problem_while_it_runs(machine, firewall, up, down):
     machine.sh(firewall)
     machine.start(up, down)
     assert not [check for check in machine.complaints() if check.name == "firewall"]
@@ -135,7 +135,7 @@ def test_what_only_the_server_lets_pass_is_a_problem_while_it_serves(machine, fi
     ],
     ids=["iptables", "table", "ruleset"],
 )
-def test_what_only_the_server_drops_is_no_problem(machine, up, down):
+def test_traffic_that_only_the_server_drops_is_not_a_problem(machine, up, down):
     machine.sh(up.replace("%i", "wg0"))
     machine.start("true", down)
     assert [check for check in machine.complaints() if check.name == "firewall"]
@@ -144,7 +144,7 @@ def test_what_only_the_server_drops_is_no_problem(machine, up, down):
     assert not [check for check in machine.complaints() if check.name == "firewall"]
 
 
-def test_a_rule_that_the_next_boot_takes_away_is_a_problem_until_the_advice_is_followed(machine):
+def test_a_rule_lost_at_the_next_boot_is_a_problem_until_the_advice_is_followed(machine):
     machine.sh(SHUT)
     machine.start("iptables -A FORWARD -i %i -j ACCEPT; iptables -A FORWARD -o %i -j ACCEPT")
     [foreseen] = machine.forecast()
@@ -157,7 +157,7 @@ def test_a_rule_that_the_next_boot_takes_away_is_a_problem_until_the_advice_is_f
     "command",
     ["/etc/wireguard/down.sh %i", "firewall-cmd --remove-port 51820/udp", "iptables -D FORWARD -i $A -j ACCEPT"],
 )
-def test_a_command_that_cannot_be_followed_is_named(machine, command):
+def test_a_command_that_cannot_be_interpreted_is_reported(machine, command):
     machine.write("true", command)
     [check] = machine.forecast()
     assert check.verdict is Verdict.UNCHECKED and f"line 6: cannot determine what `{command}` does" in check.detail
@@ -171,7 +171,7 @@ def test_a_port_without_the_servers_device_may_be_that_of_its_container(machine)
     assert check.verdict is Verdict.WARNING and "container" in check.remedy
 
 
-def test_a_device_of_another_server_stays_in_the_way(machine):
+def test_a_device_of_another_server_remains_a_conflict(machine):
     machine.start()
     machine.file.write_text(machine.file.read_text().replace(KEY, new_key()))
     assert [check for check in machine.forecast() if "wg0 already exists" in check.detail]

@@ -8,7 +8,7 @@ from raftstore.system import priority
 from raftstore.testing.processes import LocalProcesses
 
 
-async def test_the_process_of_the_node_is_judged_and_not_that_of_the_doctor(monkeypatch):
+async def test_the_node_process_is_checked_and_not_the_doctor_process(monkeypatch):
     async with LocalProcesses(1) as cluster:
         node = cluster.config.node("vpn-1")
         pid = cluster.pids()["vpn-1"]

@@ -30,7 +30,7 @@ SHOWN_BY = {
 
 
 @pytest.mark.slow
-def test_a_running_gateway_makes_every_check_but_the_listed_ones(host, config, monkeypatch):
+def test_a_running_gateway_runs_every_check_except_the_listed_ones(host, config, monkeypatch):
     """Every job reports a fault here, so a new job passes only if the gateway runs it too, or if it is listed above."""
     made = []
 
@@ -108,7 +108,7 @@ def test_a_running_gateway_starts_programs_only_after_a_change(host, config, mon
     assert objections() == well and started, "a range outside the LAN may have a route, so only lost replies count"
 
 
-async def test_an_objection_counts_from_the_second_look_until_it_is_mended(monkeypatch):
+async def test_a_finding_counts_from_the_second_check_until_it_is_fixed(monkeypatch):
     for name in ("EVERY_S", "CONFIRM_AFTER_S", "WHILE_PROBLEM_S"):
         monkeypatch.setattr(watch, name, 0)
     full = [Check("disk", Verdict.PROBLEM, f"{free} MiB free") for free in (3, 2, 1)]
@@ -134,14 +134,14 @@ def gateway(*objections, **keys):
     return {"doctor": rows, "quorum": True, "strategy": "shared", "wall_ms": 90_000, "cluster_time_ms": 1_000} | keys
 
 
-def test_all_objections_are_told_once_and_only_problems_are_an_alarm():
+def test_all_findings_are_reported_once_and_only_problems_raise_an_alarm():
     common = ("warning", "no NTP")
     statuses = {"a": gateway(common, ("problem", "no key")), "b": gateway(common, ("warning", "x"), warnings=["x; y"])}
     assert list(remarks_on_machines(statuses)) == ["At a, b: no NTP. Act.", "At a: no key. Act."]
     assert list(about_machines(statuses)) == ["The machine of a has a problem: no key. Act"]
 
 
-def test_connections_and_clocks_are_judged_by_what_the_nodes_tell():
+def test_connections_and_clocks_are_judged_by_what_the_nodes_report():
     late = gateway(wall_ms=95_000, cluster_time_ms=6_000)  # It only responded later.
     assert list(remarks_on_machines({"a": gateway(peers=[{"node": "gone", "connected": False}]), "b": late})) == []
     witness = {key: value for key, value in gateway(wall_ms=97_000).items() if key != "doctor"}

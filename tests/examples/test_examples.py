@@ -52,7 +52,7 @@ def test_an_example_does_what_it_says(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["alice smith", 'alice"', "alice\\"])
-def test_openvpn_refuses_a_client_whose_name_no_session_can_have(name: str, tmp_path: Path) -> None:
+def test_openvpn_refuses_a_client_whose_name_is_not_a_valid_session_id(name: str, tmp_path: Path) -> None:
     """Otherwise the hook would stop another client, whose name is a substring of this one."""
     script, answer = EXAMPLES / "openvpn" / "client-connect", tmp_path / "answer"
     environment = {"PATH": "/usr/bin:/bin", "common_name": name, "client_connect_deferred_file": str(answer)}

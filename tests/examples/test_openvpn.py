@@ -97,7 +97,7 @@ class OpenVpnGateways(LocalProcesses):
         super().close()
 
 
-async def test_a_client_of_openvpn_is_moved_and_survives_the_death_of_its_node() -> None:
+async def test_an_openvpn_client_is_moved_and_survives_the_death_of_its_node() -> None:
     """The OpenVPN of the killed node keeps running. Only the gate makes the client leave it."""
     if missing := [name for name in ("openvpn", "openssl", "nc", "pgrep", "tc") if which(name) is None]:
         pytest.skip(f"{' and '.join(missing)} must be installed")

@@ -46,7 +46,7 @@ def test_a_name_that_the_hook_could_not_stop_is_refused_with_a_reason(tmp_path: 
 
 
 @pytest.mark.parametrize("script", ["client-connect", "client-disconnect"])
-def test_the_reason_of_a_failure_is_in_the_log_of_openvpn(tmp_path: Path, script: str) -> None:
+def test_the_reason_for_a_failure_is_in_the_openvpn_log(tmp_path: Path, script: str) -> None:
     """This is what happens with OpenVPN's `user` option."""
     done = call(tmp_path, script, UNREADABLE, trusted_ip="192.0.2.7")
     [line] = done.stderr.splitlines()

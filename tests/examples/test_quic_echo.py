@@ -173,7 +173,7 @@ async def test_the_client_keeps_its_session_through_each_fault(takeover):
             await cluster.wait_refused(first_ticket, node, "REPLAY_DETECTED")
 
 
-async def test_a_ticket_counts_once_across_the_cluster():
+async def test_a_ticket_is_valid_once_across_the_cluster():
     async with three_nodes() as cluster:
         client = cluster.client()
         await cluster.served(client, "vpn-1")

@@ -36,14 +36,14 @@ def test_a_bundle_holds_what_its_node_needs_and_no_other_key(tmp_path):
         assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
-def test_a_key_in_the_file_of_the_authority_stays_behind(desk):
+def test_a_key_in_the_ca_file_is_not_bundled(desk):
     authority = (desk.directory / "ca.pem").read_bytes()
     (desk.directory / "ca.pem").write_bytes(authority + (desk.directory / "ca.key").read_bytes())
     assert desk.bundle().files["ca.pem"] == authority
 
 
 @pytest.mark.parametrize("endings", [("key",), ("key", "pem")])
-def test_the_key_of_the_authority_does_not_pass_for_that_of_a_node(desk, endings):
+def test_the_ca_key_is_not_accepted_as_a_node_key(desk, endings):
     for ending in endings:
         (desk.directory / f"vpn-2.{ending}").write_bytes((desk.directory / f"ca.{ending}").read_bytes())
     result = cli("bundle", "vpn-2", "-c", str(desk.path))
@@ -71,7 +71,7 @@ CARRIED = {
 
 
 @pytest.mark.parametrize("way", CARRIED)
-def test_a_bundle_survives_the_ways_in_which_people_carry_it(desk, way):
+def test_a_bundle_survives_common_ways_of_copying_it(desk, way):
     bundle = desk.bundle()
     assert read(CARRIED[way](pack(bundle).decode())) == bundle
 
@@ -105,7 +105,7 @@ def swap_two_lines(text):
         (lambda text: armoured(bytes(ARCHIVE_BYTES_MAX + 1)), "has more than"),
     ],
 )
-def test_damage_is_named(desk, damage, cause):
+def test_damage_is_reported(desk, damage, cause):
     with pytest.raises(BundleError, match=f"^standard input: .*{cause}"):
         read(damage(pack(desk.bundle()).decode()))
 
@@ -133,7 +133,7 @@ def test_a_foreign_member_is_refused(desk, name, kind, cause):
         read(armoured(archive.getvalue()))
 
 
-def test_commands_keep_the_bundles_in_step(desk):
+def test_commands_keep_the_bundles_in_sync(desk):
     def run(*words):
         result = cli(*words, "-c", str(desk.path))
         assert result.exit_code == 0, result.output

@@ -71,7 +71,7 @@ def test_a_node_is_installed_once(desk, host):
 
 
 @pytest.mark.parametrize("was_copied_by_hand", [False, True])
-def test_only_root_may_read_the_key_of_the_gateways(tmp_path, host, was_copied_by_hand):
+def test_only_root_may_read_the_gateway_key(tmp_path, host, was_copied_by_hand):
     desk = Desk(tmp_path / "gateways", wireguard=GATEWAYS)
     key = host.etc / "server.key"
     if was_copied_by_hand:
@@ -103,7 +103,7 @@ def test_a_dry_run_shows_the_same_steps_and_needs_no_root(desk, host):
     assert host.install(desk.bundle()).steps == tuple(planned)
 
 
-def test_a_machine_without_systemd_is_told_so(desk, host):
+def test_a_machine_without_systemd_is_reported(desk, host):
     (host.root / "run/systemd/system").rmdir()
     refused(host, desk.bundle(), "systemd is not running")
 
@@ -159,7 +159,7 @@ def test_each_step_of_a_rotation_can_be_installed_but_not_undone(desk, host, mon
         refused(host, former, "older than what is installed|no CA in common")
 
 
-def test_the_operators_edits_stay(desk, host):
+def test_the_operators_edits_are_kept(desk, host):
     (desk.directory / "revoked").write_text("alice\n")
     host.install(desk.bundle())
     edited = desk.path.read_text() + "# mine\n"
@@ -208,7 +208,7 @@ def test_existing_data_stays_where_it_is(desk, host):
     assert f"\nRequiresMountsFor={host.etc}/data/vpn-2\n" in host.unit()
 
 
-def test_data_that_has_outlived_etc_is_checked_and_named(desk, host):
+def test_data_that_outlived_etc_is_checked_and_reported(desk, host):
     data = host.root / "var/lib/raftstore/vpn-2"
     leave_data(data, "old", "vpn-2")
     refused(host, desk.bundle(), "has the data of vpn-2 of the cluster old")
@@ -236,13 +236,13 @@ def test_a_node_does_not_leave_its_data_behind(desk, host):
         ("etc/raftstore/revoked/file", "is not a regular file"),
     ],
 )
-def test_files_of_others_are_not_overwritten(tmp_path, host, path, why):
+def test_foreign_files_are_not_overwritten(tmp_path, host, path, why):
     (host.root / path).parent.mkdir(parents=True, exist_ok=True)
     (host.root / path).write_text(new_key())
     refused(host, Desk(tmp_path / "gateways", wireguard=GATEWAYS).bundle(), why)
 
 
-def test_a_bundle_cannot_put_its_key_over_another_one(desk, host):
+def test_a_bundle_cannot_overwrite_another_key_with_its_own(desk, host):
     host.install(desk.bundle())
     (host.etc / "operator.key").write_text("precious")
     desk.path.write_text(desk.path.read_text().replace('id = "vpn-2"', 'id = "vpn-2"\nkey = "operator.key"'))
@@ -256,7 +256,7 @@ def test_a_node_that_has_removed_itself_can_be_uninstalled(desk, host):
     assert host.uninstall().node_id == "vpn-2" and not host.machine.unit_path.exists()
 
 
-def test_a_node_that_was_set_up_by_hand_is_taken_over(desk, host):
+def test_a_node_that_was_set_up_by_hand_is_adopted(desk, host):
     host.etc.mkdir()
     for name in ("cluster.conf", "ca.pem", "vpn-2.pem", "vpn-2.key"):
         (host.etc / name).write_bytes((desk.directory / name).read_bytes())
@@ -298,7 +298,7 @@ def test_a_bundle_with_wrong_keys_changes_nothing(desk, host):
         refused(host, with_files(bundle, files), why, BundleError)
 
 
-def test_an_own_data_directory_is_opened_in_the_sandbox(desk, host):
+def test_a_custom_data_directory_is_writable_in_the_sandbox(desk, host):
     desk.add(f'data_dir = "{host.root}/srv/100% vpn"')
     host.install(desk.bundle(), allowed=[host.root / "srv"])
     assert f'\nReadWritePaths="-{host.root}/srv/100%% vpn/vpn-2"\n' in host.unit()
@@ -316,7 +316,7 @@ def test_programs_that_the_sandbox_hides_are_refused(desk, host, place):
     refused(host, desk.bundle(), "cannot see .* Install it elsewhere")
 
 
-def test_options_are_quoted_and_stay(desk, host):
+def test_options_are_quoted_and_kept(desk, host):
     host.change(python=host.root / "opt/my 100%/python")
     options = RunOptions('/opt/a "$b"', (GatedPlace("tun0"), GatedPlace("eth0", 1194)), drain=True)
     host.install(desk.bundle(), options=options)
@@ -328,7 +328,7 @@ def test_options_are_quoted_and_stay(desk, host):
     assert " json\n" in host.unit()
 
 
-def test_an_edited_unit_stays(desk, host):
+def test_an_edited_unit_is_kept(desk, host):
     host.install(desk.bundle())
     edited = host.unit() + "Alias=mine.service\n"
     host.machine.unit_path.write_text(edited)
@@ -337,7 +337,7 @@ def test_an_edited_unit_stays(desk, host):
     assert any("was edited" in note for note in host.uninstall().notes) and host.unit() == edited
 
 
-def test_an_interruption_at_any_step_is_mended_by_typing_it_again(tmp_path):
+def test_a_rerun_recovers_from_an_interruption_at_any_step(tmp_path):
     desk = Desk(tmp_path / "desk", wireguard=GATEWAYS)
     first = desk.bundle()
     desk.add("# news")
@@ -381,7 +381,7 @@ def test_uninstall_keeps_the_data_and_install_brings_the_node_back(desk, host):
     assert host.contents() == contents
 
 
-def test_a_node_that_runs_outside_of_its_service_is_left_alone(desk, host):
+def test_a_node_that_runs_outside_its_service_is_left_alone(desk, host):
     host.install(desk.bundle())
     leave_data(host.etc / "data/vpn-2", "vpn", "vpn-2")
     with (host.etc / "data/vpn-2/lock").open("w") as lock:
@@ -391,7 +391,7 @@ def test_a_node_that_runs_outside_of_its_service_is_left_alone(desk, host):
             host.uninstall()
 
 
-def test_the_commands_take_standard_input_and_say_what_they_do(desk, host, monkeypatch):
+def test_the_commands_read_standard_input_and_say_what_they_do(desk, host, monkeypatch):
     for module in (installing, uninstalling):
         monkeypatch.setattr(module, "Machine", lambda: host.machine)
     typed = partial(CliRunner().invoke, main, input=pack(desk.bundle()), catch_exceptions=False)

@@ -78,7 +78,7 @@ def test_nothing_is_derived_without_a_lan(tmp_path):
         ((*LAN, "--from", "wg0.conf"), "either --lan"),
     ],
 )
-def test_a_mistake_is_named_and_nothing_is_written(tmp_path, options, message):
+def test_a_mistake_is_reported_and_nothing_is_written(tmp_path, options, message):
     result = cli("init", str(tmp_path / "gw"), *options)
     assert (result.exit_code, message in result.stderr, (tmp_path / "gw").exists()) == (2, True, False), result.stderr
 

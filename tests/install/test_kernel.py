@@ -73,7 +73,7 @@ def clear(gateway, settings=None, sysctls=(), **arguments):
 
 
 @pytest.mark.parametrize(("mode", "address"), [("shared", SHARED[0]), ("balanced", SHARED[1])])
-def test_the_kernel_is_as_before_and_no_peer_outlives_the_gate(gateway, mode, address):
+def test_the_kernel_is_restored_and_no_peer_outlives_the_gate(gateway, mode, address):
     gateway.sh("""
         ip neigh add proxy 10.20.128.99 dev inner; ip rule add priority 82 from 10.9.0.0/16 lookup 7
         ip route add 10.9.0.0/16 dev inner table 5182; echo 1 > /proc/sys/net/ipv4/conf/inner/forwarding
@@ -102,7 +102,7 @@ def test_the_kernel_is_as_before_and_no_peer_outlives_the_gate(gateway, mode, ad
     assert clear(gateway, gateway.settings, sysctls) == []
 
 
-def test_a_device_and_an_address_of_somebody_else_stay(gateway):
+def test_a_foreign_device_and_address_are_kept(gateway):
     gateway.sh(f"ip address add {SHARED[0]} dev lo")
     gateway.start()
     gateway.end_process()
@@ -112,7 +112,7 @@ def test_a_device_and_an_address_of_somebody_else_stay(gateway):
     assert SHARED[0] in gateway.sh("ip address show dev lo") and gateway.sh("ip link show wg0")
 
 
-def test_the_gate_of_another_vpn_stays_shut_until_that_has_stopped(gateway):
+def test_the_gate_of_another_vpn_stays_closed_until_that_vpn_has_stopped(gateway):
     before = everything(gateway)
     gate = open_gate(gateway, tunnel="wg0", port=1194)
     gated = everything(gateway)
@@ -146,7 +146,7 @@ def test_tcx_links_count_without_their_filters(gateway):
     assert everything(gateway) == before
 
 
-def test_a_gate_that_is_open_for_good_just_goes(gateway):
+def test_a_permanently_open_gate_is_simply_removed(gateway):
     gate = open_gate(gateway, tunnel="wg0")
     gateway.sh("ip link set wg0 up")
     gate.open_until(FOR_GOOD)

@@ -25,7 +25,7 @@ def bundle_with(desk, key):
     return desk.bundle()
 
 
-def test_each_replaced_key_stays_and_only_root_may_read_it(desk, host):
+def test_each_replaced_key_is_kept_and_only_root_may_read_it(desk, host):
     keys = [new_key() for _ in range(3)]
     for key in keys:
         host.install(bundle_with(desk, key))

@@ -36,7 +36,7 @@ async def test_a_session_lives_through_every_transition_at_the_nodes_that_own_it
         assert (await outcome_of(nodes["vpn-3"].create("life")))[0] == "SESSION_TERMINATED"
 
 
-async def test_of_many_nodes_that_want_the_same_session_one_gets_it(cluster):
+async def test_exactly_one_of_many_competing_nodes_gets_a_session(cluster):
     """All nodes race to create and reattach the same sessions. One wins each time, and the others learn the owner."""
     async with cluster.connect() as nodes:
         for number in range(10):
@@ -121,7 +121,7 @@ async def test_ops_that_the_actor_may_not_do_are_rejected_with_409(cluster):
             assert (answer.status, (await answer.json())["reason"]) == (404, "SESSION_NOT_FOUND")
 
 
-async def test_callers_that_hang_up_halfway_leave_a_node_that_serves(cluster):
+async def test_callers_that_disconnect_halfway_do_not_stop_the_node(cluster):
     """Fifty callers send half a request and close the connection."""
     path = f"{cluster.directory}/run/vpn-1.sock"
     for number in range(50):
@@ -140,7 +140,7 @@ async def test_callers_that_hang_up_halfway_leave_a_node_that_serves(cluster):
         assert await none_came_in()
 
 
-async def test_leadership_goes_where_it_is_sent(cluster):
+async def test_leadership_moves_to_the_requested_node(cluster):
     """After the transfer the chosen node leads, and the cluster commits operations."""
     async with cluster.connect() as nodes:
         before = await cluster.leader()
@@ -151,7 +151,7 @@ async def test_leadership_goes_where_it_is_sent(cluster):
         await created(nodes[before], "after-the-transfer")
 
 
-async def test_the_command_line_says_what_happened_by_exit_status(cluster):
+async def test_the_command_line_reports_the_outcome_in_its_exit_status(cluster):
     """0 is success, 4 rejected and 2 bad input. Programs get JSON on stdout."""
     done, twice, bad = await asyncio.gather(
         cluster.cli("session", "create", "by-hand", "--node", "vpn-3", "-o", "json"),

@@ -85,7 +85,7 @@ async def all_kept_still(cluster: RealCluster) -> None:
         assert again.state_version == 2
 
 
-def test_other_members_in_the_file_change_nothing(lone):
+def test_other_members_listed_in_the_file_change_nothing(lone):
     """The stored cluster map is authoritative. Otherwise a file with other nodes could create a second majority."""
     lone.start("vpn-1", config=lone.write_config("three.conf", added=["vpn-2", "vpn-3"]))
     status = asyncio.run(all_kept(lone))
@@ -124,7 +124,7 @@ def test_a_directory_with_a_part_missing_is_refused(lone):
     asyncio.run(all_kept(lone))
 
 
-def test_a_torn_group_at_the_end_of_the_log_is_cut_and_reported(lone):
+def test_a_torn_group_at_the_end_of_the_log_is_truncated_and_reported(lone):
     """A write torn by a crash was never acknowledged, so the node starts without it and reports PARTIAL_WRITE."""
     path, contents = log_of(lone)
     record = Record(RecordType.ENTRY, contents.runs.last_index + 1, contents.runs.last_term, b"x" * 500)

@@ -17,7 +17,7 @@ FILE_BYTES_MAX = 65_536  # A write that would make a file larger than this fails
 SHORT_OF_BYTES = 1 << 40
 
 
-async def test_a_node_that_cannot_write_its_log_stops_and_the_others_go_on(cluster):
+async def test_a_node_that_cannot_write_its_log_stops_and_the_others_continue(cluster):
     """The leader exits with STORAGE_FAILED, another node leads, and no acknowledged session is lost."""
     async with cluster.connect() as nodes:
         victim = await cluster.leader()
@@ -81,7 +81,7 @@ async def test_a_node_whose_disk_is_nearly_full_refuses_and_does_not_lead(cluste
         await cluster.wait_ready(short)
 
 
-def test_a_node_starts_again_on_another_directory_but_not_on_a_copy(cluster):
+def test_a_node_restarts_on_another_directory_but_not_on_a_copy(cluster):
     """As when a volume is mounted late: the node initializes an empty directory, and then its old one is back."""
     directory = cluster.data_dir("vpn-3")
     volume, empty, copy = (directory.with_name(name) for name in ("volume", "empty", "copy"))

@@ -23,7 +23,7 @@ async def no_quorum(client):
     await until(noticed, "the loss of the quorum is noticed")
 
 
-def test_the_sessions_of_a_stopped_node_can_be_taken_at_once(cluster):
+def test_the_sessions_of_a_stopped_node_can_be_taken_immediately(cluster):
     """After SIGTERM the node leaves the cluster, so a failover does not have to wait for its lease."""
     path = cluster.directory / "notify.sock"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
@@ -48,7 +48,7 @@ def test_the_sessions_of_a_stopped_node_can_be_taken_at_once(cluster):
     assert "Traceback" not in cluster.log("vpn-1")
 
 
-async def test_a_minority_refuses_at_once_and_owns_nothing_after_its_lease(cluster):
+async def test_a_minority_refuses_immediately_and_owns_nothing_after_its_lease(cluster):
     """Two of three nodes are frozen. The third answers NO_QUORUM, and the refused operations never take effect."""
     async with cluster.connect() as nodes:
         # The leader is the hardest case, because it had every reason to believe that it has a majority.
@@ -86,7 +86,7 @@ async def test_a_minority_refuses_at_once_and_owns_nothing_after_its_lease(clust
         assert [e["state_version"] for e in events] == [1, 2], events
 
 
-async def test_the_outcome_of_an_unanswered_operation_can_be_asked_for_later(cluster):
+async def test_the_outcome_of_an_unanswered_operation_can_be_queried_later(cluster):
     """The followers freeze after the proposal, so the answer is 504. It includes the id to query."""
     async with cluster.connect() as nodes:
         leader = await cluster.leader()
@@ -168,7 +168,7 @@ async def test_an_owner_that_was_frozen_wakes_up_owning_nothing(cluster):
         assert cluster.audit_history("vpn-2", "sleeper") == [("vpn-2", 1, 1), ("vpn-1", 2, 2)]
 
 
-async def test_a_node_restarted_while_cut_off_refuses_until_it_is_healed(cluster):
+async def test_a_node_restarted_while_cut_off_refuses_until_the_partition_heals(cluster):
     """It is alive but not ready, and answers NO_QUORUM. The others serve, and so does it once the partition heals."""
     async with cluster.connect() as nodes, cluster.http("vpn-3") as http:
         await created(nodes["vpn-3"], "cut-off")
@@ -206,7 +206,7 @@ async def test_after_the_leader_is_killed_the_others_commit_again(cluster):
         assert (await nodes[leader].get("next-reign")).state_version == 1
 
 
-async def test_after_all_that_the_audit_files_are_whole_and_equal(cluster):
+async def test_after_all_faults_the_audit_files_are_intact_and_equal(cluster):
     """After all the faults in this file, the audit files of the three nodes have no gap and equal chain heads."""
     reports = await cluster.audit_settled()
     assert all(r.first == 1 and not r.gaps for r in reports) and len({r.head for r in reports}) == 1

@@ -162,7 +162,7 @@ def test_the_timing_changes_while_the_cluster_serves(own):
     under_load(own, change)
 
 
-async def test_a_removed_leader_ends_and_cannot_come_back_by_itself(own):
+async def test_a_removed_leader_exits_and_cannot_rejoin_on_its_own(own):
     """Its sessions and the leadership have moved. If it is added again, it may reuse its directory."""
     async with own.connect() as nodes:
         gone = await own.leader()
@@ -183,7 +183,7 @@ async def test_a_removed_leader_ends_and_cannot_come_back_by_itself(own):
         await has_votes(own, *own.node_ids)
 
 
-def test_a_command_that_was_interrupted_goes_on_when_it_is_typed_again(own):
+def test_an_interrupted_command_continues_when_it_is_rerun(own):
     """vpn-4 is not started, so the first attempt waits until it is interrupted with Ctrl-C."""
     address = own.add_table("vpn-4")
     arguments = ["member", "replace", "vpn-3", "vpn-4", address, "--config", str(own.config_path)]
@@ -206,7 +206,7 @@ def test_a_command_that_was_interrupted_goes_on_when_it_is_typed_again(own):
     asyncio.run(again())
 
 
-def test_a_node_with_the_certificate_of_another_does_not_start():
+def test_a_node_with_another_nodes_certificate_does_not_start():
     """Copying the wrong files is easy. The error names the file and whose certificate it is."""
     with RealCluster(started=False) as files:
         for end in ("pem", "key"):

@@ -42,7 +42,7 @@ print("done")
 )
 
 
-def test_a_node_lives_and_restarts_where_unpickling_is_poisoned(tmp_path):
+def test_a_node_runs_and_restarts_where_unpickling_is_poisoned(tmp_path):
     """Imports every module. Then a node starts, commits, stops, restarts and reads."""
     run = subprocess.run(
         [sys.executable, "-W", "error", "-c", RUN, str(tmp_path)],

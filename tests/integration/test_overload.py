@@ -88,7 +88,7 @@ def ask_all(path: str) -> Counter[str]:
     return answers
 
 
-async def test_callers_beyond_the_bound_are_refused_and_the_node_goes_on(cluster):
+async def test_callers_over_the_limit_are_refused_and_the_node_keeps_serving(cluster):
     """Each caller gets a commit or OVERLOADED. Afterwards the node still serves."""
     pid = cluster.pid("vpn-1")
     before = memory_kib(pid)

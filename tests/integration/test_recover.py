@@ -71,7 +71,7 @@ async def all_vote(cluster: LocalProcesses) -> None:
     await until(all_seated, "all nodes have a vote")
 
 
-async def test_one_survivor_goes_on_and_the_others_come_back(cluster):
+async def test_one_survivor_continues_and_the_others_rejoin(cluster):
     """The sessions of the lost nodes are present too. When all have votes again, the survivor may fail in turn."""
     async with cluster:
         owners = await fill(cluster)
@@ -94,7 +94,7 @@ async def test_one_survivor_goes_on_and_the_others_come_back(cluster):
         await created(cluster.clients[await cluster.leader(["vpn-2", "vpn-3"])], "new")
 
 
-def test_former_nodes_that_come_back_stop_and_stay_stopped(cluster):
+def test_old_nodes_that_come_back_stop_and_stay_stopped(cluster):
     """They were only powered off, and form a majority of the old cluster. Deleting their markers revives it."""
     former = ("vpn-2", "vpn-3")
     directories = {node_id: cluster.config.node(node_id).data_dir for node_id in cluster.node_ids}
@@ -125,7 +125,7 @@ def test_former_nodes_that_come_back_stop_and_stay_stopped(cluster):
     asyncio.run(story())
 
 
-async def test_a_restored_node_stops_the_former_cluster_only_after_it_has_led(cluster):
+async def test_a_restored_node_stops_the_old_cluster_only_after_it_has_led(cluster):
     """An operator tests a backup on vpn-1 and starts that directory alongside the cluster. Later it is for real."""
     directory = cluster.config.node("vpn-3").data_dir
     async with cluster:
@@ -197,7 +197,7 @@ async def test_recover_refuses_while_others_answer(cluster):
         assert (await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)).returncode == 0
 
 
-async def test_a_backup_restored_on_every_node_begins_no_second_cluster(cluster):
+async def test_a_backup_restored_on_every_node_starts_no_second_cluster(cluster):
     """The nodes refuse each other, and none leads. Once the others have empty directories, one does."""
     async with cluster:
         owners = await fill(cluster)

@@ -17,7 +17,7 @@ def files() -> Iterator[RealCluster]:
         yield real
 
 
-def test_a_peer_port_that_is_taken_is_named(files):
+def test_a_peer_port_in_use_is_reported(files):
     """Another process uses the port. Once it is free, the node starts."""
     address = files.config.node("vpn-1").bind
     with socket.create_server((address.host, address.port)):
@@ -35,7 +35,7 @@ def test_a_node_without_a_name_server_runs_and_waits_for_it(files):
     assert files.stop("vpn-1") == 0
 
 
-def test_a_certificate_that_cannot_be_used_is_named(files):
+def test_an_unusable_certificate_is_reported(files):
     """The certificate is missing, is not a certificate, or does not match its key."""
     path = files.directory / "vpn-1.pem"
     path.unlink()

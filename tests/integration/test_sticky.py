@@ -47,7 +47,7 @@ async def reattached_as_soon_as_possible(client: Client, session: Session) -> Se
     return again
 
 
-def test_the_node_makes_the_id_and_every_other_node_names_it(cluster: RealCluster) -> None:
+def test_the_node_generates_the_id_and_every_other_node_names_it(cluster: RealCluster) -> None:
     """Other nodes refuse every read and change, and name the right node. Callers cannot choose an id."""
 
     async def work() -> str:
@@ -96,7 +96,7 @@ def test_sessions_do_not_move(cluster: RealCluster) -> None:
     assert (done.exit_code, "each node is always its own leader" in done.stderr) == (2, True), done
 
 
-async def test_a_killed_node_stops_nobody_else_and_comes_back_with_its_sessions(cluster: RealCluster) -> None:
+async def test_a_killed_node_stops_no_other_node_and_comes_back_with_its_sessions(cluster: RealCluster) -> None:
     """While two of three nodes are dead, the third one serves. After the restart every session is where it was."""
     async with cluster.connect() as nodes:
         made = {name: await node.create(binding=binding()) for name, node in nodes.items()}
@@ -161,7 +161,7 @@ def test_a_drained_node_is_empty_when_its_sessions_have_ended(cluster: RealClust
 
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])
-def test_a_directory_of_the_other_strategy_is_refused_and_a_new_policy_holds_for_new_sessions(strategy: str) -> None:
+def test_a_directory_of_the_other_strategy_is_refused_and_a_new_policy_applies_to_new_sessions(strategy: str) -> None:
     """The error says what to do instead. Old sessions keep the policy with which they were created."""
 
     def create(real: RealCluster) -> str:

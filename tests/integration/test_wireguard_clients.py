@@ -48,7 +48,7 @@ async def started() -> AsyncIterator[tuple[LocalProcesses, Operators]]:
         yield cluster, Operators(cluster)
 
 
-async def test_operators_at_all_nodes_give_out_different_addresses() -> None:
+async def test_operators_at_all_nodes_assign_different_addresses() -> None:
     """All read the same table, see the same free addresses, and ask different nodes at the same moment."""
 
     async def add(client: Client, name: str) -> None:

@@ -110,7 +110,7 @@ async def inflict_faults(cluster, workers):
     assert "missed its deadline and lost" in cluster.log("vpn-1")
 
 
-def test_faults_of_workers_give_no_second_binding_and_cost_the_other_workers_nothing(tmp_path):
+def test_worker_faults_cause_no_second_binding_and_do_not_affect_other_workers(tmp_path):
     async def main():
         async with LocalProcesses(3, timing=TIMING) as cluster:
             workers = Workers(cluster, tmp_path)

@@ -25,7 +25,7 @@ def load(path, more=""):
 
 
 @pytest.mark.parametrize(("more", "level", "held"), [("", 2, None), (OMITTING, 1, None), (OMITTING, 2, "omit")])
-def test_the_first_map_holds_it_only_if_it_was_chosen_and_the_level_has_it(tmp_path, more, level, held):
+def test_the_first_map_has_it_only_if_it_was_set_and_the_level_supports_it(tmp_path, more, level, held):
     config = load(tmp_path / "cluster.conf", more)
     made = config.first_map("c1", level, dict.fromkeys(config.node_ids, 1))
     assert dict(made.settings).get(CLIENT_ADDRESSES) == held
@@ -33,7 +33,7 @@ def test_the_first_map_holds_it_only_if_it_was_chosen_and_the_level_has_it(tmp_p
     assert manage.settings_of(made).get(CLIENT_ADDRESSES) == (None if level == 1 else held or "record")
 
 
-def test_a_file_that_differs_from_the_default_in_force_is_told(tmp_path):
+def test_a_file_that_differs_from_the_effective_default_is_reported(tmp_path):
     usual = load(tmp_path / "cluster.conf")
     made = usual.first_map("c1", 2, dict.fromkeys(usual.node_ids, 1))
     assert load(tmp_path / "cluster.conf", OMITTING).differences(made) == [
@@ -53,7 +53,7 @@ def test_a_file_that_differs_from_the_default_in_force_is_told(tmp_path):
         ("", 2, {CLIENT_ADDRESSES: "omit"}, "omit"),
     ],
 )
-async def test_the_file_counts_for_it_at_the_moment_that_the_level_is_raised(tmp_path, more, level, changes, held):
+async def test_the_value_in_the_file_applies_when_the_level_is_raised(tmp_path, more, level, changes, held):
     nodes = FakeCluster(tmp_path)
     nodes.maps.append(first_map()._replace(level=level))
     nodes.path.write_text(nodes.path.read_text() + more)
@@ -66,7 +66,7 @@ async def test_the_file_counts_for_it_at_the_moment_that_the_level_is_raised(tmp
     assert dict(changed.settings).get(CLIENT_ADDRESSES) == held
 
 
-def test_a_restored_cluster_goes_on_omitting_although_the_file_does_not_say_so(tmp_path, monkeypatch):
+def test_a_restored_cluster_keeps_omitting_addresses_regardless_of_the_file(tmp_path, monkeypatch):
     monkeypatch.setattr(recovery, "_accepts_connections", lambda address: False)  # These ports may be in use.
     config = load(tmp_path / "cluster.conf")
     machine = StateMachine()

@@ -44,7 +44,7 @@ class Scripted:
         return self._rounds[min(self.asked, len(self._rounds)) - 1]
 
 
-def test_two_followers_that_cannot_reach_each_other_are_named():
+def test_two_followers_that_cannot_reach_each_other_are_reported():
     found = verdict(views_of("abc", "bc"))
     assert found.condition is Condition.DEGRADED
     assert found.sentence.startswith("The cluster would lose its majority without a, because b cannot reach c.")
@@ -67,24 +67,24 @@ def test_only_a_connection_that_the_next_majority_needs_counts(nodes, voters, cu
     assert causes_in(views_of(nodes, cuts, voters)) == (["link_missing"] if is_fragile else [])
 
 
-def test_one_end_is_enough_if_the_other_ones_api_is_out_of_reach():
+def test_one_end_is_enough_if_the_api_of_the_other_is_unreachable():
     assert causes_in(views_of("abc", "bc") | {"c": Unanswered("no socket here")}) == ["link_missing"]
 
 
-def test_a_connection_that_nobody_reports_on_is_no_alarm():
+def test_a_connection_that_nobody_reports_on_raises_no_alarm():
     assert causes_in(views_of("abc", "bc") | dict.fromkeys("bc", Unanswered("no socket here"))) == []
 
 
-def test_a_node_that_is_gone_is_no_missing_connection():
+def test_a_node_that_is_down_is_not_a_missing_connection():
     assert causes_in(views_of("abc", "ac bc") | {"c": Unanswered("refused")}) == ["node_away"]
 
 
-async def test_a_connection_that_comes_a_moment_after_a_start_is_no_alarm():
+async def test_a_connection_made_just_after_startup_raises_no_alarm():
     cluster = Scripted(views_of("abc", "bc"), views_of("abc", ""))
     assert (await check_health(cluster)).verdict.condition is Condition.OK
 
 
-async def test_a_connection_that_stays_away_is_reported(monkeypatch):
+async def test_a_connection_that_stays_down_is_reported(monkeypatch):
     monkeypatch.setattr("raftstore.manage.links.CONNECT_WAIT_S", 0.3)
     assert (await check_health(Scripted(views_of("abc", "bc")))).causes == ["link_missing"]
 

@@ -25,7 +25,7 @@ def test_every_public_name_exists_and_is_documented():
     assert not hasattr(manage, "remove_members")
 
 
-async def test_the_health_check_names_a_lost_node_and_what_helps(nodes):
+async def test_the_health_check_names_a_lost_node_and_the_fix(nodes):
     cluster = manage.Cluster(nodes.path)
     assert (await manage.check_health(cluster)).verdict.condition is manage.Condition.OK
     nodes.stop("vpn-3")
@@ -57,7 +57,7 @@ async def test_a_lost_member_is_replaced(nodes):
     assert manage.Cluster(nodes.path).config.node_ids == removed.cluster_map.node_ids == ("vpn-1", "vpn-2", "vpn-4")
 
 
-async def test_a_refusal_is_an_error_of_raftstore_and_changes_nothing(nodes):
+async def test_a_refusal_is_a_raftstore_error_and_changes_nothing(nodes):
     cluster = manage.Cluster(nodes.path)
     with pytest.raises(manage.RefusedError, match="vpn-2 is still running") as raised:
         await manage.remove_member(cluster, "vpn-2", lost=True)
@@ -75,7 +75,7 @@ async def test_changed_settings_are_read_back(nodes):
     assert manage.settings_of(await manage.read_cluster_map(cluster))["sessions.sessions_max"] == 500
 
 
-async def test_a_wireguard_client_comes_and_goes(nodes):
+async def test_a_wireguard_client_is_added_and_removed(nodes):
     table = '[wireguard]\naddress = "198.51.100.10"\nclients = ["10.0.0.8/29"]\nnetworks = ["10.0.0.0/24"]\n'
     nodes.path.write_text(nodes.path.read_text() + table)
     (nodes.path.parent / "server.key").write_text(new_key() + "\n")
@@ -88,7 +88,7 @@ async def test_a_wireguard_client_comes_and_goes(nodes):
     assert await manage.list_wireguard_clients(cluster) == []
 
 
-async def test_a_removal_does_not_wait_for_ever_for_another_drain(nodes, monkeypatch):
+async def test_a_removal_does_not_wait_forever_for_another_drain(nodes, monkeypatch):
     async def refuse(**_):
         raise Rejected(Reason.NODE_DRAINING)
 
@@ -99,7 +99,7 @@ async def test_a_removal_does_not_wait_for_ever_for_another_drain(nodes, monkeyp
     assert "vpn-3" in nodes.maps[-1].node_ids
 
 
-async def test_a_change_gives_up_if_the_leader_changes_seats_all_the_time(nodes, monkeypatch):
+async def test_a_change_gives_up_if_the_leader_keeps_changing_seats(nodes, monkeypatch):
     async def be_faster(_wanted):
         nodes.maps.append(nodes.maps[-1]._replace(version=nodes.maps[-1].version + 1))
         raise Unavailable(Reason.CHANGE_REFUSED, "somebody else was faster")

@@ -26,7 +26,7 @@ async def all_know(site, addresses):
     await until(lambda: known() == [addresses] * len(site.nodes), f"all nodes know {addresses}")
 
 
-async def test_commands_set_show_and_remove_them(running):
+async def test_commands_set_show_and_remove_public_addresses(running):
     async with running(public_addresses={"vpn-1": FIRST}) as site:
         await all_know(site, {"vpn-1": FIRST})
         told = await site.type("member", "update", "vpn-2", "--public-address", "[2001:DB8::2]:443")
@@ -48,7 +48,7 @@ async def test_commands_set_show_and_remove_them(running):
         assert in_file(site) == {}
 
 
-async def test_the_leader_refuses_addresses_that_help_no_client(monkeypatch):
+async def test_the_leader_refuses_addresses_that_no_client_can_use(monkeypatch):
     monkeypatch.setattr("raftstore.store.node.cluster_changes.REFUSED_TIMES", 1)
     async with local_cluster({"a": {"public_address": FIRST}, "b": {"role": "learner"}}) as nodes:
         now = nodes["a"].cluster_map()
@@ -63,7 +63,7 @@ async def test_the_leader_refuses_addresses_that_help_no_client(monkeypatch):
 
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])
-async def test_at_level_2_the_cluster_serves_and_takes_them_when_the_level_is_raised(
+async def test_at_level_2_the_cluster_serves_and_accepts_addresses_when_the_level_is_raised(
     running, monkeypatch, caplog, strategy
 ):
     monkeypatch.setattr("raftstore.store.core.core.LEVEL_MAX", 2)
@@ -88,7 +88,7 @@ async def test_at_level_2_the_cluster_serves_and_takes_them_when_the_level_is_ra
         await all_know(site, {"vpn-1": FIRST})
 
 
-async def test_a_sticky_node_knows_those_of_all_nodes_and_follows_its_file(running):
+async def test_a_sticky_node_knows_the_addresses_of_all_nodes_and_follows_its_file(running):
     async with running(2, {"vpn-1": FIRST, "vpn-2": SECOND}, strategy="sticky") as site:
         await all_know(site, {"vpn-1": FIRST, "vpn-2": SECOND})
         node = site.nodes["vpn-1"]
@@ -103,7 +103,7 @@ async def test_a_sticky_node_knows_those_of_all_nodes_and_follows_its_file(runni
         await all_know(site, {"vpn-2": "x:2"})
 
 
-async def test_a_restore_keeps_those_for_which_the_file_has_no_other(running):
+async def test_a_restore_keeps_addresses_that_the_file_does_not_override(running):
     async with running(public_addresses={"vpn-1": FIRST}) as site:
         # The file on vpn-1's machine is not updated with these changes.
         await manage.update_member(site.cluster, "vpn-1", public_address="x:1")

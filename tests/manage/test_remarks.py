@@ -47,7 +47,7 @@ def test_an_event_is_mentioned_while_it_matters(minutes_ago, expected, is_earlie
     assert remarks_on_events(minutes_ago, is_earlier_release=is_earlier_release) == expected
 
 
-def test_past_events_come_after_current_trouble():
+def test_past_events_come_after_current_problems():
     views = {"a": status_of("a", last_event_ms={"AUDIT_SLOW": NOW_MS}), "b": status_of("b", warnings=["no route"])}
     assert [remark[:9] for remark in remarks(views)] == ["b warns: ", "a reports"]
 

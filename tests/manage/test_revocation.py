@@ -22,7 +22,7 @@ from tests.support.site import Site
 pytestmark = pytest.mark.slow
 
 
-async def test_all_nodes_refuse_a_revoked_holder_also_after_a_stop(running):
+async def test_all_nodes_refuse_a_revoked_holder_even_after_a_restart(running):
     async with running() as site:
         await site.stop("vpn-3")
         await site.serving("vpn-1", "vpn-2")
@@ -87,7 +87,7 @@ async def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(run
         assert await site.nodes[leader].get("meanwhile") is not None
 
 
-async def test_without_a_majority_the_file_counts_and_is_committed_later(running, monkeypatch):
+async def test_without_a_majority_the_file_applies_and_is_committed_later(running, monkeypatch):
     async with running() as site:
         await site.stop("vpn-2", "vpn-3")
         await until(lambda: site.nodes["vpn-1"].status()["leader"] is None)
@@ -117,7 +117,7 @@ async def test_without_a_majority_the_file_counts_and_is_committed_later(running
         assert await site.refusing("alice") == ["vpn-1"], "the cluster cannot undo a line of the file"
 
 
-async def test_other_changes_and_other_roles_leave_them_alone(running):
+async def test_other_changes_and_other_roles_leave_revocations_alone(running):
     async with running(1) as site:
         node = site.nodes["vpn-1"]
         revoked = (await manage.revoke_certificates(site.cluster, ["alice"])).before
@@ -138,7 +138,7 @@ async def test_other_changes_and_other_roles_leave_them_alone(running):
         assert await site.refusing("new/alice") == ["vpn-1"], "even if all that has happened within a second"
 
 
-async def test_operators_revoke_themselves_only_with_the_key_of_the_ca(running, monkeypatch):
+async def test_operators_revoke_themselves_only_with_the_ca_key(running, monkeypatch):
     monkeypatch.setattr(server, "REVOCATION_POLL_S", 600)  # Otherwise the node may disconnect before it responds.
     async with running(1) as site:
         (site.here / "ca.key").rename(site.root / "ca.key")
@@ -156,7 +156,7 @@ async def test_operators_revoke_themselves_only_with_the_key_of_the_ca(running, 
         assert await site.refusing("operator") == []
 
 
-async def test_they_outlast_a_restore_and_a_recovery_and_reach_a_new_disk_in_a_snapshot(running):
+async def test_revocations_survive_a_restore_and_a_recovery_and_reach_a_new_disk_in_a_snapshot(running):
     async with running() as site:
         await manage.revoke_certificates(site.cluster, ["alice"])
         await manage.save_backup(site.cluster, site.root / "backup")
@@ -229,7 +229,7 @@ async def test_at_level_1_only_the_file_is_written(running, monkeypatch):
 @pytest.mark.parametrize(
     ("lines", "problem"), [("", "does not revoke anyone"), ("alice 2999-01-01", "in the past"), ("a b", "Fix that")]
 )
-async def test_only_clear_lines_whose_time_has_come_are_committed(tmp_path, lines, problem):
+async def test_only_unambiguous_lines_that_are_due_are_committed(tmp_path, lines, problem):
     site = Site(tmp_path, 1, {}, {})
     (site.here / "revoked").write_text(lines)
     with pytest.raises(manage.ProcedureError, match=problem):

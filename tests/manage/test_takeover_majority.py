@@ -43,6 +43,6 @@ def test_the_standby_needs_a_majority_without_the_holder(voters, cut, cell):
     assert (str(found["holder"]), str(found["standby"])) == ("yes: not probed", cell)
 
 
-def test_a_holder_whose_api_does_not_answer_is_known_by_its_sessions():
+def test_a_holder_whose_api_does_not_answer_is_identified_by_its_sessions():
     views = views_with(cut=("standby", "witness")) | {"holder": Unanswered("timeout")}
     assert str(takeovers(views)["standby"]) == "no: no majority without holder"

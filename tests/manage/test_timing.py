@@ -15,7 +15,7 @@ VOTERS = ["vpn-1", "witness"]
 CLOSURES = {"count": 16, "total_ms": 22_000, "longest_ms": 2_100, "last_ago_ms": 360_000}
 
 
-async def test_a_running_cluster_changes_between_all_timings(running):
+async def test_a_running_cluster_switches_between_all_timings(running):
     """With one node the leader refuses no timing, however busy the machine is."""
     async with running(size=1) as site:
         node = site.nodes["vpn-1"]
@@ -64,7 +64,7 @@ async def test_a_cluster_below_level_3_is_told_the_command_that_works(fake):
     assert BUSY.settings.items() <= manage.settings_of(changed).items()
 
 
-def test_a_stall_limit_in_the_file_that_defeats_the_timing_is_named(fake):
+def test_a_stall_limit_in_the_file_that_defeats_the_timing_is_reported(fake):
     fake.maps.append(first_map()._replace(level=3))
     assert "loop_stall_max_ms" not in fake.run("config", "set", "timing", "distant").stderr
     fake.path.write_text(fake.path.read_text() + "\n[timing]\nloop_stall_max_ms = 1000\n")
@@ -79,7 +79,7 @@ def link(round_trip_ms, node="witness"):
     return {"node": node, "rtt_us": 900_000, "rtt_min_us": round_trip_ms and round_trip_ms * 1_000}
 
 
-def test_closures_are_told_with_the_next_slower_timing():
+def test_closures_are_reported_with_the_next_slower_timing():
     assert remarks_of(DEDICATED, gate_closures=CLOSURES) == [
         "In the last hour the gate of vpn-1 closed 16 times while it had clients: 22 s in total, 2100 ms at the "
         "longest, and last 6 min ago. If its machine or its network only paused, choose a slower timing: raftstore "
@@ -93,13 +93,13 @@ def test_closures_are_told_with_the_next_slower_timing():
     ("timing", "round_trip_ms", "advice"),
     [(DEDICATED, 80, "timing busy"), (DEDICATED, 120, "timing distant"), (BUSY, 120, "timing distant")],
 )
-def test_a_slow_link_is_told_with_the_timing_that_allows_it(timing, round_trip_ms, advice):
+def test_a_slow_link_is_reported_with_the_timing_that_allows_it(timing, round_trip_ms, advice):
     (remark,) = remarks_of(timing, link(round_trip_ms))
     assert remark.startswith(f"The round trip between vpn-1 and witness takes {round_trip_ms} ms")
     assert remark.endswith(advice)
 
 
-def test_a_link_that_no_named_timing_allows_is_told_too():
+def test_a_link_that_no_named_timing_allows_is_reported_too():
     assert remarks_of(DISTANT, link(400))[0].endswith("Lengthen the election timeouts and the leases.")
 
 

@@ -54,7 +54,7 @@ LEADER = LeaderView("a", is_ready=True, is_settled=True, caught_up=up(a=1, b=2, 
         ABC.with_member(ABC.members[1]._replace(address="elsewhere:1")),
     ],
 )
-def test_a_leader_takes_one_change_at_a_time(wanted: ClusterMap) -> None:
+def test_a_leader_accepts_one_change_at_a_time(wanted: ClusterMap) -> None:
     """Each of these is fine by itself, but not while the leader is new, or while another change is under way."""
     assert why_not_change(ABC, wanted, LEADER) is None
     assert "not committed yet" in (why_not_change(ABC, wanted, LEADER._replace(is_ready=False)) or "")
@@ -108,7 +108,7 @@ def test_a_leader_refuses_a_map_that_no_node_could_read(changes: dict[str, Any])
     assert "not a valid cluster map" in str(why_not_change(ABC, ABC._replace(version=6, **changes), LEADER))
 
 
-def test_a_map_has_a_greatest_number_of_members() -> None:
+def test_a_map_has_a_maximum_number_of_members() -> None:
     """One more member would make an entry that no node can read."""
     members = tuple(Member(f"n{number:02}", "n:1", role=LEARNER) for number in range(MEMBERS_MAX - 3))
     full = ABC._replace(members=tuple(sorted([*ABC.members, *members])))
@@ -149,7 +149,7 @@ def test_the_members_that_stay_must_be_a_majority(
         (cluster(a=1, b=0, c=3, d=4, e=0), up(a=1, c=3, d=4, e=9), {"a": 1, "c": 3, "d": 4, "e": 9}),
     ],
 )
-def test_the_leader_gives_and_takes_seats(
+def test_the_leader_assigns_and_revokes_seats(
     now: ClusterMap, caught_up: set[tuple[str, int]], seats: dict[str, int] | None
 ) -> None:
     """A seat belongs to one data directory, and changes only when the cluster does not depend on the new one."""
@@ -193,7 +193,7 @@ def test_an_entry_is_read_as_it_was_written() -> None:
     assert read_map_entry(pack_map_entry(ENTRY)) == ENTRY
 
 
-def test_a_name_of_any_kind_makes_an_entry_that_can_be_read() -> None:
+def test_any_requester_name_makes_a_readable_entry() -> None:
     """The requester's name is external input. An unreadable entry would stop every node that receives it."""
     for name in ("x" * 10_000, "two\nlines", ""):
         found = read_map_entry(pack_map_entry(ENTRY._replace(asked_by=name)))
@@ -269,12 +269,12 @@ def test_a_member_in_json_is_checked(change: dict[str, object]) -> None:
 
 
 @pytest.mark.parametrize("value", [None, 7, "map", [], {}, [1, 2, 3, 4, 5]])
-def test_what_is_no_object_is_no_map(value: object) -> None:
+def test_a_non_object_is_not_a_map(value: object) -> None:
     """The reader returns None and does not raise."""
     assert map_from_dict(value) is None
 
 
-def test_a_change_is_told_in_words() -> None:
+def test_a_change_is_described_in_words() -> None:
     """The audit trail and the log show what an operator has changed."""
     assert "begins with a, b, c" in difference(None, ABC)
     wanted = ABC.without_member("b").with_member(Member("d", "d:1")).with_settings({"timing.lease_ttl_ms": 9})

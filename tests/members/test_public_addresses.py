@@ -46,7 +46,7 @@ def through_the_log(cluster_map):
         ("[2001:DB8:0::1]:443", "[2001:db8::1]:443"),
     ],
 )
-def test_each_spelling_gives_the_usual_form(written, read):
+def test_each_spelling_is_normalized(written, read):
     assert str(config_with({"a": written}).node("a").public_address) == read
     assert first_map({"a": written}).public_address("a") == read
 
@@ -72,26 +72,26 @@ def test_a_wrong_address_is_refused_with_its_key(written, told):
     assert told in str(raised.value)
 
 
-def test_two_nodes_cannot_have_the_same():
+def test_two_nodes_cannot_share_an_address():
     with pytest.raises(ConfigError, match=r"node b\.public_address: node a already has x:1"):
         config_with({"a": "x:1", "b": "X:1"})
 
 
-def test_a_map_without_any_is_as_it_was():
+def test_a_map_without_addresses_is_unchanged():
     plain = first_map({"a": None, "b": None})
     assert plain.public_address("a") is None
     assert plain.without_member("b").settings == plain.settings == tuple(plain_settings(plain).items())
     assert "public_addresses" not in map_as_dict(plain)
 
 
-def test_below_level_3_the_file_is_told_what_to_do():
+def test_below_level_3_a_file_with_addresses_gets_advice():
     made = first_map(ADDRESSES, level=2)
     assert made.settings == first_map({"a": None}).settings
     [told] = config_with(ADDRESSES).differences(made)
     assert "public_address has no effect" in told and "`raftstore config set level 3`" in told
 
 
-def test_a_file_is_told_where_it_differs():
+def test_differences_from_the_file_are_reported():
     config = config_with({"a": "x:1", "b": None, "c": "z:1"})
     made = first_map({**ADDRESSES, "c": None})
     assert config.differences(made) == [
@@ -112,14 +112,14 @@ def test_the_longest_addresses_of_all_members_fit_within_the_bounds_of_every_rel
     assert map_from_dict(json.loads(json.dumps(map_as_dict(full)))) == full
 
 
-def test_a_member_takes_its_address_along():
+def test_a_removed_member_takes_its_address_with_it():
     before = first_map(ADDRESSES)
     after = before.without_member("b")
     assert (after.version, after.public_addresses) == (2, {"a": ADDRESSES["a"]})
     assert difference(before, after) == "map 2: b is removed, b has no public_address"
 
 
-def test_a_map_that_says_nothing_keeps_those_of_its_members():
+def test_a_map_that_omits_addresses_keeps_those_of_its_members():
     """That is what the command line of an earlier release sends."""
     before = first_map(ADDRESSES)
     shown = map_as_dict(before.without_member("b"))
@@ -131,11 +131,11 @@ def test_a_map_that_says_nothing_keeps_those_of_its_members():
 @pytest.mark.parametrize(
     "wrong", [None, [], "a=x:1", {"a": None}, {"a": 1}, {"a": ""}, {"a": "x:1 b=y:1"}, {"": "x:1"}]
 )
-def test_json_with_wrong_addresses_is_no_map(wrong):
+def test_json_with_wrong_addresses_is_not_a_map(wrong):
     assert map_from_dict(map_as_dict(first_map(ADDRESSES)) | {"public_addresses": wrong}) is None
 
 
 @pytest.mark.parametrize("pieces", [{"00": 7}, {"00": "a"}, {"00": "b=x:1 a=y:1"}, {"05": "a=x:1"}])
-def test_wrong_pieces_are_no_map(pieces):
+def test_wrong_pieces_are_not_a_map(pieces):
     settings = {f"public_addresses.{number}": text for number, text in pieces.items()}
     assert through_the_log(first_map({"a": None}).with_settings(settings)) is None

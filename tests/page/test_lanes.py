@@ -52,12 +52,12 @@ def taken(at_s, name="s"):
     return event("OwnerChanged", at_s, "vpn-2", session_id=name, epoch=2, reason="FAILOVER")
 
 
-def test_the_first_event_may_be_a_move_that_names_the_former_owner():
+def test_the_first_event_may_be_a_move_that_names_the_previous_owner():
     moved = event("OwnerChanged", 5, session_id="s", owner="vpn-2", epoch=2, reason="TRANSFER", detail="vpn-1")
     assert Past(moved).told(9) == [(0, 5, "vpn-1"), (5, 9, "vpn-2")]
 
 
-def test_the_gap_begins_with_the_end_of_the_lease_and_stays():
+def test_the_gap_starts_when_the_lease_expires_and_persists():
     past = Past(created())
     past.look(30, ended_s=20)
     assert past.told(30) == [(0, 20, "vpn-1"), (20, 30, "gap")]
@@ -66,14 +66,14 @@ def test_the_gap_begins_with_the_end_of_the_lease_and_stays():
     assert past.told(60) == [(0, 20, "vpn-1"), (20, 40, "gap"), (40, 60, "vpn-2")]
 
 
-def test_a_page_that_begins_after_the_takeover_learns_the_gap_from_the_status():
+def test_a_page_opened_after_the_takeover_learns_the_gap_from_the_status():
     past = Past(created(), taken(40))
     for now_s in (50, 60):
         past.look(now_s, ended_s=20)
         assert past.told(now_s) == [(0, 20, "vpn-1"), (20, 40, "gap"), (40, now_s, "vpn-2")]
 
 
-def test_a_page_that_begins_after_the_outage_admits_what_nobody_knows():
+def test_a_page_opened_after_the_outage_shows_what_is_unknown():
     past = Past(created(), event("Renewed", 10, session_id="s"), taken(40), event("NodeJoined", 50))
     past.look(60)
     assert past.told(60) == [(0, 10, "vpn-1"), (10, 40, "unknown"), (40, 40, "gap"), (40, 60, "vpn-2")]
@@ -87,17 +87,17 @@ def test_a_gateway_that_gets_its_lease_back_ends_the_gap():
     assert past.told(40) == [(0, 20, "vpn-1"), (20, 32, "gap"), (32, 40, "vpn-1")]
 
 
-def test_the_trail_tells_of_a_graceful_shutdown_and_hints_at_a_crash():
+def test_the_trail_shows_a_graceful_shutdown_and_hints_at_a_crash():
     past = Past(created(), event("NodeLeft", 10), event("NodeJoined", 20), event("NodeJoined", 50))
     assert past.told(60) == [(0, 10, "vpn-1"), (10, 20, "gap"), (20, 50, "unknown"), (50, 60, "vpn-1")]
 
 
-def test_the_trail_tells_of_a_lease_that_was_ended_early():
+def test_the_trail_shows_a_lease_that_was_ended_early():
     past = Past(created(), {**event("LeaseEndedEarly", 10), "node": "vpn-2", "detail": "vpn-1"})
     assert past.told(20) == [(0, 10, "vpn-1"), (10, 20, "gap")]
 
 
-def test_without_a_majority_a_node_tells_of_its_own_lease():
+def test_without_a_majority_a_node_reports_its_own_lease():
     past = Past(created(node="vpn-2"))
     past.answer(10, quorum=False, lease_remaining_ms=1000)
     past.answer(12, quorum=False, lease_remaining_ms=0)
@@ -121,7 +121,7 @@ def test_a_session_with_nothing_but_a_refusal_has_a_lane():
     assert past.told(9, [("s", Phase("vpn-1", 1, "ATTACHED"))]) == [(0, 9, "vpn-1")]
 
 
-def test_to_end_a_session_twice_leaves_no_mark():
+def test_ending_a_session_twice_leaves_no_mark():
     ended = event("Terminated", 3, session_id="s", to_state="TERMINATED")
     late = {"session_id": "s", "from_state": "TERMINATED", "to_state": "TERMINATED"}
     past = Past(created(), ended, event("Refused", 4, op="terminate", **late), event("Refused", 5, **late))

@@ -78,7 +78,7 @@ def ask(address: str, path: str) -> Any:
 # --- the server
 
 
-def test_only_who_knows_the_address_gets_an_answer(address: str) -> None:
+def test_only_a_caller_that_knows_the_address_gets_a_response(address: str) -> None:
     """A foreign page can point its own host name at the loopback address, so the name is checked too."""
     with urlopen(address) as answer:
         policy = answer.headers["Content-Security-Policy"]
@@ -101,7 +101,7 @@ def test_the_page_loads_nothing_from_outside(address: str) -> None:
         assert outside not in text
 
 
-def test_the_state_begins_with_the_verdict(cluster: FakeCluster, address: str) -> None:
+def test_the_state_starts_with_the_verdict(cluster: FakeCluster, address: str) -> None:
     """It is the verdict of `raftstore status`. Without a majority the page says since when it may be stale."""
     found = ask(address, "state")
     assert (found["sentence"], found["is_sure"]) == ("The cluster serves", True)
@@ -159,7 +159,7 @@ def test_a_session_is_explained_by_every_gateway(cluster: FakeCluster, address: 
     assert "This is not a valid id" in ask(address, "session?id=a%20b")["nodes"][0]["why"]
 
 
-def test_the_command_prints_the_address_and_ends_with_ctrl_c(cluster: FakeCluster) -> None:
+def test_the_command_prints_the_address_and_exits_on_ctrl_c(cluster: FakeCluster) -> None:
     command = [sys.executable, "-m", "raftstore", "page", "--config", str(cluster.path)]
     environment = {k: v for k, v in os.environ.items() if k not in ("DISPLAY", "WAYLAND_DISPLAY")}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as process:
@@ -173,7 +173,7 @@ def test_the_command_prints_the_address_and_ends_with_ctrl_c(cluster: FakeCluste
             process.kill()
 
 
-def test_what_is_missing_is_said_before_the_page_is_served(tmp_path: Path) -> None:
+def test_missing_prerequisites_are_reported_before_the_page_is_served(tmp_path: Path) -> None:
     cli("init", str(tmp_path), *(part for i in (1, 2, 3) for part in ("--host", f"10.0.0.{i}")))
     (tmp_path / "operator.pem").unlink()
     result = cli("page", "--config", str(tmp_path / "cluster.conf"))
@@ -242,7 +242,7 @@ def test_clients_have_labels_endpoints_and_handshakes_but_no_keys(cluster: FakeC
     assert (moved["gateway"], moved["state"]) == ("vpn-2", "unknown"), "the list must not contradict the lanes"
 
 
-def test_many_clients_are_listed_seldom_and_found_by_label(
+def test_many_clients_are_listed_infrequently_and_found_by_label(
     cluster: FakeCluster, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(clients, "FRESH_PER_CLIENT_S", 10)
@@ -295,7 +295,7 @@ def until(page: Browser, condition: str) -> None:
     page.ask(f"new Promise((done) => {{ {look} }})")
 
 
-def test_ids_of_sessions_stay_text(cluster: FakeCluster, address: str, page: Browser) -> None:
+def test_session_ids_are_rendered_as_text(cluster: FakeCluster, address: str, page: Browser) -> None:
     """Clients choose them. They appear in the lanes, in the explanation and in its history."""
     cluster.run("session", "create", MARKUP, "--node", "vpn-1")
     cluster.call(lambda: cluster.nodes["vpn-1"].add_event(**event("Detached", 0, session_id=MARKUP, reason=MARKUP)))
@@ -348,14 +348,14 @@ def test_gateways_say_whether_they_could_take_over(cluster: FakeCluster, address
     assert page.problems == []
 
 
-def test_the_page_tells_of_unanswered_clients(cluster: FakeCluster, address: str) -> None:
+def test_the_page_reports_unanswered_clients(cluster: FakeCluster, address: str) -> None:
     for node in cluster.nodes.values():
         node.extra_status = {"clients": {}, "traffic": {"is_answering": False, "unanswered_clients": 1}}
     state = ask(address, "state")
     assert state["exit_code"] == 6 and state["sentence"].startswith("3 clients send requests and get no answer")
 
 
-def test_the_page_admits_that_it_may_be_stale(cluster: FakeCluster, address: str, page: Browser) -> None:
+def test_the_page_warns_that_it_may_be_stale(cluster: FakeCluster, address: str, page: Browser) -> None:
     """First the cluster loses its majority, and then the page loses its server."""
     page.open(address)
     until(page, "document.getElementById('sentence').textContent === 'The cluster serves.'")
@@ -370,7 +370,7 @@ def test_the_page_admits_that_it_may_be_stale(cluster: FakeCluster, address: str
     assert not page.ask("document.getElementById('stale').hidden")
 
 
-def test_labels_stay_text_and_fit_a_phone(cluster: FakeCluster, serve: Serve, page: Browser) -> None:
+def test_labels_are_rendered_as_text_and_fit_a_phone(cluster: FakeCluster, serve: Serve, page: Browser) -> None:
     label = MARKUP + "x" * 80
     with_clients(cluster, {"c1": label})
     page.size(360, 740)
@@ -431,7 +431,7 @@ def test_the_bar_of_a_dead_gateway_ends_with_its_lease(cluster: FakeCluster, add
     assert page.problems == []
 
 
-def test_short_bars_are_named_and_marks_cover_no_other(cluster: FakeCluster, address: str, page: Browser) -> None:
+def test_short_bars_are_labeled_and_marks_do_not_overlap(cluster: FakeCluster, address: str, page: Browser) -> None:
     """Two moves, a refusal and a reattach happen within a few pixels, at the very end of a lane on a phone."""
     put(cluster, "alice", "vpn-1")
     open_lanes(page, address)
@@ -447,7 +447,7 @@ def test_short_bars_are_named_and_marks_cover_no_other(cluster: FakeCluster, add
     assert page.ask("[tagsOf(['gw1', 'gw02']), tagsOf(['a-1', 'b-1'])]") == [["1", "2"], ["A", "B"]]
 
 
-def test_the_mouse_zooms_in_and_the_zoom_stays(cluster: FakeCluster, address: str, page: Browser) -> None:
+def test_the_mouse_zooms_in_and_the_zoom_persists(cluster: FakeCluster, address: str, page: Browser) -> None:
     """It persists across polls and reloads. A button resets it."""
     put(cluster, "alice", "vpn-1")
     left, width, y = open_lanes(page, address)
@@ -468,7 +468,7 @@ def test_the_mouse_zooms_in_and_the_zoom_stays(cluster: FakeCluster, address: st
     assert page.problems == []
 
 
-def test_keys_and_fingers_zoom(cluster: FakeCluster, address: str, page: Browser) -> None:
+def test_keyboard_and_touch_zoom(cluster: FakeCluster, address: str, page: Browser) -> None:
     put(cluster, "alice", "vpn-1")
     left, _, y = open_lanes(page, address)
     page.ask("lanes_.focus()")

@@ -25,7 +25,7 @@ def environment_of(tree, directory):
 
 
 @pytest.mark.parametrize("release", ROLLING)
-def test_a_release_takes_turns_with_this_one(release, tree_of, tmp_path):
+def test_a_release_alternates_with_this_one(release, tree_of, tmp_path):
     other = environment_of(tree_of(release), tmp_path / "old")
     options = ["--peers", "raftstore", "--beside", other, "--concurrency", "1", "--seconds", "0.1", "--quick"]
     ended = CliRunner().invoke(bench_command, [*options, "--store", str(tmp_path)])

@@ -22,7 +22,7 @@ def issue(cluster, released):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_each_holder_keeps_its_rights(release, tree_of):
+def test_each_holder_keeps_its_permissions(release, tree_of):
     released = tree_of(release)
     with Cluster(released, "--nodes", 1) as cluster:
         line = f'id = "{NODE}"\n'

@@ -41,7 +41,7 @@ def check_restore_refused(cluster, released, expected):
     aside.replace(data)
 
 
-def test_data_with_a_value_is_refused_and_stays(tree_of):
+def test_data_with_a_value_is_refused_and_kept(tree_of):
     released = tree_of(BEFORE_VALUES)
     with Cluster(PRESENT, "--nodes", 1) as cluster:
         (cluster.directory / "value").write_bytes(VALUE)
@@ -66,7 +66,7 @@ def test_data_with_a_value_is_refused_and_stays(tree_of):
         assert base64.b64decode(session["value"]) == VALUE
 
 
-def test_data_with_a_recorded_loss_is_refused_and_stays(tree_of):
+def test_data_with_a_recorded_loss_is_refused_and_kept(tree_of):
     released = tree_of(BEFORE_RECORDED_LOSSES)
     with Cluster(PRESENT) as cluster:
         cluster.begin(PRESENT)

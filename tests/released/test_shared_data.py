@@ -7,5 +7,5 @@ from tests.released.releases import ENDINGS
 
 
 @pytest.mark.parametrize(("release", "kill"), ENDINGS)
-def test_all_is_there(release, kill, tree_of):
+def test_all_data_is_present(release, kill, tree_of):
     write_and_open(release, tree_of(release), "--nodes", 3, kill=kill)

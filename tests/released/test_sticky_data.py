@@ -10,7 +10,7 @@ STICKY = ("--strategy", "sticky", "--nodes", 2)
 
 
 @pytest.mark.parametrize(("release", "kill"), ENDINGS)
-def test_all_is_there(release, kill, tree_of):
+def test_all_data_is_present(release, kill, tree_of):
     write_and_open(release, tree_of(release), *STICKY, kill=kill)
 
 

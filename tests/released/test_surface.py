@@ -41,7 +41,7 @@ def test_nothing_is_lost(release, tree_of):
     check(lost, accepted)
 
 
-def test_an_accepted_loss_that_is_none_fails():
+def test_an_accepted_loss_that_no_longer_applies_fails():
     check({"route: GET /gone"}, accepted={"route: GET /gone"})
     with pytest.raises(AssertionError, match=r"Remove these from accepted.py:\s+route: GET /back"):
         check(set(), accepted={"route: GET /back"})
@@ -72,7 +72,7 @@ BREAKS = [
 ]
 
 
-def test_planted_breaks_are_named(tree_of, tmp_path):
+def test_planted_breaks_are_reported(tree_of, tmp_path):
     released = tree_of(ROLLING[0])
     broken = plant({old: new for old, new, _ in BREAKS}, tmp_path)
     assert losses(surface(released, released), surface(broken, released)) >= {line for _, _, line in BREAKS}

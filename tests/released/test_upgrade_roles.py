@@ -32,7 +32,7 @@ def rights_without_role(cluster):
     [(FORMAT_1, None, ALL), (FORMAT_1, WITH_ROLES, {"read"}), (WITH_ROLES, None, {"read"}), (None, None, {"read"})],
     ids=["old authority", "old authority, begun with roles", "authority with roles", "all of today"],
 )
-def test_a_cluster_that_begins_empty(maker, founder, expected, tree_of):
+def test_a_cluster_that_starts_empty(maker, founder, expected, tree_of):
     with Cluster(tree_of(maker) if maker else PRESENT, "--nodes", 1) as cluster:
         cluster.run(tree_of(FORMAT_1), "cert", "client", "plain", ".")
         cluster.begin(tree_of(founder) if founder else PRESENT)
@@ -40,7 +40,7 @@ def test_a_cluster_that_begins_empty(maker, founder, expected, tree_of):
         assert rights_without_role(cluster) == expected
 
 
-def test_the_rights_outlast_a_recovery_and_a_restore(tree_of):
+def test_the_permissions_survive_a_recovery_and_a_restore(tree_of):
     """The CA is new, so only the conversion can account for the permissions."""
     released = tree_of(FORMAT_1)
     with Cluster(tree_of(WITH_ROLES), "--nodes", 1) as cluster:

@@ -116,7 +116,7 @@ def check_serves(left):
     assert audit_files.verify(cluster, PRESENT) == dict.fromkeys(cluster.ids, 1)
 
 
-def test_each_directory_on_a_machine_of_its_own(left, cluster, tmp_path):
+def test_each_directory_on_its_own_machine(left, cluster, tmp_path):
     machines = {node_id: tmp_path / node_id for node_id in cluster.ids}
     for node_id, machine in machines.items():
         (machine / "data").mkdir(parents=True)
@@ -169,7 +169,7 @@ class InterruptedDisk(OsDisk):
         super().sync_dir(path)
 
 
-def test_it_can_be_typed_again_after_an_interruption_at_any_point(left, config):
+def test_it_can_be_rerun_after_an_interruption_at_any_point(left, config):
     for changes in itertools.count():
         put_back(left)
         try:
@@ -215,7 +215,7 @@ def test_events_that_the_kill_kept_from_the_audit_files_are_written_as_they_woul
     ],
     ids=["event", "chain head", "settings"],
 )
-def test_what_the_audit_files_do_not_confirm_is_refused(cluster, config, change, said):
+def test_data_that_the_audit_files_do_not_confirm_is_refused(cluster, config, change, said):
     for path in cluster.directory.glob("data/*/audit/*.jsonl"):
         path.write_bytes(change(path.read_bytes()))
     before = contents(cluster.directory / "data")
@@ -231,14 +231,14 @@ def test_a_minority_of_the_logs_is_refused(cluster, config):
     assert contents(cluster.directory / "data") == before
 
 
-def test_a_cluster_conf_that_lacks_the_former_majority_is_refused(cluster):
+def test_a_cluster_conf_that_lacks_the_previous_majority_is_refused(cluster):
     """Otherwise the node that is behind would be a majority on its own."""
     alone = {"cluster": "vpn", "node": [{"id": BEHIND, "peer": "127.0.0.1:1"}]}
     with pytest.raises(StorageError, match="only 1 of the nodes vpn-1, vpn-2, vpn-3"):
         upgrade(ClusterConfig.from_dict(alone, base_dir=cluster.directory))
 
 
-def test_an_outdated_log_end_is_refused_and_so_is_another_founder(config):
+def test_an_outdated_log_end_is_refused_and_so_is_another_bootstrap_node(config):
     with pytest.raises(LogEndsMissing) as asked:
         upgrade(config, [BEHIND])
     outdated = [*asked.value.known, LogEnd("vpn-2", (1, 1)), LogEnd("vpn-3", (1, 1))]
@@ -257,7 +257,7 @@ def test_a_damaged_node_can_be_left_out(left, cluster, config):
     check_serves(left)
 
 
-def test_a_node_that_runs_is_not_converted(cluster, config, tree_of):
+def test_a_running_node_is_not_converted(cluster, config, tree_of):
     cluster.start(tree_of(FORMAT_1), "vpn-3")
     cluster.wait_for("/livez", "vpn-3")
     with pytest.raises(StorageError, match="stop vpn-3"):
@@ -265,7 +265,7 @@ def test_a_node_that_runs_is_not_converted(cluster, config, tree_of):
     assert not list(cluster.directory.glob("data/*/format-1"))
 
 
-def test_the_former_release_runs_again_on_the_files_that_were_kept(left, cluster, config, tree_of, tmp_path):
+def test_the_previous_release_runs_again_on_the_files_that_were_kept(left, cluster, config, tree_of, tmp_path):
     """These are the steps of "Roll back the conversion" in docs/upgrading.md."""
     upgrade(config)
     check_serves(left)
@@ -284,7 +284,7 @@ def test_the_former_release_runs_again_on_the_files_that_were_kept(left, cluster
     assert cluster.api[BEHIND].sessions().keys() == left.sessions.keys()
 
 
-def test_files_that_root_has_made_belong_to_the_user_of_the_node(config):
+def test_files_created_by_root_belong_to_the_node_user(config):
     user = 12345 if os.geteuid() == 0 else os.geteuid()
     data = config.base_dir / "data"
     for path in data.rglob("*"):
@@ -306,7 +306,7 @@ def test_a_node_with_an_empty_directory_leaves_the_audit_files_alone(cluster, co
     assert contents(node.audit_dir) == before
 
 
-def test_the_audit_commands_read_the_former_files(cluster, tree_of):
+def test_the_audit_commands_read_the_old_files(cluster, tree_of):
     def trails(tree):
         report = json.loads(cluster.run(tree, "audit", "verify", "-o", "json"))
         return {trail["node"]: (trail["last"], trail["head"]) for trail in report["trails"]}
@@ -321,7 +321,7 @@ def test_the_audit_commands_read_the_former_files(cluster, tree_of):
     assert f'"{since["time"]}","{since["head"]}"]' in next(cluster.directory.glob("data/vpn-2/audit/*")).read_text()
 
 
-def test_a_session_can_go_on_after_the_conversion(cluster, config):
+def test_a_session_can_continue_after_the_conversion(cluster, config):
     """A refusal is expected while the lease of the previous process runs out again."""
     upgrade(config)
     cluster.start(PRESENT, *cluster.ids)

@@ -39,7 +39,7 @@ def test_the_text_of_each_form_ends_with_a_newline() -> None:
 
 @pytest.mark.parametrize("form", ["nginx", "haproxy"])
 @pytest.mark.parametrize("node_id", ["a;b", "$host", "{", '"', "#1", "a:80", "a\\b"])
-def test_an_id_that_a_load_balancer_would_read_otherwise_is_refused(form: str, node_id: str) -> None:
+def test_an_id_that_a_load_balancer_would_misparse_is_refused(form: str, node_id: str) -> None:
     """A node id must not end a line, open a block or stand for a variable in the map."""
     with pytest.raises(InvalidArgument, match="cannot be in a map"):
         FORMS[form](Placement({"vpn-1": 1, node_id: 1}))

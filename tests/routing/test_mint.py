@@ -12,7 +12,7 @@ from raftstore.ops import SESSION_ID
 from raftstore.routing import MINTED_CHARS, is_minted, mint, minted_prefix
 
 
-def test_a_minted_id_is_a_session_id_that_begins_with_its_node() -> None:
+def test_a_minted_id_is_a_session_id_that_starts_with_its_node() -> None:
     """It has a fixed length and is a valid session id. Any router can read the node from it."""
     session = mint("vpn-1", os.urandom)
     SESSION_ID.validate(session)
@@ -22,7 +22,7 @@ def test_a_minted_id_is_a_session_id_that_begins_with_its_node() -> None:
     assert minted_prefix("vpn-1") != minted_prefix("vpn-2")
 
 
-def test_every_id_is_new() -> None:
+def test_every_id_is_unique() -> None:
     """The nonce makes ids of one node differ."""
     rng = random.Random(5)
     assert len({mint("vpn-1", rng.randbytes) for _ in range(1_000)}) == 1_000

@@ -87,7 +87,7 @@ def test_shares_follow_weights(weights: dict[str, int]) -> None:
 
 
 @pytest.mark.slow
-def test_a_changed_weight_changes_the_advice_to_or_from_that_node_alone() -> None:
+def test_a_changed_weight_moves_keys_only_to_or_from_that_node() -> None:
     """If one node's weight changes, no key moves between two other nodes."""
     rng = random.Random(10)
     for _ in range(40):
@@ -110,7 +110,7 @@ def test_a_minted_id_names_its_node_whatever_the_weights() -> None:
         assert (placement.named_node(session), placement.preferred_node(session)) == ("vpn-2", "vpn-2")
 
 
-def test_what_names_no_node_is_placed_like_any_other_key() -> None:
+def test_an_id_that_names_no_node_is_placed_like_any_other_key() -> None:
     """This holds for an id of an unknown node, and for one that only looks minted."""
     rng = random.Random(3)
     placement = equal(5)
@@ -122,6 +122,6 @@ def test_what_names_no_node_is_placed_like_any_other_key() -> None:
         assert len({placement.preferred_node(key) for key in keys}) == 5
 
 
-def test_nobody_is_advised_where_no_node_takes_sessions() -> None:
+def test_no_node_is_preferred_if_none_takes_sessions() -> None:
     """The preferred node is None."""
     assert Placement({"a": 0, "b": 0}).preferred_node("alice") is None

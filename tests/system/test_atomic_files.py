@@ -9,7 +9,7 @@ from raftstore.system.atomic_files import write_atomically
 
 
 @pytest.mark.parametrize(("apply_umask", "mode"), [(False, 0o644), (True, 0o600)])
-def test_the_umask_narrows_the_mode_only_if_that_is_asked_for(tmp_path, apply_umask, mode):
+def test_the_umask_narrows_the_mode_only_if_requested(tmp_path, apply_umask, mode):
     former = os.umask(0o077)
     try:
         write_atomically(tmp_path / "ca.pem", b"new", 0o644, apply_umask=apply_umask)
@@ -25,7 +25,7 @@ def test_a_link_is_replaced_and_not_followed(tmp_path):
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"ca.pem": b"new", "other": b"old"}
 
 
-def test_what_an_interrupted_call_has_left_of_the_same_file_is_removed(tmp_path):
+def test_leftovers_of_an_interrupted_write_to_the_same_file_are_removed(tmp_path):
     for name in (".[a].key.part", ".[a].key.part-01234567", ".a.key.part-01234567"):
         (tmp_path / name).write_bytes(b"half")
     write_atomically(tmp_path / "[a].key", b"new", 0o600)

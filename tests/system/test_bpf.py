@@ -47,11 +47,11 @@ def kernel(monkeypatch):
     return made
 
 
-def test_before_linux_5_11_the_limit_of_locked_memory_is_raised(kernel):
+def test_before_linux_5_11_the_locked_memory_limit_is_raised(kernel):
     assert bpf.create_map(16) == DESCRIPTOR
 
 
-def test_a_limit_that_cannot_be_lifted_is_named(kernel):
+def test_a_limit_that_cannot_be_lifted_is_reported(kernel):
     kernel.limits, kernel.may_raise_hard_limit = (KIB_64, 2 * KIB_64), False
     with pytest.raises(bpf.BpfDeniedError, match=r"may not use BPF.*128 KiB.*ulimit -l"):
         bpf.create_map(16)

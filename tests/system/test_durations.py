@@ -30,7 +30,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("ms", "texts"), READ.items())
-def test_the_usual_forms_are_read(ms, texts):
+def test_the_usual_forms_are_parsed(ms, texts):
     assert {text: parse_duration(text) for text in texts} == dict.fromkeys(texts, ms)
 
 
@@ -42,7 +42,7 @@ def test_nothing_is_guessed(said, texts):
 
 
 @pytest.mark.parametrize("text", ["5", "5.", ".5", "+5", "1e2", "5E-2", "1_000", " 5 "])
-def test_a_bare_number_is_what_float_reads_if_it_has_a_unit(text):
+def test_a_bare_number_is_parsed_like_a_float_if_there_is_a_unit(text):
     assert parse_duration(text, "s") == parse_duration(text, "ms") * 1000 == round(float(text) * 1000)
     with pytest.raises(ValueError, match="has no unit"):
         parse_duration(text)
@@ -50,6 +50,6 @@ def test_a_bare_number_is_what_float_reads_if_it_has_a_unit(text):
 
 @seeded
 @given(st.integers(0, 10**6) | st.integers(0, 10**12))
-def test_what_is_printed_is_read_back(ms):
+def test_printed_durations_parse_back(ms):
     assert parse_duration(format_exact_duration(ms)) == ms
     assert abs(parse_duration(format_duration(ms)) - ms) <= ms / 10

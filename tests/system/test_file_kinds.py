@@ -48,7 +48,7 @@ FILES = {
 
 
 @pytest.mark.parametrize("reader", READERS)
-def test_a_file_of_another_kind_is_named(tmp_path: Path, reader: str) -> None:
+def test_a_file_of_another_type_is_identified(tmp_path: Path, reader: str) -> None:
     path = tmp_path / "given"
     for kind, data in FILES.items():
         if (reader, kind) == ("bundle", "a raftstore bundle"):
@@ -67,5 +67,5 @@ def test_a_pipe_gets_advice_that_needs_no_file() -> None:
 
 
 @pytest.mark.parametrize("text", ["Salted__name\n", "BZh91AY&SY\n", "%PDF-1\n", "<html>\n"])
-def test_text_that_begins_like_another_kind_is_still_decoded(text: str) -> None:
+def test_text_that_starts_like_another_file_type_is_still_decoded(text: str) -> None:
     assert decode(text.encode(), "revoked") == text

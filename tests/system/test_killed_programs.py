@@ -10,7 +10,7 @@ from raftstore.system.programs import start_program, wait_or_kill
 
 
 @pytest.mark.parametrize("cancellations", [1, 2])
-async def test_a_cancelled_wait_returns_when_the_program_has_ended(cancellations):
+async def test_a_cancelled_wait_returns_when_the_program_has_exited(cancellations):
     """The second cancellation comes from `asyncio.run` as it shuts down."""
     process = await start_program("sleep", "600", stdin=subprocess.DEVNULL)
     waiting = asyncio.ensure_future(wait_or_kill(process))

@@ -42,7 +42,7 @@ def test_a_hook_never_runs_above_normal_priority(of_node, of_hook):
     assert started_by_node(of_node, "sh", "-c", "nice") == [str(of_hook)]
 
 
-def test_a_long_program_gets_a_normal_oom_score_and_wireguard_go_keeps_that_of_the_node(monkeypatch):
+def test_a_long_running_program_gets_a_normal_oom_score_and_wireguard_go_keeps_that_of_the_node(monkeypatch):
     """Few test machines may lower a score, so the node pretends, and a higher score stands for the normal one."""
     inherited = priority.oom_score_adjust()
     monkeypatch.setattr(priority, "oom_score_adjust", lambda: -900)
@@ -52,7 +52,7 @@ def test_a_long_program_gets_a_normal_oom_score_and_wireguard_go_keeps_that_of_t
 
 
 @pytest.mark.parametrize(("text", "mode"), [(None, 0), ("#!/bin/sh\n", 0o600), ("#!/bin/sh\r\ntrue\r\n", 0o700)])
-def test_a_hook_that_cannot_start_is_told_from_one_that_fails(text, mode, tmp_path):
+def test_a_hook_that_cannot_start_is_distinguished_from_one_that_fails(text, mode, tmp_path):
     started_by_node(-15, "true")
     hook = tmp_path / "hook"
     if text is not None:

@@ -39,7 +39,7 @@ def start(*arguments):
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
-def test_a_process_ends_with_its_status_although_nobody_reads_its_log():
+def test_a_process_exits_with_its_status_even_if_its_log_is_never_read():
     with start("2000", "the last words") as process:
         try:
             process.stdin.close()
@@ -67,7 +67,7 @@ def test_the_reason_for_the_exit_is_the_last_line():
     assert (len(lines), lines[-1]) == (101, "the last words")
 
 
-def test_sigterm_ends_a_node_whose_stderr_is_full():
+def test_sigterm_stops_a_node_whose_stderr_is_full():
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     with contextlib.suppress(BlockingIOError):

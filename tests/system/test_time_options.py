@@ -41,7 +41,7 @@ def test_every_option_about_time_has_one_of_the_types():
     assert sorted(option.opts[0] for option in about_time ^ typed) == []
 
 
-def test_the_keys_of_timing_that_end_in_ms_take_durations():
+def test_the_timing_keys_that_end_in_ms_accept_durations():
     command = timing_option(click.Command("any"))
     given = ["--timing=lease_ttl_ms=2s", "--timing=heartbeat_interval_ms=50", "--timing=max_clock_drift_ppm=100"]
     timing = command.make_context("any", given).params["timing"]
@@ -56,7 +56,7 @@ def test_a_name_stands_for_the_keys_of_its_timing_and_a_single_key_wins():
     assert (timing["short_lease_ms"], timing["lease_ttl_ms"]) == (500, 9_000)
 
 
-def test_an_option_in_milliseconds_takes_a_bare_number_as_such():
+def test_an_option_in_milliseconds_reads_a_bare_number_as_milliseconds():
     kind = Duration("ms", 0, 5_000, whole=True)
     assert [kind(text) for text in ("250", "0.25s", 250)] == [250, 250, 250]
     assert type(kind("1s")) is int
@@ -79,6 +79,6 @@ def test_the_bounds_themselves_are_allowed():
         (PastTime(), "in 2 h", "'in 2 h' is in the future."),
     ],
 )
-def test_a_refusal_speaks_in_units(kind, text, said):
+def test_a_refusal_uses_units(kind, text, said):
     with pytest.raises(click.BadParameter, match=re.escape(said)):
         kind(text)

@@ -76,7 +76,7 @@ ZONES = {
 
 
 @pytest.mark.parametrize(("moment", "texts"), READ_IN_BERLIN.items())
-def test_the_usual_forms_are_read(moment, texts):
+def test_the_usual_forms_are_parsed(moment, texts):
     with local_zone("Europe/Berlin"):
         assert {text: parse_time(text, NOW_MS) for text in texts} == dict.fromkeys(texts, utc(moment))
 
@@ -119,7 +119,7 @@ def test_each_known_abbreviation_has_one_meaning_in_the_zone_database():
 @pytest.mark.parametrize("zone", ZONES)
 @seeded
 @given(ms=st.integers(0, 2**42))
-def test_what_is_printed_is_read_back(zone, ms):
+def test_printed_times_parse_back(zone, ms):
     record = logging.makeLogRecord({"created": (ms + 0.5) / 1000})
     with local_zone(zone):
         printed = [format_time(ms), format_timestamp(ms), time_of(ms), TextFormatter().formatTime(record)]
@@ -128,7 +128,7 @@ def test_what_is_printed_is_read_back(zone, ms):
 
 
 @pytest.mark.parametrize("zone", ZONES)
-def test_without_its_zone_a_time_is_read_rightly_or_said_to_have_happened_twice(zone):
+def test_a_time_without_a_zone_is_parsed_correctly_or_reported_as_ambiguous(zone):
     moments = [utc(ZONES[zone]) + minutes * 60_000 for minutes in range(-120, 120, 5)]
     with local_zone(zone):
         clocks = [format_time(ms).rpartition(" ")[0] for ms in moments]
@@ -149,18 +149,18 @@ def test_without_its_zone_a_time_is_read_rightly_or_said_to_have_happened_twice(
     clock=st.sampled_from(["%H", "%H%M", "%H:%M", "%H%M%S", "%H:%M:%S", "%H:%M:%S.250000", "%H:%M:%S,5"]),
     zone=st.sampled_from(["", "Z", "+03", "-0330", "+05:45"]),
 )
-def test_iso_8601_means_what_it_means_to_python(seconds, day, between, clock, zone):
+def test_iso_8601_is_interpreted_as_python_does(seconds, day, between, clock, zone):
     text = (datetime(1970, 1, 1) + timedelta(seconds=seconds)).strftime(f"{day}{between}{clock}{zone}")
     with local_zone("Asia/Tokyo"):
         assert parse_time(text, NOW_MS) == round(datetime.fromisoformat(text).timestamp() * 1000)
 
 
-def test_a_moment_that_no_calendar_has_is_printed_as_a_dash():
+def test_an_out_of_range_time_is_printed_as_a_dash():
     assert {format_time(ms) for ms in (2**53, -(2**53), 10**400)} == {"-"}
 
 
 @pytest.mark.parametrize("text", ["1d", "in 1 day", " 24\u00a0h", "tomorrow 23:30", "2026-12-18T23:30Z"])
-def test_a_coming_time_counts_forward(text):
+def test_a_future_time_counts_forward(text):
     with local_zone("UTC"):
         assert parse_coming_time(text, NOW_MS) == utc("2026-12-18 23:30")
 
@@ -168,6 +168,6 @@ def test_a_coming_time_counts_forward(text):
 @pytest.mark.parametrize(
     ("text", "said"), [("30", '"30d"'), ("1 month", "no fixed length"), ("1/2/2027", "year first")]
 )
-def test_a_coming_time_is_not_guessed(text, said):
+def test_a_future_time_is_not_guessed(text, said):
     with pytest.raises(ValueError, match=said):
         parse_coming_time(text, NOW_MS)

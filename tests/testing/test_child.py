@@ -51,7 +51,7 @@ def test_a_child_does_not_ignore_the_signals_that_python_ignores(setpriv, number
     assert subprocess.run(command, cwd=tmp_path).returncode == -number
 
 
-def test_a_missing_program_is_named(setpriv):
+def test_a_missing_program_is_reported(setpriv):
     command = [*dies_with_parent(), "no-such-program"]
     done = subprocess.run(command, capture_output=True, text=True, env=os.environ | {"LC_ALL": "C"})
     [line] = done.stderr.splitlines()

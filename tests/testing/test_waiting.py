@@ -18,19 +18,19 @@ async def test_the_first_true_answer_is_returned():
     assert await until(ask) == "third"
 
 
-async def test_a_wait_in_vain_says_what_it_was_for():
+async def test_a_timeout_says_what_it_was_waiting_for():
     with pytest.raises(WaitFailed, match=r"^This did not happen within 0.01 s: pigs fly$"):
         wait_until(lambda: False, "pigs fly", within_s=0.01)
     with pytest.raises(ValueError, match=r"^This did not happen within 0.01 s: pigs fly$"):
         await until(lambda: False, "pigs fly", within_s=0.01, error=ValueError)
 
 
-async def test_the_bound_also_ends_a_call_that_hangs():
+async def test_the_timeout_also_cancels_a_hung_call():
     with pytest.raises(WaitFailed):
         await until(asyncio.Event().wait, within_s=0.01)
 
 
-async def test_only_the_named_exceptions_are_forgiven():
+async def test_only_the_named_exceptions_are_ignored():
     problems = [KeyError("forgiven"), TimeoutError("of the call itself")]
 
     def ask():

@@ -52,7 +52,7 @@ async def test_a_recorded_refusal_does_not_end_a_later_session():
 
 
 @pytest.mark.parametrize("kind", [Login, Reconnect])
-async def test_a_copy_that_arrives_first_does_not_draw_the_session_to_its_address(kind):
+async def test_a_copy_that_arrives_first_does_not_move_the_session_to_its_address(kind):
     async with three_servers(timing=STEADY) as (servers, client), watched_client() as copier:
         server = servers[1]
         cookie = (await client.challenge_from(server.address)).cookie
@@ -85,7 +85,7 @@ async def test_a_replayed_request_gets_no_answer_even_from_its_own_address():
         assert handle.is_live
 
 
-async def test_a_reconnect_that_was_overtaken_evicts_nobody():
+async def test_a_superseded_reconnect_evicts_no_client():
     async with three_servers(timing=STEADY) as (servers, client):
         cookie = (await client.challenge_from(servers[2].address)).cookie
         delayed = sign(Reconnect("alice", cookie, 1, prove(client._session_key, cookie)), ALICE.key)

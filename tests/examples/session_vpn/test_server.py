@@ -61,14 +61,14 @@ async def test_a_session_that_arrives_for_a_removed_user_is_detached():
         assert not any(server.tunnels for server in servers)
 
 
-async def test_the_value_holds_the_key_only_sealed():
+async def test_the_value_holds_the_key_only_in_sealed_form():
     async with three_servers(timing=STEADY) as (servers, client):
         session = await servers[2].host.get("alice")
         assert servers[2]._seal.open(session.value, "alice") == client._session_key
         assert client._session_key not in session.value
 
 
-async def test_a_resting_client_is_served_after_an_outage_and_a_partition_under_new_keys():
+async def test_an_idle_client_is_served_after_an_outage_and_a_partition_under_new_keys():
     async with three_servers(takeover="auto") as (servers, client):
         requests = len(of_kind(client.sent, Reconnect))
         everybody = {server.node.node_id for server in servers}
@@ -89,7 +89,7 @@ async def test_a_resting_client_is_served_after_an_outage_and_a_partition_under_
         assert [data.counter for data in of_kind(client.sent, Data)].count(1) <= len(salts)
 
 
-async def test_a_session_is_renewed_while_its_client_is_heard_and_ends_afterwards():
+async def test_a_session_is_renewed_while_its_client_is_active_and_ends_afterwards():
     sessions = {"ttl_default_ms": 6_000, "reattach_window_ms": 500}
     async with three_servers(idle_s=3.0, timing=STEADY, sessions=sessions) as (servers, client):
         node = servers[0].node

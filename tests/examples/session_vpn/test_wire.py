@@ -31,7 +31,7 @@ def both_ends(bound=BOUND):
     ],
     ids=lambda datagram: datagram[:12].hex(),
 )
-def test_what_is_no_message_is_a_bad_packet(datagram):
+def test_an_invalid_message_is_a_bad_packet(datagram):
     with pytest.raises(BadPacket):
         decode(datagram)
 
@@ -44,7 +44,7 @@ def test_the_signature_of_a_reconnect_covers_all_of_it(change):
         verify(replace(request, **change), KEY)
 
 
-def test_the_window_takes_each_counter_once_in_any_order():
+def test_the_window_accepts_each_counter_once_in_any_order():
     window = ReplayWindow()
     for counter in (2, 1, 5, 3, WINDOW_PACKETS + 3, 4, 2**63):
         window.accept(counter)

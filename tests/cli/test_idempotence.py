@@ -18,7 +18,7 @@ def begun(cluster):
 @pytest.mark.parametrize(
     "command", ["member add vpn-4 127.0.0.1:7409", "member update vpn-2 --weight 3", "config set level 2"]
 )
-def test_a_change_of_the_map_is_made_once(begun, command):
+def test_a_map_change_is_applied_once(begun, command):
     assert "already" not in begun.run(*command.split()).stderr
     again = begun.run(*command.split())
     assert (again.exit_code, len(begun.maps)) == (0, 2)
@@ -26,7 +26,7 @@ def test_a_change_of_the_map_is_made_once(begun, command):
 
 
 @pytest.mark.parametrize("sign", ["event", "certificate"])
-def test_a_removed_node_is_told_from_a_typo(begun, sign):
+def test_a_removed_node_is_distinguished_from_a_typo(begun, sign):
     async def unknown(owner):
         raise InvalidArgument("owner", f"there is no node {owner!r}")
 

@@ -49,12 +49,12 @@ def lab(colour, vision):
 
 
 @pytest.mark.parametrize("vision", VISIONS)
-def test_gateways_differ_from_each_other_from_trouble_and_from_the_paper(colours, vision):
+def test_gateway_colors_differ_from_each_other_from_alerts_and_from_the_background(colours, vision):
     for one, other in combinations([*gateways(colours), "accent", "paper"], 2):
         assert math.dist(lab(colours[one], vision), lab(colours[other], vision)) >= DISTANCE_MIN, (one, other)
 
 
-def test_the_name_on_a_bar_can_be_read(colours):
+def test_the_name_on_a_bar_is_readable(colours):
     for name in gateways(colours):
         darker, lighter = sorted(xyz(colours[each])[1] for each in (name, name.replace("gateway", "on")))
         assert (lighter + 0.05) / (darker + 0.05) >= CONTRAST_MIN, name

@@ -90,7 +90,7 @@ def test_an_export_reads_the_whole_log_and_changes_nothing(desk, host, data, run
     store.close()
 
 
-def test_an_export_does_without_a_damaged_snapshot_if_the_log_has_all(desk, data):
+def test_an_export_skips_a_damaged_snapshot_if_the_log_is_complete(desk, data):
     [snapshot] = (data / "snapshots").iterdir()
     snapshot.write_bytes(snapshot.read_bytes()[:-1])
     assert exported(desk) == ["alice", "bob"]
@@ -123,7 +123,7 @@ def test_another_cluster_of_the_same_name_is_left_alone(tmp_path, host, data, co
     assert host.everything() == before
 
 
-def test_recover_finds_the_data_and_speaks_of_the_service(desk, data):
+def test_recover_finds_the_data_and_mentions_the_service(desk, data):
     store = opened(data)
     refused = cli(*RECOVER, "-c", str(desk.path))
     assert refused.exit_code == 1 and "Stop it first: systemctl stop raftstore@vpn-2" in refused.stderr

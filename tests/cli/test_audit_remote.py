@@ -93,7 +93,7 @@ def test_all_nodes_agree_although_one_has_archived_and_one_has_a_gap(desk, monke
     assert (result.exit_code, result.stdout) == (0, f"{local}vpn-1, vpn-2, vpn-3 agree.\n")
 
 
-def test_files_on_this_machine_count_unless_a_flag_says_otherwise(desk):
+def test_local_files_are_used_unless_a_flag_says_otherwise(desk):
     assert "has no audit files here" in desk.audit("verify", "--local").stderr
     assert desk.audit("verify", "--api", str(desk.files("vpn-1")[0])).exit_code == 2
     desk.cluster.stop()
@@ -102,7 +102,7 @@ def test_files_on_this_machine_count_unless_a_flag_says_otherwise(desk):
         assert (result.exit_code, "no node answers" in result.stderr) == (1, True)
 
 
-def test_a_node_that_is_behind_does_not_differ(desk):
+def test_a_lagging_node_is_not_reported_as_divergent(desk):
     desk.rewrite("vpn-3", history=HISTORY[:2])
     result = desk.audit("verify")
     assert (result.exit_code, f"vpn-1, vpn-2, vpn-3 {AGREE}" in result.stdout) == (0, True)
@@ -164,7 +164,7 @@ def test_an_edited_node_is_named_with_the_first_event(desk, name, with_new_chain
         assert (result.exit_code, f"{name} differs from {others}" in result.stderr) == (1, True)
 
 
-def test_a_node_cannot_escape_the_comparison_with_events_that_nobody_else_has(desk):
+def test_a_node_cannot_evade_the_comparison_with_events_that_no_other_node_has(desk):
     padding = [[event(1, "Refused", "ghost", None, 0, 0)] * 20]
     claim = [[event(2, "SessionCreated", "alice", "vpn-3", 1, ATTACHED)]]
     desk.rewrite("vpn-3", history=[*padding, *claim])
@@ -190,7 +190,7 @@ def test_a_node_cannot_answer_with_the_files_or_the_key_of_another(desk):
     )
 
 
-def test_a_node_is_asked_only_once_for_each_piece(desk, monkeypatch):
+def test_a_node_is_asked_only_once_for_each_chunk(desk, monkeypatch):
     """Otherwise it could show a false event to the search, and the true one to the verifier."""
     asked = []
     read = audit_files._read
@@ -215,7 +215,7 @@ def test_heads_from_the_nodes_prove_that_history_was_not_rewritten(desk):
     assert (result.exit_code, result.stdout.count("history was rewritten since")) == (1, 3)
 
 
-def test_a_cut_archive_is_damage_and_spoils_no_other_node(desk):
+def test_a_truncated_archive_is_damage_and_affects_no_other_node(desk):
     desk.archive("vpn-2")
     cut = min((desk.home / "archive/vpn-2").iterdir())
     cut.write_bytes(cut.read_bytes()[:-9])
@@ -245,7 +245,7 @@ def test_only_regular_audit_files_are_served(desk):
             desk.ask(lambda client, path=path: client.audit_piece(path.name, 0))
 
 
-def test_a_disk_that_hangs_holds_few_requests_and_not_the_node(desk, monkeypatch):
+def test_a_hung_disk_blocks_a_few_requests_but_not_the_node(desk, monkeypatch):
     is_back = threading.Event()
     monkeypatch.setattr(audit_files, "FILE_JOB_TIMEOUT_S", 0.01)
     monkeypatch.setattr(audit_files, "_sizes", lambda *_: is_back.wait(WAIT_S) and {})
@@ -258,7 +258,7 @@ def test_a_disk_that_hangs_holds_few_requests_and_not_the_node(desk, monkeypatch
         is_back.set()
 
 
-def test_a_program_gets_the_same_as_values(desk):
+def test_programs_get_the_same_results_as_data(desk):
     cluster = manage.Cluster(desk.path)
     told = manage.find_owner(cluster, "alice", EVENING_MS + 15 * 60_000)
     assert (told.found.last["owner"], told.agree, told.is_partial) == ("vpn-2", list(NODES), False)

@@ -98,7 +98,7 @@ def test_every_command_works(here, kind, trusted):
     assert len(read_heads(here / "heads", here / "ca.pem", here / "ca-former.pem")) == 3
 
 
-def test_nodes_may_know_only_the_root(here):
+def test_nodes_may_trust_only_the_root_ca(here):
     root = authority("root")
     intermediate = authority("intermediate", issuer=root)
     intermediate.save(here, "ca", root)
@@ -113,7 +113,7 @@ def test_nodes_may_know_only_the_root(here):
     assert "put the holder's certificate first" in cli("config", "check").output
 
 
-def test_a_cluster_moves_to_the_users_authority_and_to_the_next(here):
+def test_a_cluster_moves_to_the_users_ca_and_to_the_next(here):
     root = authority("root")
     first = authority("first", issuer=root)
     second = authority("second", issuer=root)
@@ -134,14 +134,14 @@ def test_a_file_without_its_last_newline_is_rotated(here):
     assert "-----END CERTIFICATE-----\n-----BEGIN" in (here / "ca.pem").read_text()
 
 
-def test_a_rotation_that_an_earlier_release_has_begun_is_finished(here):
+def test_a_rotation_started_by_an_earlier_release_is_finished(here):
     own = (here / "ca.pem").read_bytes()
     (here / "ca.pem").write_bytes(own + create_ca("vpn").cert_pem)
     assert done("cert", "rotate-ca").startswith("Step 3 of 3")
     assert (here / "ca.pem").read_bytes() == own
 
 
-def test_a_certificate_that_is_only_for_servers_is_named(here, caplog):
+def test_a_server_only_certificate_is_reported(here, caplog):
     """Many CAs issue these by default. Other nodes would reject every connection from this node."""
     root = authority("root")
     root.save(here, "ca")
@@ -153,7 +153,7 @@ def test_a_certificate_that_is_only_for_servers_is_named(here, caplog):
     assert "a node needs serverAuth and clientAuth" in caplog.text
 
 
-def test_a_weak_key_and_an_authority_that_is_none_are_named(here):
+def test_a_weak_key_and_an_invalid_ca_are_reported(here):
     root = authority("root")
     root.save(here, "ca")
     holder(root, URI, "weak").save(here, "vpn-1")

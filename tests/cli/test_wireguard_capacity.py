@@ -78,7 +78,7 @@ def mixed(site):
     return site
 
 
-def test_a_range_that_expired_clients_fill_names_them_and_one_command_makes_room(site):
+def test_a_range_full_of_expired_clients_names_them_and_one_command_makes_room(site):
     site.use_range("10.8.0.0/30")
     site.add("one", PAST, expired=True)
     site.add("two", PAST, expired=True)
@@ -89,7 +89,7 @@ def test_a_range_that_expired_clients_fill_names_them_and_one_command_makes_room
     assert site.run("wireguard", "add", "three").exit_code == 0
 
 
-def test_only_clients_that_a_gateway_and_this_machine_take_for_expired_are_removed(mixed):
+def test_only_clients_that_a_gateway_and_this_machine_consider_expired_are_removed(mixed):
     assert list(mixed.states("--expired")) == ["early", "gone"]
     result = mixed.run("wireguard", "remove", "--expired", "-o", "json")
     assert json.loads(result.stdout) == {"removed_clients": ["gone"]} and "early" in result.stderr
@@ -104,7 +104,7 @@ def test_many_expired_clients_are_removed_in_several_operations(site):
     assert len(site.json("wireguard", "remove", "--expired")["removed_clients"]) == 50 and site.entries == {}
 
 
-def test_a_client_that_gets_more_time_during_the_removal_stays(site, cluster, monkeypatch):
+def test_a_client_extended_during_the_removal_is_kept(site, cluster, monkeypatch):
     site.add("alice", PAST, expired=True)
     node = cluster.nodes["vpn-1"]
     change = node.change_table
@@ -143,7 +143,7 @@ def test_a_full_table_counts_the_expired_clients(mixed, words):
     assert refused.exit_code != 0 and "1 client has expired" in refused.stderr and ADVICE in refused.stderr
 
 
-def test_a_table_beyond_its_limit_lets_clients_change_and_leave(mixed):
+def test_a_table_over_its_limit_allows_updates_and_removals(mixed):
     mixed.fill(ops.TABLE_ENTRIES_MAX + 3)
     for words in (
         ("disable", "guest"),
@@ -166,7 +166,7 @@ def test_below_level_4_clients_leave_room_for_the_entries_of_the_cluster(site):
     assert site.run("wireguard", "rotate-key", "--yes").exit_code == 0
 
 
-def test_below_level_4_a_rotation_does_not_begin_on_a_table_that_is_full_to_the_brim(mixed, cluster):
+def test_below_level_4_a_rotation_does_not_start_on_a_completely_full_table(mixed, cluster):
     mixed.use_level(3)
     mixed.fill()
     refused = mixed.run("wireguard", "rotate-key", "--yes")
@@ -202,7 +202,7 @@ def test_the_dates_of_wg_easy_are_imported(site):
 
 
 @pytest.mark.parametrize("date", ["soon", "30d", "2099-13-01T00:00:00Z", "1969-01-01T00:00:00Z", 17])
-def test_a_date_of_wg_easy_that_cannot_be_read_gives_nobody_access(site, date):
+def test_an_unreadable_wg_easy_date_grants_no_access(site, date):
     result = site.import_(wg_easy(guest={"expiredAt": date}))
     assert result.exit_code == 2 and "expiredAt" in result.stderr and site.entries == {}
 
@@ -213,7 +213,7 @@ def test_no_date_is_imported_into_a_cluster_whose_gateways_may_ignore_it(site):
     assert "needs protocol level 3" in result.stderr and site.entries == {}
 
 
-def test_an_import_leaves_out_a_client_for_whose_date_there_is_no_room(site):
+def test_an_import_skips_a_client_whose_date_does_not_fit(site):
     site.fill(ops.TABLE_ENTRIES_MAX - 1)
     result = site.import_(wg_easy(guest={"expiredAt": "2099-01-01T00:00:00.000Z"}))
     assert result.exit_code == 6 and "is full" in result.stderr and site.states() == {}
@@ -227,7 +227,7 @@ def test_dates_and_states_survive_export_and_import(mixed):
     assert mixed.states() == before | {"overdue": ("expired", PAST)}
 
 
-def test_a_date_that_has_passed_since_the_export_counts_and_a_damaged_one_gives_no_access(site):
+def test_a_date_that_has_passed_since_the_export_counts_and_a_damaged_one_grants_no_access(site):
     site.add("guest", FUTURE)
     text = site.run("wireguard", "export").stdout
     site.write(dict.fromkeys(site.entries))

@@ -44,7 +44,7 @@ def test_a_setting_reaches_the_majority_although_the_first_node_is_cut_off(begun
         ("member", "replace", "vpn-3", "vpn-9", "127.0.0.1:7409", "--lost"),
     ],
 )
-def test_an_old_map_is_no_proof_that_a_change_was_made(begun, command):
+def test_a_stale_map_does_not_prove_that_a_change_was_made(begun, command):
     begun.maps[-1] = begun.maps[-1].without_member("vpn-3").with_member(Member("vpn-9", "127.0.0.1:7409", LEARNER))
     cut_off(begun, "vpn-1")
     before = begun.path.read_text()
@@ -111,7 +111,7 @@ def test_sessions_that_wait_at_a_removed_node_are_named(begun):
     assert begun.run("status").exit_code == 0
 
 
-def test_a_warning_of_a_gateway_is_shown_and_changes_the_verdict(begun):
+def test_a_gateway_warning_is_shown_and_changes_the_verdict(begun):
     begun.nodes["vpn-2"].extra_status = {"warnings": ["the firewall drops forwarded packets"]}
     result = begun.run("status")
     assert result.exit_code == 6
