@@ -1,4 +1,4 @@
-"""Lets each gateway compare more often, so that no test has to wait for it, and lets its node start without TLS."""
+"""Shortens each gateway's sweep interval so that tests need not wait for it, and lets nodes start without TLS."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A fake cloud that moves the virtual IP between gateways in the mode `floating`."""
+"""A fake cloud that moves the virtual IP between gateways in `floating` mode."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Cloud:
 
 
 def holder(cloud, paths):
-    """Return the gateway at which the address is, if it serves all clients and nobody else serves one."""
+    """Return the gateway that has the address, if it serves all clients and no other gateway serves any."""
     found = {carrier(paths, name) for name in NAMES}
     path = found.pop()
     return path if not found and path is not None and path.node.node_id == cloud.at else None
@@ -55,5 +55,5 @@ async def move_address(giver, taker):
         version = (await giver.node.get(ADDRESS)).state_version
         return await giver.node.migrate(ADDRESS, expected_version=version, to=taker.node.node_id)
 
-    # A busy machine can cause an election, and the holder may just be storing its memory.
+    # A busy machine can cause an election, and the holder may be in the middle of storing its memory.
     await until(migrated, "the address is handed over", poll_s=POLL_S, forgiven=REFUSALS)

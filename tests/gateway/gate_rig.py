@@ -14,14 +14,14 @@ from raftstore.gate import Gate
 from raftstore.system.programs import which
 from raftstore.testing.namespace import Namespace
 
-ARRIVES_S = 10.0  # how long a packet that must arrive may take
+ARRIVES_S = 10.0  # timeout for a packet that must arrive
 
 LEASE_NS = 300 * 10**6
 
 PORT, OTHER_PORT = 51820, 51821
 NEAR, FAR = ("10.0.0.1", "fd00::1"), ("10.0.0.2", "fd00::2")
 
-# Each line that this program reads stands for a renewal of the lease.
+# Each line that this program reads represents one lease renewal.
 AGENT = f"""
 import sys
 from raftstore.gate import Gate
@@ -35,7 +35,7 @@ for line in sys.stdin:
 
 
 class Site:
-    """A gateway, `near`, and a host, `far`. Both call the cable between them `cable`."""
+    """A gateway, `near`, and a host, `far`. On both, the interface that links them is named `cable`."""
 
     def __init__(self) -> None:
         self.near, self.far = Namespace(), Namespace()
@@ -45,7 +45,7 @@ class Site:
         self.gate = Gate.open("vpn", bpffs=self.bpffs, watch=True)
 
     def connect(self) -> None:
-        """Make the cable. The hardware addresses are known, so that the hosts need not ask for them."""
+        """Create the link. The MAC addresses are preset, so the hosts need not resolve them."""
         self.near.run("sh", "-c", "ip link del cable 2>/dev/null; ip link set lo up")
         peer = ("type", "veth", "peer", "name", "cable", "address", "02:00:00:00:00:02", "netns", str(self.far.pid))
         self.near.run("ip", "link", "add", "cable", "address", "02:00:00:00:00:01", *peer)
@@ -96,7 +96,7 @@ def is_empty(receiver: socket.socket) -> bool:
 
 
 def passes(site, port=PORT):
-    """Return in which directions a packet of this port passes. Only `OTHER_PORT` is sure to."""
+    """Return the directions in which a packet for this port passes. Only `OTHER_PORT` is certain to pass."""
     far = site.udp(site.far, FAR[0])
     with site.udp(site.near, NEAR[0], port) as gated, site.udp(site.near, NEAR[0], OTHER_PORT) as other:
         far.sendto(b"in", gated.getsockname())

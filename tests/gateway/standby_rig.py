@@ -12,7 +12,7 @@ from tests.support.data_path import TIMING, DataPath, is_well, serve
 
 
 class WarmPath(DataPath):
-    """Keeps its warm clients apart. Only its gate holds them back."""
+    """Tracks its warm clients separately. Only its gate blocks them."""
 
     def __init__(self, *arguments, **options):
         super().__init__(*arguments, **options)
@@ -67,7 +67,7 @@ class WarmPath(DataPath):
 
 @contextlib.asynccontextmanager
 async def site(*, has_gate=True):
-    """Three gateways, of which the first serves all clients."""
+    """Three gateways. The first serves all clients."""
     cloud, paths = Cloud(), []
     async with local_cluster(3, timing=TIMING, takeover="auto") as nodes:
         for node in nodes.values():

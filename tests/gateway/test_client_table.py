@@ -1,4 +1,4 @@
-"""From when on a new or changed client may be served. The test moves the clock, and says which leases there are."""
+"""When a new or changed client may first be served. Each test controls the clock and the leases."""
 
 from types import SimpleNamespace
 
@@ -14,7 +14,7 @@ LEASE_MS = 1_000
 
 
 class Store:
-    """What a `ClientTable` asks of the node vpn-1."""
+    """The part of node vpn-1 that a `ClientTable` uses."""
 
     def __init__(self):
         self.node = SimpleNamespace(node_id="vpn-1")
@@ -53,12 +53,12 @@ def table(store):
 
 
 def read(table, entries):
-    """Let the gateway read the next version of the shared table."""
+    """Make the gateway read the next version of the shared table."""
     table.update(Table(table.version + 1, entries), "client/")
 
 
 def waited_ms(table, clock):
-    """Let time pass until alice may be served, and return how much."""
+    """Advance the clock until alice may be served, and return the elapsed time."""
     for ms in range(2 * LEASE_MS):
         if table.is_settled("alice"):
             return ms
@@ -68,7 +68,7 @@ def waited_ms(table, clock):
 
 @pytest.mark.parametrize("holder", ["vpn-1", "vpn-2"])
 def test_a_new_client_waits_for_the_longest_lease(table, store, clock, holder):
-    """That of this very node counts too, because a former process of it may run on another machine."""
+    """This node's own lease counts too, because a previous process of the node may be running on another machine."""
     store.by_node = {"vpn-1": live(10), "vpn-2": live(10), holder: live(LEASE_MS)}
     read(table, {"client/alice": b"key"})
     assert waited_ms(table, clock) == LEASE_MS
@@ -90,7 +90,7 @@ def test_a_client_waits_again_when_its_own_entry_changes(table, clock):
 
 
 def test_a_changed_client_waits_for_a_gateway_that_reports_only_later_that_it_has_no_gate(table, store, clock):
-    """That gateway may serve the client under its former name, and is lost before it has heard of the change."""
+    """That gateway may serve the client under its old name, and is lost before it learns of the change."""
     read(table, {})
     read(table, {"client/alice": b"key"})
     table.review_changes()

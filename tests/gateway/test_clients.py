@@ -1,4 +1,4 @@
-"""The clients of gateways: who serves them, and what happens when a gateway is ill, fails or stops."""
+"""Which gateway serves each client, and what happens when a gateway is unhealthy, fails or stops."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def test_a_client_in_the_table_is_served_before_it_has_sent_anything() -> 
 
 
 async def test_a_wrong_name_in_the_table_concerns_nobody_else() -> None:
-    """An entry is called "client/", so its client has no name and can have no session."""
+    """One entry has the key "client/", so its client has no name and cannot have a session."""
     async with gateways(1) as (path,):
         await change(path.node, {"client/": b""})
         await serve([path], "alice")
@@ -60,14 +60,14 @@ async def test_a_wrong_name_in_the_table_concerns_nobody_else() -> None:
 async def test_a_client_that_arrives_during_an_election_waits_for_no_comparison(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """This happens when the leader is drained and then stopped. The next comparison could come a second later."""
+    """This happens when the leader is drained and then stopped. The next sweep could be a second away."""
     async with gateways(3) as paths:
         first, second, _ = paths
         (name,) = names_for(paths, "vpn-1")
         await serve(paths, name)
         session = await until_session(first, name, lambda session: session.binding != NOWHERE)
         await until(lambda: second.engine.table.is_settled(name))
-        second.may_look.clear()  # So it compares no more.
+        second.may_look.clear()  # This stops its sweeps.
         refusals = [Unavailable(Reason.NO_QUORUM, "an election is under way")] * 3
         resume = AsyncMock(wraps=second.node.resume, side_effect=chain(refusals, repeat(DEFAULT)))
         monkeypatch.setattr(second.node, "resume", resume)
@@ -77,7 +77,7 @@ async def test_a_client_that_arrives_during_an_election_waits_for_no_comparison(
 
 
 async def test_the_next_owner_begins_only_after_the_former_one_has_ended() -> None:
-    """A client is being set up when it is moved. The setup ends first, then the client is released."""
+    """A client is moved while it is being set up. The setup finishes first, and then the client is released."""
     async with gateways(2 + 1) as paths:
         first, second, _ = paths
         (name,) = names_for(paths, "vpn-1")
@@ -96,7 +96,7 @@ async def test_the_next_owner_begins_only_after_the_former_one_has_ended() -> No
 async def test_a_release_that_takes_too_long_ends_before_the_client_is_served_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The node waits no longer, and keeps the session. The data path is still at it."""
+    """The node stops waiting and keeps the session. The data path is still working on the release."""
     monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 0.1)
     async with gateways(3, timing={**TIMING, "lease_ttl_ms": 5_000}) as paths:
         await serve(paths, "alice")
@@ -124,14 +124,14 @@ async def test_a_client_that_has_ended_begins_anew(ending: str) -> None:
             await end(paths[0].node, name)
         else:
             await change(paths[0].node, {f"client/{name}": b"new"})
-        await until(lambda: len(paths[1].calls) > 2)  # It comes, leaves and comes.
+        await until(lambda: len(paths[1].calls) > 2)  # added, removed and added again
         assert carrier(paths, name) is paths[1]
-        assert paths[1].places == ["198.51.100.7:1"] * 2  # It is called where it was.
+        assert paths[1].places == ["198.51.100.7:1"] * 2  # The handshake goes to its last endpoint.
         assert ending == "operator" or [path.keys[name] for path in paths if path.kernel] == [b"new"]
 
 
 async def test_a_client_with_another_name_waits_for_its_former_gateway() -> None:
-    """That gateway is cut off, so it does not know that the client was removed, and serves it until its lease ends."""
+    """That gateway is cut off, so it misses the client's removal and serves it until its lease expires."""
     async with gateways(3, timing={**TIMING, "lease_ttl_ms": 2_000}) as paths:
         leader = paths[0].node.status()["leader"]
         lost = next(path for path in paths if path.node.node_id != leader)
@@ -140,14 +140,14 @@ async def test_a_client_with_another_name_waits_for_its_former_gateway() -> None
         await serve(paths, name)
         cut_off(paths, lost)
         await change(other.node, {f"client/{name}": None, f"client/{new_name}": name.encode()})
-        await until(lambda: new_name in other.kernel)  # The data path notes if the client is served twice.
+        await until(lambda: new_name in other.kernel)  # The data path records any double service.
 
 
 # --- health ----------------------------------------------------------------------------------------------------------
 
 
 async def test_a_gateway_that_its_clients_cannot_reach_hands_them_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    """When it is well again, it stays empty."""
+    """Once it is healthy again, it stays empty."""
     monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
     async with gateways(3) as paths:
         await serve(paths, "alice")
@@ -178,7 +178,7 @@ async def test_a_gateway_keeps_its_clients_if_no_other_one_is_well(
 
 
 async def test_the_silence_of_a_sleeping_client_says_nothing_about_a_gateway() -> None:
-    """Its last gateway has heard nothing of it for long, and tells the next one."""
+    """Its previous gateway has not heard from it for a long time, and passes that on to the next one."""
     async with gateways(3) as paths:
         first, second, _ = paths
         (name,) = names_for(paths, "vpn-1")
@@ -194,7 +194,7 @@ async def test_the_silence_of_a_sleeping_client_says_nothing_about_a_gateway() -
 
 
 async def test_the_status_tells_the_last_move_of_a_few_clients(monkeypatch: pytest.MonkeyPatch) -> None:
-    """There may be thousands. Those that have come last are worth most."""
+    """There may be thousands. The most recent arrivals are the most useful."""
     monkeypatch.setattr(engine, "SHOWN_MAX", 1)
     async with gateways(3, takeover="auto") as paths:
         names = names_for(paths, "vpn-1", 2)
@@ -212,18 +212,18 @@ async def test_the_status_tells_the_last_move_of_a_few_clients(monkeypatch: pyte
 
 
 async def test_a_client_is_released_even_if_its_node_has_just_lost_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node's event loop hung for a moment, so the node acts for nothing. Its gate is still open."""
+    """The node's event loop was blocked briefly, so the node acts for no session. Its gate is still open."""
     async with gateways(3, timing={**TIMING, "lease_ttl_ms": 3_000}) as paths:
         await serve(paths, "alice")
         owner = carrier(paths)
         assert owner is not None
         other = next(path for path in paths if path is not owner)
-        monkeypatch.setattr(reconciler, "GUARD_S", 3_600)  # The gateway does not bind the session again meanwhile.
+        monkeypatch.setattr(reconciler, "GUARD_S", 3_600)  # Keep the gateway from rebinding the session.
         runtime = owner.node._runtime
         owner.node._bridge.call(runtime.owned.fence)
         async with asyncio.timeout(PATIENCE_S):
             while not other.kernel:
-                with contextlib.suppress(Unavailable):  # The lease is not renewed yet.
+                with contextlib.suppress(Unavailable):  # The lease has not been renewed yet.
                     version = (await owner.node.get("alice")).state_version
                     await owner.node.migrate("alice", expected_version=version, to=other.node.node_id)
                     await until(lambda: "alice" in other.kernel)
@@ -231,7 +231,7 @@ async def test_a_client_is_released_even_if_its_node_has_just_lost_it(monkeypatc
 
 
 async def test_a_client_that_was_set_up_half_way_is_set_up_again() -> None:
-    """The data path has the client already, so it looks as if all were well."""
+    """The data path already has the client, so everything appears to be fine."""
     async with gateways(1) as (path,):
         path.fails_after = 1
         await change(path.node, {"client/alice": b"key"})
@@ -274,7 +274,7 @@ async def test_a_device_is_prepared_again_until_it_works(without_gate: str) -> N
 
 
 async def test_a_gateway_without_a_gate_says_no_goodbye_before_its_data_path_is_empty() -> None:
-    """The node does not act for the client any more. So it cannot ask for its release."""
+    """The node no longer acts for the client, so it cannot request its release."""
     async with gateways(3, without_gate="vpn-3") as paths:
         lost = paths[2]
         lost.may_release.clear()
@@ -296,7 +296,7 @@ async def test_a_gateway_that_cannot_start_says_no_goodbye() -> None:
         with pytest.raises(OSError, match="the device is busy"):
             await path.start()
         await path.node.stop()
-        await nodes["vpn-2"].read_table()  # This node knows everything now that was committed before the question.
+        await nodes["vpn-2"].read_table()  # The node has now applied everything committed before this read.
         (row,) = (row for row in nodes["vpn-2"].status()["nodes"] if row["node"] == "vpn-1")
         assert not row["left"]
 
@@ -316,17 +316,17 @@ async def test_a_gateway_whose_data_path_hangs_gives_its_clients_away(monkeypatc
 
 
 async def test_a_client_that_comes_back_from_a_lost_gateway_is_called() -> None:
-    """This gateway was cut off, and another one took the client over and died. Its old keys are of no use here."""
+    """This gateway was cut off, and another one took the client over and died. The old session keys are useless."""
     async with gateways(1) as (path,):
         await serve([path], "alice")
         session = await path.node.get("alice")
-        # It is as if all that had happened between two looks.
+        # Pretend that all of that happened between two polls.
         path.node._runtime.dispatcher.assigned(session._replace(epoch=session.epoch + 2), taken_over=True)
-        await until(lambda: len(path.calls) == 3 and carrier([path]))  # It came, leaves and comes.
+        await until(lambda: len(path.calls) == 3 and carrier([path]))  # added, removed and added again
 
 
 async def test_a_client_whose_setup_hangs_goes_to_another_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The rest of the data path works. Nobody could even move the client, because its setup would have to end first."""
+    """The rest of the data path works. The client could not even be moved, because its setup must finish first."""
     monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
     monkeypatch.setattr(installed, "CARRY_MAX_S", 0.1)
     async with gateways(3) as paths:
@@ -337,7 +337,7 @@ async def test_a_client_whose_setup_hangs_goes_to_another_gateway(monkeypatch: p
 
 
 async def test_the_order_of_an_operator_also_frees_clients_whose_sessions_have_ended() -> None:
-    """Nobody else could know that the lost gateway, which has no gate, has stopped."""
+    """Only the operator can know that the lost gateway, which has no gate, has stopped."""
     async with gateways(3, without_gate="vpn-3") as paths:
         (name,), gone = names_for(paths, "vpn-3"), asyncio.Event()
         await serve(paths, name)

@@ -1,4 +1,4 @@
-"""A gateway counts how often and how long its gate was shut while it had clients."""
+"""A gateway counts how often and for how long its gate was closed while it had clients."""
 
 import time
 
@@ -16,7 +16,7 @@ MS = 1_000_000
 
 
 def log_of(*looks):
-    """Each look has its time, the gate's deadline, and whether there are clients."""
+    """Each poll consists of its time, the gate's deadline, and whether there are clients."""
     closures = ClosureLog("vpn-1")
     for now_ms, deadline_ms, has_clients in looks:
         closures.note(now_ms * MS, deadline_ms * MS, has_clients=has_clients)
@@ -71,12 +71,12 @@ class InProcess(Gateway):
 
 
 async def test_a_pause_that_only_the_gate_has_noticed_shows_in_the_status_the_metrics_and_the_log(caplog):
-    """The node has a thread of its own, so it keeps its lease while the gateway's loop stands still."""
+    """The node has its own thread, so it keeps its lease while the gateway's loop is blocked."""
     async with local_cluster(1, timing=TIMING) as nodes, InProcess(nodes["vpn-1"]) as gateway:
         await change(gateway.node, {"client/alice": b"key"})
         await until(lambda: "alice" in gateway.peers and gateway.gate.allows("alice"))
         deadline_ns = gateway.gate.deadline_ns
-        await until(lambda: gateway.gate.deadline_ns > deadline_ns)  # A look has seen alice.
+        await until(lambda: gateway.gate.deadline_ns > deadline_ns)  # A poll has seen alice.
         time.sleep(max(0, gateway.gate.deadline_ns - now()) / 1e9 + 0.2)  # noqa: ASYNC251 - the pause
         await until(lambda: gateway.gate.allows("alice"))
         status = gateway.node.status()

@@ -1,4 +1,4 @@
-"""What a gateway does next for one client. No cluster is needed for that."""
+"""What a gateway does next for one client. These tests need no cluster."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ def test_only_the_clients_that_were_found_first_count_as_progress() -> None:
 
 
 async def test_the_gate_moves_on_although_some_client_is_always_leaving() -> None:
-    """Each release ends only when the next one has begun, so no look finds the data path free of foreign clients."""
+    """Each release finishes only after the next has started, so every poll finds a foreign client in the data path."""
     async with gateways(1) as (path,):
         names = [f"c{i}" for i in range(200)]
         await serve([path], "stays")

@@ -1,4 +1,4 @@
-"""Drains of gateways on real nodes: refused, forced, at a stop, and taken back."""
+"""Gateway drains on real nodes: refused, forced, during shutdown, and canceled."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.support.data_path import POLL_S, carrier, gateways, is_well, names_fo
 
 
 async def break_others(paths):
-    """Let the first gateway serve a client, and be the only one that works. Returns the client's session id."""
+    """Make the first gateway serve a client and be the only one that works. Return the client's session id."""
     first, *others = paths
     (name,) = names_for(paths, first.node.node_id)
     await serve(paths, name)

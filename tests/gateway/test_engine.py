@@ -1,4 +1,4 @@
-"""What one look at the data path may conclude. The gateway's loops do not run, so the test says what happens when."""
+"""What one poll of the data path may conclude. The gateway's loops do not run, so each test drives the steps."""
 
 import asyncio
 import contextlib
@@ -34,14 +34,14 @@ async def restarted(size=1, *, has_gate=True):
 
 
 async def run_round(path):
-    """Do once what the gateway's loops do, except for the look."""
+    """Run one iteration of the gateway's loops, except for the poll."""
     await path.engine.reconciler.compare_data_path()
     await path.engine.health._publish_report()
     await path.engine.reconciler.reconcile_all()
 
 
 async def follows_a_renewal(path, lease):
-    """Renew the lease, let the gateway look, and return whether its gate is open until the new end."""
+    """Renew the lease, run a poll, and return whether the gate is open until the new expiry."""
     lease.renew()
     await path.engine.check_gate()
     return path.wall.deadline_ns == lease.lease_until_ns
@@ -49,29 +49,29 @@ async def follows_a_renewal(path, lease):
 
 @contextlib.asynccontextmanager
 async def serving_alice(size=1):
-    """Yield what `restarted` does, when the gate is open and a look has found nothing wrong. All releases hang."""
+    """Like `restarted`, but the gate is open and a poll has found nothing wrong. All releases hang."""
     async with restarted(size) as (path, lease, other):
         await run_round(path)
-        for _ in range(2):  # The first look after a start takes no shortcut.
+        for _ in range(2):  # The first poll after startup takes no shortcut.
             assert await follows_a_renewal(path, lease)
         path.may_release.clear()
         yield path, lease, other
 
 
 async def assert_alice_holds_the_gate_back(path, lease):
-    """Check that the deadline stays while alice is in the data path, and moves when she has left."""
+    """Check that the deadline stands still while alice is in the data path, and advances once she has left."""
     deadline_ns = path.wall.deadline_ns
     for _ in range(3):
         await follows_a_renewal(path, lease)
         assert path.wall.deadline_ns == deadline_ns
-    path.may_carry.clear()  # She may begin anew at once.
+    path.may_carry.clear()  # She could be set up again immediately.
     path.may_release.set()
     await until(lambda: "alice" not in path.kernel)
     assert await follows_a_renewal(path, lease)
 
 
 async def test_the_gate_stays_shut_until_the_data_path_has_been_asked():
-    """The process before this one may have left clients there, whom others serve by now."""
+    """The previous process may have left clients behind that other gateways now serve."""
     async with restarted() as (path, lease, _):
         await path.engine.check_gate()
         assert path.wall.deadline_ns == 0
@@ -83,7 +83,7 @@ async def test_the_gate_stays_shut_until_the_data_path_has_been_asked():
     "changes", [{"client/alice": None, "client/alicia": b"key"}, {"client/alice": b"new key"}], ids=["name", "key"]
 )
 async def test_a_client_whose_entry_has_changed_holds_the_gate_back(changes):
-    """The node still owns the session. But another gateway may serve the same key when the present lease has ended."""
+    """The node still owns the session, but another gateway may serve the same key once the current lease expires."""
     async with serving_alice() as (path, lease, _):
         await change(path.node, changes)
         assert path.node.owns("alice")
@@ -91,7 +91,7 @@ async def test_a_client_whose_entry_has_changed_holds_the_gate_back(changes):
 
 
 async def test_a_client_whose_session_another_node_has_ended_holds_the_gate_back():
-    """Its entry is the same as before."""
+    """Its entry is unchanged."""
     async with serving_alice(3) as (path, lease, other):
         await end(other, "alice")
         await until(lambda: not path.node.owns("alice"))
@@ -99,14 +99,14 @@ async def test_a_client_whose_session_another_node_has_ended_holds_the_gate_back
 
 
 async def test_a_client_that_others_have_served_meanwhile_holds_the_gate_back():
-    """The node owns the session, and the table has not changed. But the client has to come anew."""
+    """The node owns the session and the table has not changed, but the client must be set up again."""
     async with serving_alice() as (path, lease, _):
         path.engine.installed.note_takeover(await path.node.get("alice"), silent_ns=0)
         await assert_alice_holds_the_gate_back(path, lease)
 
 
 async def test_a_lease_that_is_renewed_during_a_look_waits_for_the_next_look():
-    """This look has not seen what stands before the renewal in the log."""
+    """This poll has not seen the log entries that precede the renewal."""
     async with serving_alice() as (path, lease, _):
         checked_ns = lease.renew()
 
@@ -121,7 +121,7 @@ async def test_a_lease_that_is_renewed_during_a_look_waits_for_the_next_look():
 
 
 async def test_an_old_gate_stays_shut_while_the_node_has_no_lease():
-    """Without a lease, the node may not have heard yet that others have taken its clients over."""
+    """Without a lease, the node may not know yet that others have taken over its clients."""
     async with restarted(has_gate=False) as (path, lease, _):
         old = path.old_gate = FakeGate()
         await run_round(path)

@@ -1,4 +1,4 @@
-"""What a failed probe does to a gateway's rank and to its clients. The test says which probes fail."""
+"""How a failed probe affects a gateway's rank and its clients. Each test chooses which probes fail."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def report_of(path, seen_by=None):
 
 
 async def fail_probe_while_heard(paths):
-    """Return a client of the first gateway, when the others have told that one that they are healthy."""
+    """Return a client of the first gateway, once the others have reported to it that they are healthy."""
     first, *others = paths
     [name] = names_for(paths, "vpn-1")
     await serve(paths, name)
@@ -50,7 +50,7 @@ async def test_a_failed_probe_takes_clients_only_from_a_gateway_that_hears_none(
         first.engine.health.check()
         assert first.next_step(name, await first.node.get(name)) is None
         views = {path.node.node_id: path.node.status() for path in paths}
-        assert views["vpn-1"]["ready"]  # A balancer asks this.
+        assert views["vpn-1"]["ready"]  # Load balancers check this.
         assert views["vpn-1"]["warnings"] == [f"it keeps serving because it hears its clients, although {FAILED}"]
         assert verdict(views).condition is Condition.DEGRADED
 

@@ -1,4 +1,4 @@
-"""Health chooses between gateways, and ends neither the service nor a node's vote."""
+"""Health only chooses between gateways. It never stops the service or takes away a node's vote."""
 
 import asyncio
 
@@ -41,7 +41,7 @@ def report_of(path):
 
 
 def break_programs(path):
-    """Every call of the data path fails, and the clients in it go on."""
+    """Make every data path call fail, while installed clients keep working."""
 
     async def fail(*_arguments):
         raise OSError("wg has failed")
@@ -65,7 +65,7 @@ async def client_at_first(paths):
 
 
 async def test_a_healthy_report_from_before_a_trouble_moves_no_client():
-    """The others have the same trouble, and notice it only at their next check."""
+    """The others have the same fault, but will not notice it until their next check."""
     async with gateways(3, takeover="auto") as paths:
         first, *others = paths
         name, epoch = await client_at_first(paths)

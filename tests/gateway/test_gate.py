@@ -1,7 +1,7 @@
-"""Sends packets through a gate, in network namespaces that vanish with this process.
+"""Sends packets through a gate, in network namespaces that disappear with this process.
 
-No packet may pass after the deadline. To see this without waiting, each test sends the packet that must not pass first,
-and then one that may. When the second one has arrived, the first one will not come any more.
+No packet may pass after the deadline. To check this without waiting, each test first sends the packet that must not
+pass, and then one that may. Once the second has arrived, the first can no longer arrive.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ now = SystemClock.now_ns
 def test_no_packet_passes_after_the_deadline_of_a_stopped_or_killed_process(
     site: Site, number: signal.Signals, host: int
 ) -> None:
-    """The process cannot shut the gate. A later process finds the old deadline, and can open the gate again."""
+    """The process cannot close the gate. A later process finds the old deadline, and can reopen the gate."""
     sender, receiver = site.udp(site.far, FAR[host]), site.udp(site.near, NEAR[host])
     arrived: list[int] = []
 
     def send() -> int:
-        """Send the time of sending, and return it. Take what arrives."""
+        """Send the current time and return it. Collect whatever arrives."""
         sent = now()
         sender.sendto(struct.pack("Q", sent), receiver.getsockname())
         with contextlib.suppress(TimeoutError):
@@ -83,7 +83,7 @@ def test_no_packet_passes_after_the_deadline_of_a_stopped_or_killed_process(
 
 
 def test_a_time_that_cannot_be_the_end_of_a_lease_is_refused(site: Site) -> None:
-    """The wall clock is decades ahead, and would leave the gate open for as long."""
+    """The wall clock is decades ahead, and would leave the gate open that long."""
     for wrong in (SystemClock().wall_ms() * 10**6, now() + 2 * OPEN_MAX_NS, -1):
         with pytest.raises(InvalidArgument, match="boottime_ns"):
             site.gate.open_until(wrong)
@@ -91,7 +91,7 @@ def test_a_time_that_cannot_be_the_end_of_a_lease_is_refused(site: Site) -> None
 
 
 def test_a_gate_that_an_earlier_run_has_left_can_open_for_good(site: Site) -> None:
-    """This run has no gate of its own. Nothing is made if there was none."""
+    """This run has no gate of its own. If there was none before, nothing is created."""
     assert Gate.left_behind("other", bpffs=site.bpffs) is None
     site.attach(site.gate.attach_tunnel, "cable")
     site.gate.open_until(5, version=7)
@@ -124,13 +124,13 @@ def in_fragments(sender: socket.socket) -> bytes:
 @pytest.mark.parametrize("host", [0, 1], ids=["ipv4", "ipv6"])
 @pytest.mark.parametrize("shape", [plain, with_options, in_fragments])
 def test_only_the_given_udp_port_is_gated(site: Site, shape: Callable[[socket.socket], bytes], host: int) -> None:
-    """This holds in both directions, for packets with IPv4 options and for packets in fragments.
+    """This holds in both directions, for packets with IPv4 options and for fragmented packets.
 
-    The packets of the other port have later fragments that begin with the number of the gated port.
+    Packets for the other port have later fragments that start with the gated port's number.
     """
     free = struct.pack("!H", PORT) * 1000
     gated, other = site.udp(site.near, NEAR[host], PORT), site.udp(site.near, NEAR[host], OTHER_PORT)
-    far = site.udp(site.far, FAR[host], PORT)  # The same number at the other end means nothing.
+    far = site.udp(site.far, FAR[host], PORT)  # The same port at the remote end is irrelevant.
     site.attach(site.gate.attach_port, "cable", PORT)
 
     far.sendto(shape(far), gated.getsockname())
@@ -150,7 +150,7 @@ def test_only_the_given_udp_port_is_gated(site: Site, shape: Callable[[socket.so
 
 @pytest.mark.parametrize("host", [0, 1], ids=["ipv4", "ipv6"])
 def test_only_the_given_tcp_port_is_gated(site: Site, host: int) -> None:
-    """A gate for UDP does not concern the TCP port of the same number."""
+    """A UDP gate does not affect the TCP port with the same number."""
     site.attach(site.gate.attach_port, "cable", PORT, "tcp")
     site.attach(site.gate.attach_port, "cable", OTHER_PORT, "udp")
     listeners = [
@@ -161,7 +161,7 @@ def test_only_the_given_tcp_port_is_gated(site: Site, host: int) -> None:
         listener.listen()
         caller = site.socket(site.far, listener.family, socket.SOCK_STREAM)
         caller.setblocking(False)
-        assert caller.connect_ex(listener.getsockname())  # It is under way.
+        assert caller.connect_ex(listener.getsockname())  # The connect is in progress.
     gated, other = listeners
     other.accept()[0].close()
     assert is_empty(gated)
@@ -170,7 +170,7 @@ def test_only_the_given_tcp_port_is_gated(site: Site, host: int) -> None:
 
 
 def test_nothing_leaves_through_a_gated_tunnel(site: Site) -> None:
-    """Otherwise what inside hosts send would still reach the clients from here."""
+    """Otherwise traffic from inside hosts would still reach the clients through this gateway."""
     site.attach(site.gate.attach_tunnel, "cable")
     near, far = site.udp(site.near, NEAR[0]), site.udp(site.far, FAR[0])
     near.sendto(b"gated", far.getsockname())
@@ -180,7 +180,7 @@ def test_nothing_leaves_through_a_gated_tunnel(site: Site) -> None:
 
 
 def test_a_device_without_link_headers_can_be_gated(site: Site) -> None:
-    """On a tun device the packet begins with its IP header."""
+    """On a tun device, a packet starts with its IP header."""
     if not os.path.exists("/dev/net/tun"):
         pytest.skip("no /dev/net/tun")
     with site.near.inside(lambda: open("/dev/net/tun", "r+b", buffering=0)) as tun:
@@ -206,7 +206,7 @@ def test_a_device_without_link_headers_can_be_gated(site: Site) -> None:
 
 
 def test_a_shut_gate_claims_no_address_of_a_client(site: Site) -> None:
-    """The kernel answers ARP and NDP for the clients, and for others that are not in the range."""
+    """The kernel answers ARP and NDP for the clients, and for other addresses outside the range."""
     clients = ["10.0.0.130", "10.0.0.131", "fd00::8:1", "fd00::8:2"]
     others = ["10.0.0.70", "10.0.0.71", "fd00::7:1", "fd00::7:2"]
     settings = ["ipv4/ip_forward=1", "ipv4/conf/cable/proxy_arp=1", "ipv4/neigh/cable/proxy_delay=0"]
@@ -220,7 +220,7 @@ def test_a_shut_gate_claims_no_address_of_a_client(site: Site) -> None:
     sniffer = site.socket(site.far, socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3), bind=("cable", 3))
 
     def claimed(*hosts: str) -> list[str]:
-        """Let the far host look for all of them. Return whose hardware address it learns, up to the last one."""
+        """Make the far host resolve all addresses. Return those whose MAC address it learns, up to the last one."""
         for host in hosts:
             site.udp(site.far, FAR[":" in host]).sendto(b"", (host, 9))
         found: list[str] = []
@@ -243,7 +243,7 @@ def test_a_shut_gate_claims_no_address_of_a_client(site: Site) -> None:
 
 
 def test_a_device_that_was_made_anew_is_noticed(site: Site) -> None:
-    """It lets everything pass until the caller attaches the gate again."""
+    """It passes everything until the caller reattaches the gate."""
 
     def is_attached() -> bool:
         return site.near.inside(site.gate.is_attached)
@@ -296,14 +296,14 @@ def test_the_loss_of_one_filter_is_noticed(site: Site, direction: str) -> None:
 
 
 def test_two_processes_cannot_use_one_gate(site: Site) -> None:
-    """Two clusters can have nodes of the same name on one machine. Each would keep the gate open for the other."""
+    """Two clusters on one machine can have nodes with the same name. Each would keep the gate open for the other."""
     for _ in range(2):  # The process that uses the gate may open it again.
         Gate.open("vpn", bpffs=site.bpffs)
     assert "another process uses the gate" in refusal(bpffs=site.bpffs)
 
 
 def test_the_gate_of_a_former_node_is_noticed(site: Site) -> None:
-    """The node has got a new name. Its old gate would go on to drop everything, and nobody could see why."""
+    """The node was renamed. Its old gate would keep dropping everything, for no visible reason."""
     site.attach(Gate.open("old", bpffs=site.bpffs, watch=True).attach_tunnel, "cable")
     with pytest.raises(GateError, match=r"the gate of old, .* run `tc qdisc del dev cable clsact`"):
         site.attach(site.gate.attach_tunnel, "cable")
@@ -313,18 +313,18 @@ def test_the_gate_of_a_former_node_is_noticed(site: Site) -> None:
             site.attach(site.gate.attach_tunnel, "cable")
         site.near.run("sh", "-c", "rm -f /sys/fs/bpf/raftstore-old-_*")
     site.attach(site.gate.attach_tunnel, "cable")
-    site.attach(site.gate.attach_tunnel, "cable")  # Its own gate does not disturb it.
+    site.attach(site.gate.attach_tunnel, "cable")  # Its own gate is not a conflict.
 
 
 def test_a_device_that_limits_its_traffic_is_named(site: Site) -> None:
-    """The kernel only says that the names of two queues must match."""
+    """The kernel reports only that the names of two queues must match."""
     site.near.run("tc", "qdisc", "add", "dev", "cable", "ingress")
     with pytest.raises(GateError, match="cable needs a qdisc `clsact`, which conflicts with its `ingress` qdisc"):
         site.attach(site.gate.attach_tunnel, "cable")
 
 
 def test_a_forked_child_does_not_keep_the_gate(site: Site) -> None:
-    """A worker of a dead gateway may live on. The next process must get the gate all the same."""
+    """A worker may outlive its gateway. The next process must still get the gate."""
     program = f"""
 import os
 from raftstore.gate import Gate
@@ -339,13 +339,13 @@ if os.fork() == 0:
 
 
 def test_a_process_with_another_clock_is_refused(site: Site) -> None:
-    """In a time namespace a deadline would be wrong by the offset."""
+    """In a time namespace, a deadline would be off by the namespace's offset."""
     message = refusal("unshare", "--time", "--boottime", "1000", "--fork", bpffs=site.bpffs)
     assert "this process's clock differs from the kernel's" in message
 
 
 def test_a_process_that_may_not_use_bpf_is_refused(site: Site) -> None:
-    """Root of a user namespace is not root of the machine."""
+    """Root in a user namespace is not root on the host."""
     script = 'mount -t bpf bpf /mnt && exec unshare --user --map-root-user "$@"'
     assert "this process may not use BPF" in refusal("unshare", "--mount", "sh", "-c", script, "sh")
 
@@ -359,7 +359,7 @@ def test_what_is_missing_is_named(site: Site, tmp_path: Path, monkeypatch: pytes
         site.gate.attach_addresses("cable", "10.0.0.129/25")
     with pytest.raises(InvalidArgument, match=r"contains 10\.0\.0\.1, which is an address of this machine"):
         site.attach(site.gate.attach_addresses, "cable", "10.0.0.0/24")
-    monkeypatch.setattr("raftstore.gate._LINK_HEADER_BYTES", {})  # as if the device were of a kind without a rule
+    monkeypatch.setattr("raftstore.gate._LINK_HEADER_BYTES", {})  # simulates an unsupported device type
     site.attach(site.gate.attach_tunnel, "cable")
     with pytest.raises(GateError, match="cable has the link type 1"):
         site.attach(site.gate.attach_port, "cable", PORT)

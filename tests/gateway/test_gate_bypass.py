@@ -1,4 +1,4 @@
-"""A gateway whose gate a foreign program bypasses goes on as one without a gate, until the gate runs first again."""
+"""If a foreign program bypasses the gate, the gateway continues as if it had none, until the gate runs first again."""
 
 import pytest
 
@@ -64,7 +64,7 @@ async def test_a_holder_goes_on_serving_and_nobody_takes_over_from_it_without_an
 
 
 async def test_a_holder_that_cannot_report_releases_its_clients():
-    """Behind a gate they would stay. Nothing else stops them here."""
+    """Behind a gate they could stay. Here nothing else stops them."""
     async with gateways(3) as paths:
         await serve(paths, "alice")
         holder = carrier(paths)

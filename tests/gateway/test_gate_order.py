@@ -1,4 +1,4 @@
-"""The gate runs before the BPF programs of others, or says that it cannot."""
+"""The gate runs before other BPF programs, or reports that it cannot."""
 
 import os
 import select
@@ -21,7 +21,7 @@ from tests.support.foreign_programs import DROP, add_tc_filter, add_tcx_program,
 
 @pytest.fixture(params=["tcx", "tc", "tc without tcx"])
 def add_foreign(request, site, monkeypatch):
-    """A function that adds a program which accepts every packet, as far in front as it can."""
+    """A function that attaches an accept-all program as close to the front as possible."""
     if request.param == "tc without tcx":
         monkeypatch.setattr(bpf, "query_tcx", lambda number, direction: None)
     return lambda: (add_tcx_program if request.param == "tcx" else add_tc_filter)(site.near, "cable")
@@ -96,7 +96,7 @@ def test_only_frequent_displacements_of_one_hook_count_and_a_quiet_time_ends_tha
 
 
 def test_a_gate_for_which_there_is_no_room_is_bypassed_at_once(site):
-    for _ in range(bpf.TCX_PROGRAMS_MAX - 1):  # The kernel keeps the last place empty.
+    for _ in range(bpf.TCX_PROGRAMS_MAX - 1):  # The kernel keeps the last slot empty.
         add_tcx_program(site.near, "cable", directions=["ingress"])
     site.attach(site.gate.attach_port, "cable", PORT)
     assert "the kernel refuses another tcx program (the device has too many)" in site.gate.why_bypassed
@@ -104,7 +104,7 @@ def test_a_gate_for_which_there_is_no_room_is_bypassed_at_once(site):
 
 
 def test_gates_do_not_displace_each_other(site, add_foreign, monkeypatch):
-    """Nor does a filter that an earlier configuration has left count, which this process never moves."""
+    """A filter left by an earlier configuration, which this process never moves, does not count either."""
     monkeypatch.setattr(gate_order, "DISPLACEMENTS_MAX", 1)
     site.attach(Gate.open("vpn", bpffs=site.bpffs, watch=True).attach_port, "cable", PORT - 1)
     add_foreign()

@@ -1,4 +1,4 @@
-"""A gateway and its gate: nobody else serves a client while packets may still pass here."""
+"""A gateway and its gate: no other gateway serves a client while packets may still pass here."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.support.data_path import (
 
 
 async def test_the_gate_stays_as_it_is_while_a_stranger_is_in_the_data_path() -> None:
-    """The gateway asks the data path, and not its own memory. If the stranger cannot be removed, it gives up."""
+    """The gateway trusts the data path, not its own memory. If it cannot remove the foreign client, it gives up."""
     async with gateways(1) as (path,):
         await serve([path], "alice")
         path.kernel["peer x"] = None
@@ -49,7 +49,7 @@ async def test_the_gate_stays_as_it_is_while_a_stranger_is_in_the_data_path() ->
 
 
 async def test_an_orderly_stop_shuts_the_gate_before_the_goodbye() -> None:
-    """So the others need not wait, even if the data path hangs."""
+    """That way the others need not wait, even if the data path hangs."""
     async with gateways(3) as paths:
         await serve(paths, "alice")
         owner = carrier(paths)
@@ -72,17 +72,17 @@ async def test_a_release_that_fails_during_a_stop_is_one_line_in_the_log(caplog)
         await serve([path], "alice")
         path.release = fail
         await path.stop()
-    gc.collect()  # asyncio complains of a task's unread error when the task is freed.
+    gc.collect()  # asyncio logs a task's unretrieved exception when the task is freed.
     assert "vpn-1 leaves alice in its data path, behind the closed gate: the device is gone" in caplog.text
     assert "never retrieved" not in caplog.text
 
 
 async def test_a_repair_that_is_under_way_ends_when_the_gateway_stops() -> None:
-    """No client may begin any more. A repair that tried it again and again would never give the event loop back."""
+    """No more clients may be set up. A repair that kept retrying would never yield to the event loop."""
     async with gateways(1) as (path,):
         await serve([path], "alice")
         path.may_release.clear()
-        path.installed["alice"].entry = None  # She has to leave the data path, and then to begin anew.
+        path.installed["alice"].entry = None  # She must be removed from the data path and set up again.
         path.engine.reconciler.enqueue("alice")
         repair = path.engine.reconciler.repairs.running["alice"]
         await until(path.engine.sessions.lock("alice").locked)
@@ -93,7 +93,7 @@ async def test_a_repair_that_is_under_way_ends_when_the_gateway_stops() -> None:
 
 
 async def test_a_gateway_that_stops_hands_leadership_over_before_its_gate_shuts() -> None:
-    """From then on nobody serves its clients until another gateway takes over. An election would add to that."""
+    """From then on its clients are unserved until another gateway takes over. An election would prolong that."""
     async with gateways(3) as paths:
         leader = next(path for path in paths if path.node.status()["leader"] == path.node.node_id)
         leads: list[str | None] = []
@@ -107,11 +107,11 @@ async def test_a_new_device_gets_its_gate_before_its_first_client() -> None:
         await serve([path], "alice")
         path.wall.attached = False
         path.kernel.clear()
-        await until(lambda: path.kernel)  # The data path notes if there is no gate.
+        await until(lambda: path.kernel)  # The data path records a missing gate.
 
 
 async def test_only_a_running_node_may_touch_the_data_path() -> None:
-    """Only then this process holds the lock of the data directory."""
+    """Only then does this process hold the lock on the data directory."""
     async with local_cluster(1) as nodes:
         path = DataPath(Node(nodes["vpn-1"].config, "vpn-1"), [])
         with pytest.raises(Unavailable):
@@ -123,15 +123,15 @@ async def test_only_a_running_node_may_touch_the_data_path() -> None:
 async def test_a_new_process_adopts_the_clients_of_the_former_one(what_changed: str) -> None:
     """They are never interrupted, although the node has to bind their sessions again.
 
-    If the gate is shut, the node may have run elsewhere since. If the table has changed, others may serve the clients
-    under other names. Then the clients must leave before the gate opens.
+    If the gate is closed, the node may have run elsewhere since. If the table has changed, others may serve the clients
+    under other names. In both cases the clients must be removed before the gate opens.
     """
     async with local_cluster(1, timing=TIMING) as nodes:
         node, path = nodes["vpn-1"], DataPath(nodes["vpn-1"], [])
         await node.change_table(0, {"client/alice": b"key"})
         await node.create("alice", binding=NOWHERE)
         runtime = node._runtime
-        node._bridge.call(runtime.owned.fence)  # From here on the node is like a new process.
+        node._bridge.call(runtime.owned.fence)  # From here on the node behaves like a new process.
         path.kernel, path.keys = {"alice": None}, {"alice": b"key"}
         path.wall.deadline_ns = 1 if what_changed == "gate" else now() + 60 * 10**9
         path.wall.version = node.table().version - (what_changed == "table")
@@ -144,7 +144,7 @@ async def test_a_new_process_adopts_the_clients_of_the_former_one(what_changed: 
 
 
 async def test_a_cluster_for_tests_leaves_the_gate_of_a_lost_gateway_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both may have a node of one name on this machine. Others serve the clients of the lost one."""
+    """Both clusters may have a node with the same name on this machine. Others serve the lost gateway's clients."""
     monkeypatch.setattr(Gate, "left_behind", lambda name: pytest.fail(f"somebody looks for the gate of {name}"))
     async with gateways(1, without_gate="vpn-1") as (path,):
         await serve([path], "alice")
@@ -180,7 +180,7 @@ async def test_a_gate_that_was_opened_for_good_shuts_when_a_gateway_needs_it() -
 
 
 async def test_the_status_says_why_a_gateway_cannot_report(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It serves nobody before the others know it. Here the shared table is full."""
+    """It serves no client until the others know about it. Here the shared table is full."""
     monkeypatch.setattr("raftstore.store.ownership.nodes.TABLE_ENTRIES_MAX", 0)
     monkeypatch.setattr("raftstore.store.ownership.nodes.TABLE_RESERVE", 0)
     async with local_cluster(1, timing=TIMING) as nodes:
@@ -191,7 +191,7 @@ async def test_the_status_says_why_a_gateway_cannot_report(monkeypatch: pytest.M
 
 
 async def test_a_node_has_one_gateway_only() -> None:
-    """Two would share the gate. One could open it again while the other one stops, and the node says goodbye then."""
+    """Two would share the gate. One could reopen it while the other stops and the node says goodbye."""
     async with local_cluster(1) as nodes:
         DataPath(nodes["vpn-1"], [])
         with pytest.raises(InvalidArgument, match="has a gateway already"):
@@ -211,7 +211,7 @@ async def test_without_a_gate_a_gateway_refuses_to_start() -> None:
 
 
 async def test_nobody_follows_a_lost_gateway_that_has_no_gate() -> None:
-    """Its data path may go on for ever, so a session that has ended does not begin elsewhere by itself."""
+    """Its data path may keep running forever, so an ended session is not automatically restarted elsewhere."""
     async with gateways(3, without_gate="vpn-3") as paths:
         (name,), (other_name,) = names_for(paths, "vpn-3"), names_for(paths, "vpn-2")
         await serve(paths, name, other_name)
@@ -229,7 +229,7 @@ async def test_nobody_follows_a_lost_gateway_that_has_no_gate() -> None:
 @pytest.mark.parametrize("change_of", ["name", "memory", "members"])
 @pytest.mark.usefixtures("forgetful_leader")
 async def test_a_client_that_a_lost_gateway_without_a_gate_may_serve_begins_only_by_order(change_of: str) -> None:
-    """The client gets another name, or the cluster forgets its ended session. So nobody knows its former gateway.
+    """The client is renamed, or the cluster forgets its ended session, so its previous gateway is unknown.
 
     The cluster may even forget that gateway, because an operator has removed it. That does not stop its VPN.
     """
@@ -259,7 +259,7 @@ async def test_a_client_that_a_lost_gateway_without_a_gate_may_serve_begins_only
 
 
 async def test_nobody_waits_for_a_gateway_without_a_gate_that_has_stopped_in_good_order() -> None:
-    """It has emptied its data path. So another gateway begins a session that has ended there."""
+    """It has emptied its data path, so another gateway restarts a session that ended there."""
     async with gateways(3, without_gate="vpn-3", takeover="manual") as paths:
         (name,) = names_for(paths, "vpn-3")
         await serve(paths, name)
@@ -269,7 +269,7 @@ async def test_nobody_waits_for_a_gateway_without_a_gate_that_has_stopped_in_goo
 
 
 async def test_a_served_client_does_not_take_the_place_of_one_that_a_lost_gateway_without_a_gate_may_serve() -> None:
-    """An operator has removed that one, and given its address to a client of another gateway."""
+    """An operator has removed that client, and given its address to a client of another gateway."""
     async with gateways(3, without_gate="vpn-3") as paths:
         first, second, lost = paths
         (name,), (other_name,) = names_for(paths, "vpn-3"), names_for(paths, "vpn-2")
@@ -279,7 +279,7 @@ async def test_a_served_client_does_not_take_the_place_of_one_that_a_lost_gatewa
         await change(first.node, {f"client/{name}": None, f"client/{other_name}": name.encode()})
         table = second.engine.table
         await until(lambda: not live(first, "vpn-3") and not second.kernel and now() > table.settled_ns[other_name])
-        await second.engine.reconciler.reconcile_all()  # The data path notes if the client is served twice.
+        await second.engine.reconciler.reconcile_all()  # The data path records any double service.
         assert second.next_step(other_name, await second.node.get(other_name)) is None
         lost.kernel.clear()  # The operator stops the VPN there.
         await order_failover(first.node, "vpn-3")
@@ -287,7 +287,7 @@ async def test_a_served_client_does_not_take_the_place_of_one_that_a_lost_gatewa
 
 
 async def test_a_living_gateway_without_a_gate_has_time_to_release_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its data path hangs. So it gives up, and from then on only an operator can know that it serves nobody."""
+    """Its data path hangs, so it gives up. From then on only an operator can know that it serves no client."""
     monkeypatch.setattr(lifecycle, "RELEASE_MAX_S", 0.1)
     monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 0.1)
     async with gateways(3, without_gate="vpn-3") as paths:
@@ -297,7 +297,7 @@ async def test_a_living_gateway_without_a_gate_has_time_to_release_a_client(monk
         hanging.may_release.clear()
         await change(first.node, {f"client/{name}": None, f"client/{new_name}": name.encode()})
         await until(lambda: not live(first, "vpn-3"))
-        await second.engine.reconciler.reconcile_all()  # The data path notes if the client is served twice.
+        await second.engine.reconciler.reconcile_all()  # The data path records any double service.
         hanging.kernel.clear()  # The operator stops the VPN there.
         await order_failover(first.node, "vpn-3")
         await until(lambda: carrier(paths[:2], new_name))
@@ -311,7 +311,7 @@ async def test_a_gateway_without_a_gate_that_comes_back_tells_that_anew_before_i
         await serve(paths, name, other_name)
         cut_off(paths, lost)
         await until(lambda: not live(first, "vpn-3") and not lost.kernel)
-        lost.may_look.clear()  # The gateway reports only after it has looked at its data path.
+        lost.may_look.clear()  # The gateway reports only after it has polled its data path.
         await order_failover(first.node, "vpn-3")
         for path in paths:
             path.node.isolate(set())
@@ -325,7 +325,7 @@ async def test_a_gateway_without_a_gate_that_comes_back_tells_that_anew_before_i
 
 
 async def test_only_an_operator_lets_others_take_over_from_a_gateway_without_a_gate() -> None:
-    """The others take over by themselves from a gateway that is lost later and has a gate."""
+    """The others take over automatically from a gateway that is lost later and has a gate."""
     async with gateways(5, without_gate="vpn-5", takeover="auto") as paths:
         (other_name,), followed = names_for(paths, "vpn-4"), names_for(paths[:4], "vpn-1", 100)
         name = next(name for name in names_for(paths, "vpn-5", 100) if name in followed)  # vpn-1 would take it.
@@ -335,13 +335,13 @@ async def test_only_an_operator_lets_others_take_over_from_a_gateway_without_a_g
         cut_off(paths, *paths[3:])
         await until(lambda: carrier(paths[:3], other_name))
         assert (await paths[0].node.get(name)).owner == "vpn-5"
-        await until(lambda: not paths[4].kernel)  # An operator orders it only when the gateway serves nobody.
+        await until(lambda: not paths[4].kernel)  # An operator gives the order only once the gateway is empty.
         await paths[0].node.failover_all("vpn-5")
         await until(lambda: carrier(paths[:3], name))
 
 
 async def test_a_gateway_is_ready_when_it_could_serve_every_client() -> None:
-    """Otherwise an update of one gateway after the other would leave a client without any."""
+    """Otherwise a rolling update could leave a client without any gateway."""
     async with gateways(1) as (path,):
         path.engine.health._ready_ns = 1 << 63  # as if it had just started
         await until(lambda: not path.node.status()["ready"])

@@ -1,4 +1,4 @@
-"""What a gateway says about itself in its status, its readiness checks and its log."""
+"""What a gateway reports about itself in its status, its readiness checks and its log."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def test_a_gateway_tells_that_it_has_given_up() -> None:
 
 
 def why_not_ready(path: DataPath) -> str:
-    """Return what the status and the readiness checks agree on, or an empty text."""
+    """Return the reason on which the status and the readiness checks agree, or an empty string."""
     told = path.node.status()["not_ready"]
     return told if ("gateway", False, told) in path.node.ready() else ""
 
@@ -78,6 +78,6 @@ async def test_a_drained_gateway_is_not_ready_and_the_cluster_calls_it_draining(
 async def test_a_new_gateway_waits_for_the_lease_of_the_cluster_map_and_not_for_that_of_its_file():
     async with local_cluster(1, timing=TIMING) as nodes:
         (node,) = nodes.values()
-        node.config = node.config.with_settings({"timing.lease_ttl_ms": 600_000})  # Somebody has edited the file.
+        node.config = node.config.with_settings({"timing.lease_ttl_ms": 600_000})  # The file was edited.
         async with DataPath(node, []):
             await until(lambda: node.status()["ready"])

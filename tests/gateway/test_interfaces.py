@@ -1,4 +1,4 @@
-"""What a gateway may use of its node, and a mode of its gateway. The import contract checks the imports."""
+"""Which parts of its node a gateway may use, and of its gateway a mode. The import contract checks the imports."""
 
 import ast
 from dataclasses import fields
@@ -17,7 +17,7 @@ OF_NAMED_TUPLES = {"_replace", "_asdict", "_fields"}
 
 
 def private_names_of_others(source):
-    """Return the private attributes that this code uses of anything but `self` and `cls`."""
+    """Return the private attributes that this code accesses on anything but `self` and `cls`."""
     return [
         ast.unparse(node)
         for node in ast.walk(ast.parse(source))
@@ -41,7 +41,7 @@ def test_the_check_sees_a_private_name():
 
 
 async def test_a_mode_gets_nothing_but_plain_functions():
-    """A bound method or another object would lead on to the parts of the gateway."""
+    """A bound method or any other object would expose the gateway's internals."""
     async with gateways(1) as [path]:
         context = path.engine.mode._context
         given = {field.name: getattr(context, field.name) for field in fields(context)}
@@ -50,7 +50,7 @@ async def test_a_mode_gets_nothing_but_plain_functions():
 
 
 class Greedy(Mode):
-    """Wishes every client to be here, and claims to carry them itself."""
+    """Wants every client here, and claims to carry them itself."""
 
     def fetch_with(self, session):
         return session.last_binding

@@ -1,4 +1,4 @@
-"""What years of use must not break: a full table, idle clients, and clients whose date has passed."""
+"""What years of use must not break: a full table, idle clients, and expired clients."""
 
 import pytest
 
@@ -59,7 +59,7 @@ async def test_a_session_of_an_earlier_release_gets_the_long_time_at_its_next_re
 
 @pytest.mark.parametrize("comes_back", [True, False])
 async def test_the_session_of_a_client_that_was_removed_while_its_gateway_was_lost_ends(comes_back):
-    """Its time to live would keep it for a week."""
+    """Its TTL would keep it for a week."""
     async with gateways(3) as paths:
         first, _, lost = paths
         (name,) = names_for(paths, "vpn-3")
@@ -83,5 +83,5 @@ async def test_an_owner_does_not_begin_to_serve_a_client_whose_date_has_passed()
         await serve([path], "bob")
         assert "alice" not in path.calls
 
-        expired.clear()  # The clock was set right.
+        expired.clear()  # The clock was corrected.
         await until(lambda: carrier([path], "alice"))

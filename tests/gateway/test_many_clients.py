@@ -1,4 +1,4 @@
-"""What keeps a gateway cheap and responsive with many clients, and that it overlooks none of them by that."""
+"""What keeps a gateway cheap and responsive with many clients, without overlooking any of them."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ def test_a_sweep_passes_over_unchanged_sessions_but_not_for_long():
     assert seen_in(SWEEP_ROUNDS_MAX) == ["c7", "c8", "c9"]
     versions["c8"] = 1
     assert sorted(seen_in(len(CLIENTS) // reconciler.UNCHANGED_PER_ROUND)) == sorted([*CLIENTS, "c8"])
-    assert set(seen_in(40, allowed=40)) == set(CLIENTS)  # Sessions with a short life are renewed in time.
+    assert set(seen_in(40, allowed=40)) == set(CLIENTS)  # Sessions with a short TTL are renewed in time.
 
 
 def test_a_client_stays_in_each_round_until_it_is_at_rest():
     made = Agenda(lambda _: 1)
     made.open(["c9999"])
-    first = made.next_round(CLIENTS, 10)  # This round breaks off.
+    first = made.next_round(CLIENTS, 10)  # This round is aborted.
     assert first[0] == "c9999"
     assert set(first) < set(made.next_round(CLIENTS, 10))
 

@@ -1,4 +1,4 @@
-"""A node that refuses callers as overloaded still does the work that goes with its lease."""
+"""An overloaded node refuses callers, but still does the work that comes with its lease."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_gateways_stay_ready_and_fetch_clients_when_all_disks_are_short():
 async def test_an_overloaded_gateway_renews_its_sessions_and_can_be_drained(
     fill, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 3_600_000)  # The client does not leave by itself.
+    monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 3_600_000)  # Keep the client from moving automatically.
     async with gateways(3, sessions={"ttl_default_ms": 4_000, "ttl_max_ms": 4_000}) as paths:
         (name,) = names_for(paths, "vpn-3")
         await serve(paths, name)
@@ -131,6 +131,6 @@ async def test_a_short_disk_refuses_only_those_changes_of_the_table_that_need_ro
         await node.change_table(1, dict.fromkeys(on) | dict.fromkeys(off, b"x"))
         await node.change_table(2, {"wireguard-key": b"new"} | dict.fromkeys(off, b"y"))
         with pytest.raises(Unavailable, match="disk space is low"):
-            await node.change_table(3, dict.fromkeys(on) | {"new": b"x"})  # It removes only what is not there.
+            await node.change_table(3, dict.fromkeys(on) | {"new": b"x"})  # It deletes only keys that do not exist.
         await node.change_table(3, dict.fromkeys(off))
         assert list(node.table().entries) == ["wireguard-key"]

@@ -1,4 +1,4 @@
-"""Clients that do not answer move once, whether their gateway is deaf or they have gone."""
+"""Clients that do not answer move once, whether their gateway cannot receive or they have left."""
 
 import asyncio
 import contextlib
@@ -37,7 +37,7 @@ both_modes = pytest.mark.parametrize("mode", [Mode, floating], ids=["shared", "f
 
 @contextlib.asynccontextmanager
 async def pair(mode=Mode):
-    """Two gateways. The third node only votes, because its gateway is unable."""
+    """Two gateways. The third node only votes, because its gateway cannot serve."""
     async with gateways(3, mode=mode) as (*paths, unable):
         unable.trouble = "the cable is cut"
         await until(lambda: unable.engine.health.fitter.weights and not unable.installed)
@@ -148,7 +148,7 @@ async def test_clients_that_get_no_response_leave_only_if_there_are_several():
         await mute.engine.health.note_warnings()
         assert mute.engine.health.find_trouble() is None and not mute.engine.health.warnings
 
-        other.hears = False  # The trouble is on the clients' side.
+        other.hears = False  # The fault is on the clients' side.
         mute.engine.health.evidence.note_stuck(names)
         await until(lambda: serves_all(paths, names) is other)
         other.engine.health.evidence.note_stuck(names)

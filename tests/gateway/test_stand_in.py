@@ -1,4 +1,4 @@
-"""The stand-in for the gate lets a test see automatic takeover, and refuses every cluster that could be a real one."""
+"""The stand-in gate lets a test observe automatic takeover, and refuses any cluster that could be a real one."""
 
 import subprocess
 import sys

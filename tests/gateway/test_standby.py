@@ -1,4 +1,4 @@
-"""The warm standby, with real nodes and a data path that notes whenever two gateways pass one client."""
+"""The warm standby, with real nodes and a data path that records whenever two gateways pass the same client."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def test_a_client_whose_entry_has_not_settled_leaves_before_the_gate_opens
 
 @pytest.mark.parametrize("cools", [True, False])
 async def test_in_a_planned_move_the_gate_opens_before_the_address_is_announced(cools):
-    """So no client waits for the warm ones to leave. If the quick way fails, they are released one by one."""
+    """That way no client waits for the warm ones to leave. If the fast path fails, they are released one by one."""
     async with site() as (cloud, paths):
         first, second, _ = paths
         await until(lambda: second.has_warm(NAMES))

@@ -9,7 +9,7 @@ from raftstore import Gateway, local_cluster
 from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, UserGateway, serve
 
-# Names that come to mind for a gateway's own state, and so to the authors of subclasses too.
+# Obvious names for a gateway's own state, which the authors of subclasses are likely to choose too.
 TEMPTING = """
     _again _answer_ns _ask_data_path _attempt _begin _beginners _bind_again _binding _carry _changed _cleared
     _clients_done _clients_sum _cluster_ms _compare _complaints _deaf_until_ns _decided _departures _disk_problem

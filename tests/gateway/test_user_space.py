@@ -1,4 +1,4 @@
-"""A gateway that asks a `UserSpaceGate` before each packet is taken over by itself, and never shares a client."""
+"""A gateway that checks a `UserSpaceGate` before each packet is taken over automatically, and never shares a client."""
 
 import asyncio
 import contextlib
@@ -51,7 +51,7 @@ async def serving_alice(size):
 
 async def test_the_others_take_over_from_a_gateway_that_is_cut_off():
     async with serving_alice(3) as (paths, first):
-        first.may_release.clear()  # So only the gate can stop alice there.
+        first.may_release.clear()  # Now only the gate can stop alice there.
         cut_off(paths, first)
         await until(lambda: any("alice" in path.peers for path in paths if path is not first))
         assert "alice" in first.peers
@@ -89,7 +89,7 @@ def test_it_begins_shut_and_refuses_a_device():
 
 
 async def test_it_allows_no_packet_of_another_epoch():
-    """A thread may still hold a packet from before the session has left and come back."""
+    """A thread may still hold a packet from before the session left and came back."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
         epoch = (await node.create("alice", binding=NOWHERE)).epoch
@@ -106,7 +106,7 @@ def test_the_gate_of_another_node_is_refused():
 
 
 def test_the_gate_needs_no_memfd(monkeypatch):
-    """The Pythons of conda-forge lack it."""
+    """Python builds from conda-forge lack it."""
     monkeypatch.delattr("os.memfd_create", raising=False)
     gate, other = (UserSpaceGate(MagicMock(node_id="vpn-1")) for _ in range(2))
     assert not gate.allows("alice")

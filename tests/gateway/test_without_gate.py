@@ -1,4 +1,4 @@
-"""No caller gets a client whom a gateway without a gate may still serve, at either protocol level."""
+"""No caller gets a client that a gateway without a gate may still serve, at either protocol level."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 @asynccontextmanager
 async def ungated(directory: Path) -> AsyncIterator[tuple[Vpn, Node]]:
-    """A gateway without a gate that serves alice and bob, and the leader, which is no gateway."""
+    """A gateway without a gate that serves alice and bob, and the leader, which is not a gateway."""
     async with local_cluster(3, timing=TIMING, takeover="manual") as nodes:
         leader = nodes[nodes["vpn-1"].status()["leader"]]
         vpn = Vpn(next(node for node in nodes.values() if node is not leader), directory, has_gate=False)
@@ -36,14 +36,14 @@ async def ungated(directory: Path) -> AsyncIterator[tuple[Vpn, Node]]:
 
 
 async def outlive_fence(node: Node, session_id: str) -> None:
-    """Return when the lease has ended that the owner had at the end of the session."""
+    """Wait for the expiry of the lease that the owner held when the session ended."""
     fence_ms = node._runtime.machine.sessions[session_id].fence_until_ms
     await until(lambda: node._runtime.machine.clock_ms - node._runtime.machine.jumped_ms > fence_ms)
 
 
 @pytest.mark.usefixtures("level")
 async def test_every_way_to_the_clients_of_a_lost_gateway_needs_the_order(tmp_path: Path) -> None:
-    """An operator has ended the session of bob, and the gateway is lost before it has released him."""
+    """An operator has ended bob's session, and the gateway is lost before it releases him."""
     async with ungated(tmp_path) as (vpn, other):
         lost = vpn.node.node_id
         vpn.hook._loops.cancel()
@@ -52,7 +52,7 @@ async def test_every_way_to_the_clients_of_a_lost_gateway_needs_the_order(tmp_pa
         alice, bob = await other.get("alice"), await other.get("bob")
         with pytest.raises(Rejected, match="does not know yet that it has released"):
             await other.attach("bob", binding=PHONE, timeout_ms=300)
-        # The lease could end between this look and the commit.
+        # The lease could expire between this check and the commit.
         with pytest.raises(Rejected, match="has no gate"):
             await other.failover("alice", expected_version=alice.state_version)
         vpn.node.isolate(set(other.config.node_ids) - {lost})
@@ -78,7 +78,7 @@ async def test_every_way_to_the_clients_of_a_lost_gateway_needs_the_order(tmp_pa
 
 @pytest.mark.usefixtures("level")
 async def test_nobody_advises_the_order_without_saying_that_the_vpn_must_stop_first(tmp_path: Path) -> None:
-    """The order is taken on trust. Whoever follows a bare hint lets two gateways serve one client."""
+    """The order is taken on trust. An operator who follows a bare hint makes two gateways serve one client."""
     async with ungated(tmp_path) as (vpn, other):
         lost = vpn.node.node_id
         vpn.node.isolate(set(other.config.node_ids) - {lost})
@@ -106,7 +106,7 @@ async def test_an_ended_session_begins_elsewhere_when_its_living_gateway_has_rel
 async def test_no_client_comes_in_before_the_others_know_that_there_is_no_gate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If the gateway were lost in that time, the others would take its clients over by themselves."""
+    """If the gateway were lost in that window, the others would take over its clients automatically."""
     async with local_cluster(3, timing=TIMING) as nodes:
         vpn, other = Vpn(nodes["vpn-1"], tmp_path, has_gate=False), nodes["vpn-2"]
         may_report, write = asyncio.Event(), vpn.hook._store.report._write

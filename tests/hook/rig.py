@@ -54,7 +54,7 @@ class Vpn:
         self.hook = Hook(node, str(self.script), places, cast(Callable[[str], Gate], lambda name: self.wall))
 
     def calls(self, step: str = "end") -> list[str]:
-        """Return the calls that have begun or ended well, such as "release alice"."""
+        """Return the calls that have started or succeeded, such as "release alice"."""
         notes = Path(f"{self.script}.calls")
         lines = [line.split(" ", 2) for line in notes.read_text().splitlines()] if notes.exists() else []
         return [
@@ -63,7 +63,7 @@ class Vpn:
 
     @contextlib.contextmanager
     def when(self, what: str) -> Any:
-        """Let the script wait or fail, as in "release-waits"."""
+        """Make the script wait or fail, as in "release-waits"."""
         sign = Path(f"{self.script}.{what}")
         sign.touch()
         try:

@@ -1,4 +1,4 @@
-"""`Hook` with a shell script that notes its calls. A test can make the script fail or wait."""
+"""`Hook` with a shell script that records its calls. A test can make the script fail or wait."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def test_a_session_moves_only_after_its_release(tmp_path: Path) -> None:
         with first.when("release-waits"):
             move = asyncio.create_task(first.node.migrate("alice", expected_version=1, to="vpn-2"))
             await until(lambda: "release alice" in first.calls("begin"))
-            for i in range(20):  # The move would end during that.
+            for i in range(20):  # long enough for the move to finish
                 await third.node.create(f"c{i}")
             assert await third.node.get("alice") == session and not first.node.owns("alice")
         await move
@@ -85,7 +85,7 @@ async def test_a_session_that_cannot_be_served_goes_to_each_other_gateway_once(
 
 
 async def test_nothing_passes_after_a_restart_before_the_reset(tmp_path: Path) -> None:
-    """The former process has left its clients in the VPN, and an open gate."""
+    """The previous process has left its clients in the VPN, and the gate open."""
     async with local_cluster(2 + 1, timing=TIMING) as nodes:
         vpn = Vpn(nodes["vpn-2"], tmp_path)
         vpn.wall.deadline_ns = now() + 60 * 10**9
@@ -106,7 +106,7 @@ async def test_nothing_passes_after_a_restart_before_the_reset(tmp_path: Path) -
 
 
 def test_a_node_does_not_start_if_the_reset_fails() -> None:
-    """The program does not even read its input. The loop is that of `raftstore run`."""
+    """The program does not even read its input. The event loop is the one that `raftstore run` uses."""
 
     async def main() -> None:
         async with local_cluster(1) as nodes:
@@ -132,7 +132,7 @@ async def test_the_status_tells_that_the_gate_was_shut_in_an_outage(tmp_path: Pa
     async with gateways(tmp_path) as (first, second, _):
         await first.node.create("alice", binding=PHONE)
         opened_until_ns = first.node.lease_until_ns
-        await until(lambda: first.wall.deadline_ns > opened_until_ns)  # A look has seen alice.
+        await until(lambda: first.wall.deadline_ns > opened_until_ns)  # A poll has seen alice.
         first.node.isolate({"vpn-2", "vpn-3"})
         await until(lambda: first.node.status()["gate_closures"]["total_ms"] >= 300)
         first.node.isolate(set())
@@ -142,7 +142,7 @@ async def test_the_status_tells_that_the_gate_was_shut_in_an_outage(tmp_path: Pa
 
 
 async def test_a_node_gives_up_if_a_lost_session_stays_in_the_vpn(tmp_path: Path) -> None:
-    """Its gate stays as it is until then."""
+    """Its gate does not advance in the meantime."""
     async with gateways(tmp_path) as (first, second, _):
         await first.node.create("alice", binding=PHONE)
         with first.when("release-fails"):
@@ -155,7 +155,7 @@ async def test_a_node_gives_up_if_a_lost_session_stays_in_the_vpn(tmp_path: Path
 
 
 async def test_a_failing_check_warns_and_costs_no_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A program that does not declare the word never gets it."""
+    """A program that does not declare the action is never called with it."""
     monkeypatch.setattr(hook, "CHECK_INTERVAL_S", 0.05)
     async with local_cluster(3, timing=TIMING) as nodes:
         new = Vpn(nodes["vpn-1"], tmp_path, script=f"{SCRIPT}# raftstore-hook-words: check\n")
@@ -204,12 +204,12 @@ async def test_a_node_that_cannot_release_a_lost_session_votes_until_it_can(tmp_
 
 
 async def test_a_stop_waits_for_no_release_because_the_gate_is_shut(tmp_path: Path) -> None:
-    """So the others can take over at once, however many clients there are."""
+    """That way the others can take over immediately, however many clients there are."""
     async with gateways(tmp_path) as (first, second, _):
         await first.node.create("alice", binding=PHONE)
         with first.when("release-fails"):
             await first.hook.stop()
-        await second.node.read_table()  # This node knows everything now that was committed before the question.
+        await second.node.read_table()  # The node has now applied everything committed before this read.
         (row,) = (row for row in second.node.status()["nodes"] if row["node"] == "vpn-1")
         assert row["left"] and first.calls() == ["reset", "reset"]
 
@@ -226,7 +226,7 @@ async def test_a_session_lives_as_long_as_its_client_is_here(tmp_path: Path) -> 
 
 
 async def test_others_know_that_a_node_has_no_gate(tmp_path: Path) -> None:
-    """Then they do not take its sessions over by themselves."""
+    """They then do not take over its sessions automatically."""
     async with local_cluster(1, timing=TIMING) as nodes:
         vpn = Vpn(nodes["vpn-1"], tmp_path, has_gate=False)
         await vpn.hook.start()
@@ -239,10 +239,10 @@ async def test_others_know_that_a_node_has_no_gate(tmp_path: Path) -> None:
 @pytest.mark.parametrize("forgotten", ["nothing", "session", "node"])
 @pytest.mark.usefixtures("forgetful_leader")
 async def test_a_client_of_a_lost_node_without_a_gate_waits_for_an_operator(forgotten: str) -> None:
-    """Its VPN may go on for ever. So no other gateway lets the client in, even if the client comes by itself.
+    """Its VPN may keep running forever, so no other gateway admits the client, even if the client connects there.
 
-    The cluster may have forgotten the client's ended session. Then nobody knows which node has served the client. It
-    may have forgotten that node too, because an operator has removed it.
+    The cluster may have forgotten the client's ended session, and with it which node served the client. It may have
+    forgotten that node too, because an operator has removed it.
     """
     short = {"timing": {**TIMING, "lease_ttl_ms": 2_000}, "sessions": {"tombstone_keep_ms": 100}}
     async with local_cluster(3, **short) as nodes:

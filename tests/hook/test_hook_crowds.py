@@ -1,4 +1,4 @@
-"""`Hook` with many clients, through outages and drains. Its programs are coroutines that a test can hold up."""
+"""`Hook` with many clients, through outages and drains. Its programs are coroutines that a test can block."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ VPNS: dict[str, Vpn] = {}
 
 
 class Vpn:
-    """A node with its hook. A client is in the VPN from `connect` or `acquire` until its release has ended."""
+    """A node with its hook. A client is in the VPN from `connect` or `acquire` until its release has finished."""
 
     def __init__(self, node: Node, has_gate: bool) -> None:
         self.node, self.wall = node, TestGate()
@@ -82,7 +82,7 @@ def programs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextlib.asynccontextmanager
 async def gateways(size: int = 3, *, has_gate: bool = True, lease_ms: int = 1_200, **more: Any) -> AsyncIterator[Any]:
-    timing = {  # as patient as the lease allows, because a crowd keeps a busy machine busy for long
+    timing = {  # the longest timeouts that the lease allows, because many clients can stall a busy machine
         "lease_ttl_ms": lease_ms,
         "election_timeout_min_ms": min(lease_ms // 4, 1_500),
         "election_timeout_max_ms": min(lease_ms // 2, 2_000),
@@ -128,7 +128,7 @@ async def test_a_burst_of_lost_sessions_does_not_wait_for_the_usual_turns() -> N
 async def test_a_short_outage_disconnects_only_the_clients_that_others_have_taken(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The gate stays shut until those are released, and the node is not ready for so long."""
+    """The gate stays closed, and the node is not ready, until those clients are released."""
     monkeypatch.setattr(hook, "KEEP_S", 3_600)
     async with gateways() as vpns:
         first, second, _ = vpns
@@ -163,7 +163,7 @@ async def test_one_reset_releases_all_clients_if_all_are_lost(why: str, monkeypa
 
 
 async def test_a_drain_serves_each_client_until_its_release_has_its_turn() -> None:
-    """So the time that a release may take is not spent in a queue. A caller does not wait behind the whole drain."""
+    """That way the release timeout is not spent in a queue. A caller does not wait behind the whole drain."""
     async with gateways(lease_ms=10_000) as (first, second, third):
         names = await first.connect(1_000)
         first.holds_releases = True

@@ -1,4 +1,4 @@
-"""What one look of a `Hook` may conclude. Its loops do not run, so the test says what happens when."""
+"""What one poll of a `Hook` may conclude. Its loops do not run, so each test drives the steps."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 @contextlib.asynccontextmanager
 async def one_gateway(directory):
-    """Yield the only gateway of a cluster and its lease, when its gate is open until the end of that lease."""
+    """Yield a cluster's only gateway and its lease, once its gate is open until that lease expires."""
     async with gateways(directory, 1, timing={}) as (vpn,):
         vpn.hook._loops.cancel()
         lease = vpn.hook.node = GivenLease(vpn.node)
@@ -24,19 +24,19 @@ async def one_gateway(directory):
 
 
 async def follows_a_renewal(vpn, lease):
-    """Renew the lease, let the hook look, and return whether its gate is open until the new end."""
+    """Renew the lease, run a poll, and return whether the gate is open until the new expiry."""
     lease.renew()
     await vpn.hook._guard()
     return vpn.wall.deadline_ns == lease.lease_until_ns
 
 
 def post_loss(node, epoch, reason):
-    """Let the node send the news that it does not act for alice. It has not arrived when this returns."""
+    """Make the node post a notification that it no longer acts for alice. It is still pending when this returns."""
     node._call(lambda runtime: runtime.dispatcher.fenced([("alice", epoch)], reason))
 
 
 async def test_a_lease_that_is_renewed_during_a_look_waits_for_the_next_look(tmp_path):
-    """This look has not seen what stands before the renewal in the log."""
+    """This poll has not seen the log entries that precede the renewal."""
     async with one_gateway(tmp_path) as (vpn, lease):
         checked_ns = lease.renew()
         asyncio.get_running_loop().call_soon(lease.renew)
@@ -54,7 +54,7 @@ async def test_a_loss_whose_news_is_still_on_its_way_holds_the_gate_back(tmp_pat
 
 @pytest.mark.parametrize("is_same_epoch", [True, False])
 async def test_a_client_stays_through_an_outage_only_if_its_session_has_the_same_epoch(tmp_path, is_same_epoch):
-    """With another epoch, somebody else may have served the client in between."""
+    """With a different epoch, another node may have served the client in between."""
     async with one_gateway(tmp_path) as (vpn, lease):
         node = vpn.node
         former = await node.create("alice", binding=PHONE)

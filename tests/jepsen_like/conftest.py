@@ -1,4 +1,4 @@
-"""Saves the time that goes into what the tests do not look at."""
+"""Skips expensive work that the tests do not check."""
 
 import pytest
 
@@ -10,19 +10,19 @@ from tests.support.effort import SMALL_LOG
 
 @pytest.fixture
 def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let reports and benchmarks draw nothing. Other tests check the pictures."""
+    """Keep reports and benchmarks from drawing plots. Other tests check the plots."""
     monkeypatch.setattr(plots, "PLOTS", {})
     monkeypatch.setattr(plot, "_figure", lambda result, path: None)
 
 
 @pytest.fixture
 def light(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Save processor time in runs that need neither wrong clocks nor failing disks, and whose reports nobody reads."""
+    """Save CPU time in runs that need neither skewed clocks nor failing disks, and whose reports are not read."""
     monkeypatch.setattr("jepsen_like.cluster.faulty.FaultyCluster._make_shims", lambda self: None)
     monkeypatch.setattr("jepsen_like.runner.write_report", lambda directory: None)
 
 
 @pytest.fixture(autouse=True)
 def light_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the nodes of benchmarks start faster, with small log files."""
+    """Make benchmark nodes start faster, with small log files."""
     monkeypatch.setitem(STORAGE, "wal_segment_bytes", SMALL_LOG.segment_bytes)

@@ -1,8 +1,8 @@
-"""Makes valid histories for the tests of checkers. Random clients use a tiny cluster that keeps its promises.
+"""Generates valid histories for the checker tests. Random clients use a tiny cluster that keeps its guarantees.
 
-The cluster has one log, and each entry takes effect on all nodes at once. The histories contain everything that a
-checker may meet: refusals, unknown outcomes, migrations that others see half-way, timeouts, late commits, nodes without
-a majority, observations of the data path, and the last state of each node.
+The cluster has one log, and each entry takes effect on all nodes simultaneously. The histories contain everything that
+a checker may encounter: refusals, unknown outcomes, migrations that others see halfway, timeouts, late commits, nodes
+without a majority, observations of the data path, and the final state of each node.
 
 This file shares no code with the checkers. It computes the audit chain with the production code, so that the checkers'
 own computation is tested against that.
@@ -128,7 +128,7 @@ class World:
             f = self.rng.choice(LIKELY[session["state"]] if self.rng.random() < 0.85 else OPS)
         if session is not None and self.rng.random() < 0.9 and f not in ("failover", "get"):
             moved = [place for place, (_, at) in enumerate(self.idle) if at == session["owner"]]
-            if moved and node != session["owner"]:  # mostly the owner asks
+            if moved and node != session["owner"]:  # usually the owner asks
                 self.idle.append((process, node))
                 process, node = self.idle.pop(moved[0])
         args: dict[str, Any] = {}
@@ -192,7 +192,7 @@ class World:
     # -- the log -----------------------------------------------------------------------------------------------------
 
     def apply(self) -> None:
-        """Let one operation take effect, or its next part."""
+        """Apply one operation, or its next part."""
         pending = [call for call in self.calls if call.answer is None]
         if not pending:
             return
@@ -332,7 +332,7 @@ class World:
             }
         )
 
-    # -- what happens by itself ----------------------------------------------------------------------------------------
+    # -- spontaneous events --------------------------------------------------------------------------------------------
 
     def sweep(self) -> None:
         live = [key for key, session in self.sessions.items() if session["state"] in ("ATTACHED", "FROZEN")]
@@ -368,7 +368,7 @@ class World:
             self.sessions[key]["confirmed"] = False
 
     def restore(self, *former: str) -> None:
-        """The cluster is lost, and a new one begins with its sessions. `former` are nodes that still run."""
+        """Lose the cluster, and start a new one with its sessions. `former` lists old nodes that are still running."""
         saved = {"sessions": [self.shown(key) for key in self.sessions], "floor": self.floor}
         self.floor = self.now
         numbers = {"epoch": self.floor, "state_version": self.floor, "binding": None, "transferred": False}
@@ -415,7 +415,7 @@ class World:
 
 
 def seal(events: list[dict[str, Any]]) -> None:
-    """Put the head of the chain behind each batch, computed by the production code."""
+    """Append the chain head to each batch, as computed by the production code."""
     head = GENESIS_HEAD
     for index, found in groupby(events, lambda event: event["index"]):
         batch = list(found)
@@ -426,5 +426,5 @@ def seal(events: list[dict[str, Any]]) -> None:
 
 
 def run(seed: int, ops: int = 120, *, processes: int = 6, sessions: int = 3, know_ids: bool = True) -> Run:
-    """Make a history. The same seed makes the same history."""
+    """Generate a history. The same seed gives the same history."""
     return World(seed, processes, sessions, know_ids).run(ops)

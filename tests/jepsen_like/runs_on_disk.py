@@ -1,4 +1,4 @@
-"""Makes small directories of runs for the tests of reports, with the errors that a test wants."""
+"""Builds small run directories for the report tests, with the errors that a test asks for."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def history(seed: int, ops: int, sessions: int) -> list[dict[str, Any]]:
 
 
 def two_owners(seed: int = 1) -> list[dict[str, Any]]:
-    """Add a session with two owners: n2 still acts for it after n1 has begun to, under a higher epoch."""
+    """Add a session with two owners: n2 still acts for it after n1 has started to, under a higher epoch."""
     maker = Maker(seed)
     for process in range(12):
         maker.op(process, f"s{process % 3}")

@@ -31,7 +31,7 @@ def test_a_history_comes_back_from_its_file_as_it_was(tmp_path: Path) -> None:
 
 
 def test_a_torn_last_line_is_told_and_left_out(tmp_path: Path) -> None:
-    """If the last line is incomplete, all events before it are read, and the reader says what is missing."""
+    """If the last line is incomplete, all events before it are read, and the reader reports what is missing."""
     path = tmp_path / "history.jsonl"
     history = reference.run(2, ops=3).history
     write(path, history)
@@ -129,7 +129,7 @@ def test_bindings_are_compared_by_transport_id_in_any_form() -> None:
 
 
 def test_last_states_come_from_the_history_or_from_beside_it() -> None:
-    """They can be `final` events or files. If there are both, the file counts."""
+    """They can be `final` events or files. If both exist, the file wins."""
     history = [event("info", "observer", "final", node="n2", value={"index": 3})]
     assert finals_of(history, {"n1": {"index": 4}}) == {"n1": {"index": 4}, "n2": {"index": 3}}
     assert finals_of(history, {"n2": {"index": 5}}) == {"n2": {"index": 5}}
@@ -189,12 +189,12 @@ def test_errors_are_keywords_where_they_can_be() -> None:
     ],
 )
 def test_values_in_edn(value: Any, text: str) -> None:
-    """Escapes, big integers and unusual keys are written so that a reader of EDN gets the same values."""
+    """Escapes, big integers and unusual keys are written so that an EDN reader gets the same values."""
     assert edn(value) == text
 
 
 def test_nothing_else_has_a_form_in_edn() -> None:
-    """Only JSON values can be exported. Anything else is a mistake of the caller."""
+    """Only JSON values can be exported. Anything else is a bug in the caller."""
     with pytest.raises(TypeError, match="no EDN form for set"):
         edn({1})
 
@@ -225,7 +225,7 @@ def _read(text: str) -> tuple[Any, str]:
     return (token[1:] if token[0] == ":" else json.loads(token.removesuffix("N"))), rest
 
 
-# These are the same texts as those of `st.text()`, which would first try to encode every character that there is.
+# These are the same strings as those of `st.text()`, which would first try to encode every existing character.
 TEXT = st.text(st.characters(exclude_categories=["Cs"]))
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | TEXT,
@@ -274,7 +274,7 @@ def test_knossos_takes_the_export_as_it_is() -> None:
 
 
 def test_a_model_of_knossos_sees_all_that_decides_an_op() -> None:
-    """With one client at a time, the values alone tell the version, owner and binding of each session."""
+    """With one client at a time, the values alone determine the version, owner and binding of each session."""
     history = reference.run(4, ops=300, processes=1).history
     read = [read_edn(text) for text in exported(*history)]
     states: dict[str, tuple[Any, ...]] = {}

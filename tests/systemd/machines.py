@@ -1,7 +1,7 @@
 """Machines that boot a real systemd under systemd-nspawn, and the switches and plain hosts around them.
 
-A machine has its own files, processes, network devices and BPF file system. All share the kernel and the clock. Their
-disks keep all that was written, so a power-off here says nothing about syncs.
+Each machine has its own files, processes, network devices and BPF file system. All share the kernel and the clock.
+Their disks keep every write, so a power-off here proves nothing about syncs.
 """
 
 import itertools
@@ -17,11 +17,11 @@ from raftstore.testing.namespace import Namespace
 from raftstore.testing.waiting import wait_until
 
 BOOT = Path(__file__).with_name("boot")
-CGROUPS = Path("/sys/fs/cgroup")  # tests/systemd/run has mounted a part of its own here.
+CGROUPS = Path("/sys/fs/cgroup")  # tests/systemd/run mounts its own subtree here.
 ENVIRONMENT = {"HOME": "/root", "LANG": "C.UTF-8", "PATH": "/usr/local/bin:/usr/sbin:/usr/bin"}
-PATIENCE_S = 120  # four times as long as the watchdog waits
-POLL_S = 0.3  # Most questions start a process.
-# Commands go on in the directory in which the last ones ended, as in one login. A boot forgets it.
+PATIENCE_S = 120  # four times the watchdog timeout
+POLL_S = 0.3  # Most checks start a process.
+# Commands continue in the previous command's working directory, as in one login session. A boot resets it.
 STAY_IN_DIRECTORY = "cd \"$(cat /run/directory 2>/dev/null || echo /root)\"; trap 'pwd >/run/directory' EXIT"
 
 
@@ -30,10 +30,10 @@ def until(condition, what):
 
 
 class Network:
-    """Switches, and all that is plugged into them. It ends with `stack`.
+    """Switches, and everything that is plugged into them. It is torn down with `stack`.
 
-    The keyword arguments of a host or a machine are its cards, from eth0 on. Each names a switch, and has the card's
-    addresses with their prefix lengths. `via` is the default router.
+    The keyword arguments of a host or a machine are its interfaces, starting with eth0. Each names a switch, and lists
+    the interface's addresses with their prefix lengths. `via` is the default router.
     """
 
     def __init__(self, stack, directory, *switches):
@@ -63,20 +63,23 @@ class Network:
         return host
 
     def add_machine(self, name, via=None, **cards):
-        """Add a machine, which is still switched off."""
+        """Add a machine, initially powered off."""
         machine = self.machines[name] = Machine(self, name, self._directory / name, via, cards)
         self._stack.callback(machine.power_off)
         return machine
 
     def power_on(self):
-        """Boot all machines side by side."""
+        """Boot all machines in parallel."""
         for machine in self.machines.values():
             machine.begin_boot()
         for machine in self.machines.values():
             machine.wait_booted()
 
     def plug_in(self, host, number, switches):
-        """Give the host a card at each switch, and return the switches' ports. `number` decides the MAC addresses."""
+        """Give the host an interface on each switch, and return the switch ports.
+
+        `number` determines the MAC addresses.
+        """
         ports = [next(self._ports) for _ in switches]
         for card, (switch, port) in enumerate(zip(switches, ports, strict=True)):
             far_end = f"name eth{card} address 02:00:00:00:{number:02x}:{card:02x} netns {host.pid}"
@@ -88,7 +91,7 @@ class Network:
 
 
 class Machine:
-    """A Debian with raftstore, whose cards systemd-networkd configures. Its files are below `root`.
+    """A Debian system with raftstore, whose interfaces systemd-networkd configures. Its files are under `root`.
 
     `host` is its network namespace, for sockets. `unit` is the service of the node that has the machine's name.
     """
@@ -99,7 +102,7 @@ class Machine:
         self.root = disk / "root"
         self.host = None
         self._network = network
-        self._number = 128 + len(network.machines)  # Lower ones are those of plain hosts.
+        self._number = 128 + len(network.machines)  # Lower numbers belong to plain hosts.
         self._switches = list(cards)
         self._console = disk / "console"
         self._ports = []
@@ -152,7 +155,7 @@ class Machine:
         self.type(f"/lib/systemd/systemd-networkd-wait-online {cards}")
 
     def power_off(self):
-        """The cables go first, so that the kernel cannot tell anybody that the processes have ended."""
+        """Pull the cables first, so that the kernel cannot notify peers that the processes have exited."""
         if self.host is None:
             return
         self.unplug()
@@ -167,13 +170,13 @@ class Machine:
         self._ports = self._network.plug_in(self.host, self._number, self._switches)
 
     def unplug(self):
-        """Take the cards out of the machine."""
+        """Remove the machine's interfaces."""
         self._network.unplug(self._ports)
         self._ports = []
 
     # --- files and commands
     def path(self, name):
-        """Return where a file of the machine is for the test."""
+        """Return the path at which the test can access one of the machine's files."""
         return self.root / name.lstrip("/")
 
     def write(self, name, text, mode=0o644):
@@ -183,7 +186,7 @@ class Machine:
         path.write_text(text)
 
     def attempt(self, lines, given=""):
-        """Run these lines as root, until one fails. The result's `stdout` has their errors too."""
+        """Run these lines as root until one fails. The result's `stdout` includes their stderr."""
         enter = ["nsenter", "--target", str(self._first_process), "--all"]
         return subprocess.run(
             [*enter, "bash", "-ec", f"{STAY_IN_DIRECTORY}\n{lines}"],
@@ -217,12 +220,12 @@ class Machine:
         until(lambda: self.of_unit("ActiveState") == state, f"{self.unit} is {state}")
 
     def journal(self):
-        """Return all that the node and systemd have said about the service."""
+        """Return everything that the node and systemd have logged for the service."""
         return self.type(f"journalctl --unit {self.unit} --output cat")
 
 
 def _is_first(pid):
-    """Return whether this process has the number 1 in its machine. Its children begin in the same cgroup."""
+    """Return whether this process is PID 1 in its machine. Its children start in the same cgroup."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
     except (FileNotFoundError, ProcessLookupError):

@@ -4,7 +4,7 @@
     printer -- site ---------------+-- "Internet" -- router --+-- vpn-2
     web ---------------------------+                          +-- witness
 
-Both routers do NAT. The office's forwards WireGuard's port to 10.0.0.10, and knows no way to the clients' addresses.
+Both routers do NAT. The office router forwards WireGuard's port to 10.0.0.10, and has no route to the clients.
 """
 
 import re
@@ -27,7 +27,7 @@ FORWARD = "echo 1 >/proc/sys/net/ipv4/ip_forward"
 
 
 class Office(Network):
-    """All machines are switched on, except the laptop."""
+    """All machines are powered on, except the laptop."""
 
     def __init__(self, stack, directory):
         super().__init__(stack, directory, "internet", "office", "home", "branch")
@@ -52,7 +52,7 @@ class Office(Network):
 
 
 class Guide:
-    """The blocks of commands in a guide, in their order. The first line of each says where it is typed."""
+    """The command blocks of a guide, in order. The first line of each says where to type it."""
 
     def __init__(self, office, page=GUIDE):
         self._office = office
@@ -61,11 +61,11 @@ class Guide:
         assert len(self.blocks) == page.read_text().count("```") / 2
 
     def skip_to(self, heading):
-        """Go on with the first block below this heading."""
+        """Continue with the first block under this heading."""
         del self.blocks[: len(self.blocks) - blocks_below(heading, self._page)]
 
     def follow(self, up_to):
-        """Type all up to the block with these words, and return what that one prints."""
+        """Type every block up to the one that contains these words, and return that block's output."""
         while True:
             where, commands = self.blocks.pop(0)
             printed = self._office[where].type(commands)
@@ -73,7 +73,7 @@ class Guide:
                 return printed
 
     def repeat(self, words):
-        """Type the next block, which has these words, until it succeeds. So does a reader who waits for the cluster."""
+        """Type the next block, which contains these words, until it succeeds, as a waiting reader would."""
         where, commands = self.blocks.pop(0)
         assert words in commands
 

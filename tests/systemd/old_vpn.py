@@ -63,7 +63,7 @@ PersistentKeepalive = 25
 
 
 def questions_get_answers(office, server, clients=("phone",)):
-    """Wait until all paths work. `server` is the machine that must answer at the address in the tunnel."""
+    """Wait until all paths work. `server` is the machine that must answer at the tunnel address."""
     paths = [(client, server, "10.8.0.1", 53) for client in clients]
     paths += [(client, "web", WEB, 443) for client in clients]
     paths += [("phone", "printer", PRINTER, 631), ("printer", "router", ROUTER, 123)]
@@ -99,7 +99,7 @@ def start_old_vpn(office):
 
 
 def statuses(office):
-    """Return what the nodes that answer say about themselves."""
+    """Return the status of each node that responds."""
     machine = office["vpn-1"]
     cluster = Cluster(machine.path("/etc/raftstore/cluster.conf"))
     return answers(machine.host.inside(lambda: asyncio.run(cluster.ask_all())))
@@ -113,7 +113,7 @@ def wait_for_gateways(office):
 
 
 def make_the_new_address_last(server):
-    """The guide says this in words."""
+    """The guide describes this step in prose."""
     server.type(f"sed -i 's#={OLD_ADDRESS}/#={NODES['vpn-1']}/#' /etc/systemd/network/eth0.network")
 
 
@@ -124,6 +124,6 @@ def office(tmp_path):
 
 
 def clients_dial_again(office):
-    """They would do that by themselves after 15 seconds."""
+    """They would do that on their own after 15 seconds."""
     for name in ("phone", "site"):
         office[name].type("systemctl restart wg-quick@wg0")

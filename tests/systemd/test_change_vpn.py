@@ -1,4 +1,7 @@
-"""Follows docs/change-vpn.md in an office that has moved in. Both gateways must serve after each change."""
+"""Follows docs/change-vpn.md in an office that has migrated to raftstore.
+
+Both gateways must serve after each change.
+"""
 
 import re
 
@@ -22,39 +25,39 @@ NEW_ADDRESS, NEW_PORT = "10.0.0.11", 51821
 
 
 class Administrator:
-    """Types the commands of the page, and does by hand what it says in words."""
+    """Types the page's commands, and performs the steps that it describes in prose."""
 
     def __init__(self, office):
         self._office = office
         self.guide = Guide(office, PAGE)
 
     def copy_to_second_machine(self):
-        """The page begins with that, and asks for it again later."""
+        """The page starts with this step, and asks for it again later."""
         Guide(self._office, PAGE).follow("--exclude ca.key")
 
     def type(self, command, at="vpn-1"):
         return self._office[at].type(f"cd /root/gw; raftstore {command}")
 
     def edit_client(self, name, shown, *keys):
-        """Take the lines with these keys from what a command has shown into the file of a client."""
+        """Copy the lines with these keys from a command's output into a client's file."""
         file = self._office[name].path(CLIENTS_FILE)
         for key in keys:
             line = re.compile(f"(?m)^ *({key} = .*)")
             file.write_text(line.sub(line.search(shown)[1], file.read_text()))
 
     def wait_healthy(self):
-        """Return the gateway that holds the virtual IP, when `status` finds nothing wrong."""
+        """Return the gateway that holds the virtual IP, once `status` finds nothing wrong."""
 
         def holder():
             done = self._office["vpn-1"].attempt("raftstore status")
             print(done.stdout)
             return done.returncode == 0 and re.search(r"(\S+) holds the virtual IP", done.stdout)
 
-        wait_for_gateways(self._office)  # This costs less than a command.
+        wait_for_gateways(self._office)  # This is cheaper than a command.
         return until(holder, "the cluster is healthy")[1]
 
     def fail_over(self, meanwhile=lambda survivor: None):
-        """Let the clients dial, and pull the plug of their gateway. They must go on at the other one by themselves."""
+        """Make the clients dial, and pull the plug on their gateway. They must move to the other one automatically."""
         office = self._office
         holder = self.wait_healthy()
         [other] = set(GATEWAYS) - {holder}

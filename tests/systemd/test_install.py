@@ -1,7 +1,7 @@
-"""Three gateways from nothing: one `init`, one bundle and one `install` for each machine, and one `bootstrap`.
+"""Three gateways from scratch: one `init`, a bundle and an `install` for each machine, and one `bootstrap`.
 
-The machine `desk` keeps the key of the authority. Each test begins and ends with three gateways, of which one serves
-the client. tests/install/ has the tests of the files that `install` writes or refuses.
+The machine `desk` keeps the CA key. Each test starts and ends with three gateways, one of which serves the client.
+tests/install/ covers the files that `install` writes or refuses.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ INSTALLED_FILES = r"""
     find /etc/raftstore /etc/systemd/system \( -name data -o -name run -o -name audit \) -prune -o \
         ! -type d -printf '%p %i %C@ %u:%g %m\n' | sort
 """
-# All that a gateway may change in its kernel, and `install` in systemd.
+# Everything that a gateway may change in its kernel, and `install` in systemd.
 KERNEL_AND_SYSTEMD = r"""
     ip -oneline link; ip -oneline address; ip maddress; ip neighbour show proxy
     for version in -4 -6; do ip $version route show table all; ip $version rule; done
@@ -33,7 +33,7 @@ KERNEL_AND_SYSTEMD = r"""
 
 
 class Site(TwoCards):
-    """`untouched` is what each gateway had in its kernel and in systemd before raftstore came."""
+    """`untouched` is each gateway's kernel and systemd state before raftstore was installed."""
 
     def __init__(self, stack, directory):
         super().__init__(stack, directory, gateways=3)
@@ -65,7 +65,7 @@ class Site(TwoCards):
         until(lambda: self.serving() is target, f"{target.name} serves the client")
 
     def certificate_of(self, machine):
-        """Return the certificate with which the node's API answers."""
+        """Return the certificate that the node's API presents."""
         made = self.desk.path("/root/gw")
         context = ssl.create_default_context(cafile=made / "ca.pem")
         context.check_hostname = False
@@ -183,7 +183,7 @@ def test_a_service_that_ends_at_once_is_noticed(site, status):
         machine.type(f"systemctl daemon-reload; systemctl stop {machine.unit}")
         done = machine.attempt("raftstore install -", given=site.bundle(machine))
         assert done.returncode == 1 and f"{machine.unit} exited" in done.stdout
-        if status == 1:  # Otherwise the journal may already be at the next start.
+        if status == 1:  # Otherwise the journal may already show the next start.
             assert "exited: this is fault 1." in done.stdout
     finally:
         machine.type(f"rm -r {drop_in}; systemctl daemon-reload; systemctl stop {machine.unit}")
@@ -211,7 +211,7 @@ def alone(tmp_path):
 
 
 def test_the_sandbox_lets_a_node_use_its_own_paths_whatever_their_names(alone):
-    """systemd gives a meaning to quotes, spaces, `%` and `$`, and the unit makes /usr read-only."""
+    """Quotes, spaces, `%` and `$` are special to systemd, and the unit makes /usr read-only."""
     machine = alone["vpn-1"]
     machine.write('/opt/a "$b" 100%', '#!/bin/sh\necho "$1" >>"/usr/local/100% vpn/hooked"\n', 0o755)
     machine.type("""

@@ -1,4 +1,4 @@
-"""Follows docs/move-in.md from a running `wg-quick` server to a cluster and back. No client is touched on the way."""
+"""Follows docs/move-in.md from a running `wg-quick` server to a cluster and back, without touching any client."""
 
 import asyncio
 import contextlib
@@ -31,7 +31,7 @@ WITH_DEBUG_LOG = "[Service]\nExecStart=\nExecStart=/opt/raftstore/bin/raftstore 
 
 @contextlib.contextmanager
 def conversation(client, host, address):
-    """Open a TCP connection, and yield a function that sends something there and back."""
+    """Open a TCP connection, and yield a function that makes one round trip over it."""
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(host.inside(lambda: socket.create_server((address, 22))))
         near = stack.enter_context(client.inside(lambda: socket.create_connection((address, 22), ARRIVES_S)))
@@ -47,14 +47,14 @@ def conversation(client, host, address):
 
 
 def phone_logs_in_at(office, *names):
-    """The phone has no way into the office but its tunnel."""
+    """The phone can reach the office only through its tunnel."""
     for name in names:
         log_in = f"ssh -o ConnectTimeout=5 {NODES[name]} hostname"
         until(lambda name=name, log_in=log_in: office["phone"].attempt(log_in).stdout == f"{name}\n", log_in)
 
 
 def follow_the_advice_of_doctor(server):
-    """The firewall is all that it objects to."""
+    """The firewall is its only complaint."""
     done = server.attempt("raftstore doctor --replacing /etc/wireguard/wg0.conf")
     complaints = re.findall(r"^(?:problem|warning) +\b(?!clock|disk).*", done.stdout, re.MULTILINE)
     assert len(complaints) == 1, done.stdout
@@ -64,7 +64,7 @@ def follow_the_advice_of_doctor(server):
 
 
 def check_preshared_keys_are_secret(office, keys):
-    """Look at all that the role `read` can get, at a backup, and at the files and logs of all nodes."""
+    """Search everything that the `read` role can get, a backup, and the files and logs of all nodes."""
     machine = office["vpn-1"]
     machine.type("(cd /root/gw; raftstore snapshot save /root/backup; raftstore cert client reader /root/)")
     reader = Cluster(
@@ -84,7 +84,7 @@ def check_preshared_keys_are_secret(office, keys):
         found[f"{name}: the journal"] = office[name].journal().encode()
         directories = (office[name].path("/etc/raftstore"), office[name].path("/var/lib/raftstore"))
         for path in (path for directory in directories for path in directory.rglob("*")):
-            with contextlib.suppress(FileNotFoundError):  # The node runs, and renames its files.
+            with contextlib.suppress(FileNotFoundError):  # The running node renames its files.
                 found[f"{name}: {path}"] = path.read_bytes() if path.is_file() else b""
     forms = [form for key in keys for form in (key.encode(), b64decode(key), b64decode(key).hex().encode())]
     assert [where for where, content in found.items() if any(form in content for form in forms)] == []
@@ -111,7 +111,7 @@ def test_a_server_moves_in_survives_a_power_off_and_moves_out(office):
     questions_get_answers(office, "vpn-1")
     phone_logs_in_at(office, "vpn-2", "witness")
     guide.follow("disable --now wg-quick@wg0")
-    # A client makes a new handshake 15 seconds after its first lost packet. Let these seconds begin now.
+    # A client starts a new handshake 15 seconds after its first lost packet. Start that timer now.
     for name in ("phone", "site"):
         with udp(office[name].host, "0.0.0.0") as sender:
             sender.sendto(b"?", ("10.8.0.1", 53))
@@ -154,7 +154,7 @@ def wait_for_verdict(machine, words):
 
 
 def bring_the_address_to_vpn_2(office):
-    """So the router has to learn another MAC address when vpn-1 becomes a plain server."""
+    """This makes the router learn a new MAC address when vpn-1 becomes a plain server."""
     wait_for_gateways(office)
     move = "raftstore wireguard move --address --to vpn-2"
     until(lambda: office["vpn-1"].succeeds(move), move)
@@ -171,7 +171,7 @@ def check_the_plain_server_serves(office):
 
 
 def test_a_switch_is_rolled_back_and_later_two_machines_are_down(office):
-    """The survivor becomes a plain server, returns, and is recovered. Then the other two get their power back."""
+    """The survivor becomes a plain server, returns, and is recovered. Then the other two are powered on again."""
     guide = Guide(office)
     survivor = office["vpn-1"]
     lost = (office["vpn-2"], office["witness"])

@@ -1,6 +1,6 @@
-"""One gateway as the unit raftstore@vpn-1, which is installed by hand, under faults.
+"""One gateway as the manually installed unit raftstore@vpn-1, under faults.
 
-The tests know raftstore as an operator does, by its commands. Each one begins and ends with a client that is served.
+The tests use raftstore as an operator does, through its commands. Each starts and ends with the client being served.
 """
 
 import contextlib
@@ -18,7 +18,7 @@ ADDRESSES = {"alice": CLIENT[0], "bob": "10.0.0.130"}
 
 
 class Journal:
-    """What the node and systemd have said about the unit since this was made."""
+    """What the node and systemd have logged for the unit since this object was created."""
 
     def __init__(self, machine):
         self._machine = machine
@@ -96,7 +96,7 @@ def test_the_node_has_the_reserve_that_the_container_allows_and_doctor_says_what
 
 
 def test_a_program_of_the_node_finds_an_empty_home(machine):
-    """`hcloud` ends with "permission denied" if it may not look for its settings."""
+    """`hcloud` exits with "permission denied" if it cannot look for its settings."""
     machine.type("touch /root/secret")
     inside = f"nsenter --mount --target {machine.of_unit('MainPID')} setpriv --bounding-set -all"
     assert "No such file" in machine.type(f"LC_ALL=C {inside} stat /root/secret 2>&1 || true")
@@ -128,7 +128,7 @@ def test_the_watchdog_is_fed_and_replaces_a_process_that_hangs(site, machine, jo
 
 @pytest.mark.parametrize("command", ["systemctl restart systemd-networkd", "networkctl reconfigure eth0 eth1"])
 def test_what_networkd_resets_is_restored(site, machine, command, tmp_path):
-    """It switches proxy_ndp off, and removes proxy entries, routes and rules that it does not know."""
+    """It disables proxy_ndp, and removes proxy entries, routes and rules that it does not manage."""
     pid = machine.of_unit("MainPID")
     changes = tmp_path / "changes"
     watch = [*machine.host.enter, "ip", "monitor", "netconf"]
@@ -153,7 +153,7 @@ def test_what_networkd_resets_is_restored(site, machine, command, tmp_path):
 
 
 def test_devices_and_an_address_that_come_late_are_waited_for(site, machine, journal):
-    """As after a boot, there is no device at all. Then eth1 is there, but has not yet got the node's address."""
+    """As after a boot, there is no device at first. Then eth1 exists, but does not have the node's address yet."""
     machine.type(f"systemctl stop {UNIT}; test ! -e /sys/class/net/wg0 || ip link delete wg0")
     machine.unplug()
     machine.type(f"mv /etc/systemd/network/eth1.network /root; networkctl reload; systemctl start --no-block {UNIT}")
@@ -172,7 +172,7 @@ def test_devices_and_an_address_that_come_late_are_waited_for(site, machine, jou
 
 
 def test_a_gateway_that_has_given_up_keeps_trying(site, machine, journal):
-    """For a while `wg` removes no peer. So the gateway cannot get rid of a client that was removed."""
+    """For a while `wg` removes no peer, so the gateway cannot get rid of a deleted client."""
     machine.type("raftstore wireguard add bob")
     until(lambda: clients_of(machine) == ["alice", "bob"], "the gateway serves both clients")
     pid = machine.of_unit("MainPID")

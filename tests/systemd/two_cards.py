@@ -1,4 +1,4 @@
-"""Gateways with two cards in the mode `shared`, between a client of `wg-quick` and an inside host.
+"""Gateways with two interfaces in `shared` mode, between a `wg-quick` client and an inside host.
 
 client ---- eth0   vpn-1, vpn-2, ...   eth1 ---- inside host
 """
@@ -29,12 +29,12 @@ class TwoCards(Network):
         ]
 
     def reaches(self, host, address):
-        """Return whether a ping is answered. The inside host has to ask anew where the client is."""
+        """Return whether a ping is answered. The inside host has to resolve the client's address again."""
         self.inside.ip("neighbour flush all")
         return subprocess.run([*host.enter, "ping", "-c1", "-W1", address], capture_output=True).returncode == 0
 
     def wait_for_packets(self):
-        """Wait until packets pass in both directions, by IPv4 and by IPv6."""
+        """Wait until packets pass in both directions, over IPv4 and IPv6."""
         for inside, client in zip(INSIDE, CLIENT, strict=True):
             until(lambda inside=inside: self.reaches(self.client.host, inside), f"the client reaches {inside}")
             until(lambda client=client: self.reaches(self.inside, client), f"the inside host reaches {client}")

@@ -16,7 +16,7 @@ def made_site(directory, gateways):
 
 @pytest.fixture
 def site(tmp_path):
-    """Two gateways that run, each with a virtual IP of both kinds."""
+    """Two running gateways, each with an IPv4 and an IPv6 virtual IP."""
     with made_site(tmp_path, 2) as made:
         for gateway in made.gateways:
             gateway.start()

@@ -20,7 +20,7 @@ NETWORKS_PAGE = ROOT / "docs" / "networks.md"
 
 
 def blocks(heading, language, page=NETWORKS_PAGE):
-    """Return the examples in this language that stand directly under a heading."""
+    """Return the code blocks in this language that appear directly under a heading."""
     section = re.split(r"^#+ ", re.split(rf"^#+ {re.escape(heading)}\n", page.read_text(), flags=re.M)[1], flags=re.M)[
         0
     ]
@@ -28,7 +28,7 @@ def blocks(heading, language, page=NETWORKS_PAGE):
 
 
 def start(net, mode, *headings):
-    """Start the gateways with the keys that the page shows at its top, and under these headings."""
+    """Start the gateways with the keys that the page shows at the top and under these headings."""
     examples = [example for name in ("Which network do you have?", *headings) for example in blocks(name, "toml")]
     keys = {}
     for example in examples:

@@ -1,8 +1,8 @@
-"""The network of the examples in docs/networks.md, with the same names and addresses, so that they run as they stand.
+"""The network of the examples in docs/networks.md, with the same names and addresses, so that they run unmodified.
 
-    client ---- router, which is also the server ---- gateways with one card each
+    client ---- router, which is also the server ---- gateways with one interface each
 
-The nodes of the gateways never run. So the tests say who serves the client, and who holds the virtual IP.
+The gateways' nodes never run, so the tests decide which gateway serves the client and which holds the virtual IP.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _RETRANSMISSIONS = struct.Struct("100xI")  # tcpi_total_retrans in struct tcp_in
 
 
 class ExampleNetwork:
-    """The hosts. Each has a /run of its own, and the gateways have not been started."""
+    """The hosts. Each has its own /run, and the gateways have not been started."""
 
     def __init__(self, stack: contextlib.ExitStack, directory: Path, gateways: int) -> None:
         self._stack = stack
@@ -69,7 +69,7 @@ class ExampleNetwork:
         return host
 
     def machine(self, name: str, number: int) -> Namespace:
-        """Make a host in the LAN. Its port in the switch has this name."""
+        """Create a host on the LAN. Its switch port has this name."""
         host = self._host()
         sh(self.router, f"ip link add {name} up master eth0 type veth peer name eth0 netns {host.pid}")
         sh(
@@ -95,11 +95,11 @@ class ExampleNetwork:
         return self.gateways.index(gateway) + 1
 
     def power(self, gateway: Gateway, *, is_on: bool) -> None:
-        """Take a gateway out of the LAN or put it back. It cannot say goodbye, and its own link stays up."""
+        """Disconnect a gateway from the LAN, or reconnect it. It cannot say goodbye, and its own link stays up."""
         sh(self.router, f"ip link set vpn-{self.number(gateway)} {'master eth0' if is_on else 'nomaster'}")
 
     def attract(self, gateway: Gateway) -> None:
-        """Let the packets for the virtual IP come to this gateway, as it is done in its mode without a program."""
+        """Direct packets for the virtual IP to this gateway, as its mode does without an announce program."""
         if gateway.settings.mode == "floating":
             self.holder = gateway
             engine_of(gateway.path).mode.held_epoch = lambda: 1 if self.holder is gateway else None
@@ -129,7 +129,7 @@ class ExampleNetwork:
         device.connect("\n".join([*lines, f"AllowedIPs = {', '.join(SERVERS.values())}", "PersistentKeepalive = 25"]))
 
     def download(self, address: str) -> Download:
-        """Begin a download through the tunnel, to this address of the client or of its network."""
+        """Start a download through the tunnel, to this address of the client or of its network."""
         family, server = (socket.AF_INET6, SERVERS[6]) if ":" in address else (socket.AF_INET, SERVERS[4])
         with self.router.inside(lambda: socket.create_server((server, 0), family=family)) as listener:
             reader = self._stack.enter_context(self.client.inside(lambda: socket.socket(family)))
@@ -143,7 +143,7 @@ class ExampleNetwork:
 
 
 class Download:
-    """A TCP connection whose client only reads. So after a move, the first packet is the server's."""
+    """A TCP connection whose client only reads, so the first packet after a move is the server's."""
 
     def __init__(self, reader: socket.socket, writer: socket.socket) -> None:
         self.reader = reader
@@ -153,7 +153,7 @@ class Download:
         writer.setblocking(False)
 
     def send_a_little(self) -> None:
-        """Let the server send something, which may get lost for now."""
+        """Make the server send some data, which may be lost for now."""
         piece = os.urandom(1_000)
         self._writer.sendall(piece)
         self._on_the_way += piece
@@ -170,7 +170,7 @@ class Download:
         return bool(select.select([self.reader], [], [], 0)[0])
 
     def go_on(self) -> None:
-        """Download another piece, and compare it. Afterwards the client has nothing left to acknowledge."""
+        """Download another chunk and verify it. Afterwards the client has nothing left to acknowledge."""
         unsent = os.urandom(PIECE_BYTES)
         expected, self._on_the_way = self._on_the_way + unsent, b""
         arrived = b""

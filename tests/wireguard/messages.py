@@ -1,4 +1,4 @@
-"""WireGuard's messages, as far as somebody without keys can record and forge them."""
+"""WireGuard's messages, to the extent that they can be recorded and forged without keys."""
 
 import os
 import select
@@ -20,5 +20,5 @@ def next_message(receiver, kind=None):
 
 
 def forged_data(response=bytes(8)):
-    """Return a keepalive for the session of this handshake response. All is right but its authentication tag."""
+    """Return a keepalive for the session of this handshake response. It is valid except for its authentication tag."""
     return bytes((DATA, 0, 0, 0)) + response[4:8] + bytes(8) + os.urandom(16)

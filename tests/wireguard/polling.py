@@ -13,7 +13,7 @@ PATIENCE_S = 60.0
 
 
 async def until_told(api: Client, condition: Callable[[Any], object], *, session: str = "") -> Any:
-    """Wait until the condition holds for the session, or without one for the status of the node."""
+    """Wait until the condition holds for the session or, if none is given, for the node's status."""
 
     async def fitting_answer() -> Any:
         found = await (api.get(session) if session else api.status())

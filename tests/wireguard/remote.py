@@ -1,4 +1,4 @@
-"""A stock client with all that an entry can say about it."""
+"""A stock client with everything that an entry can specify."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, public_k
 from tests.wireguard.rig import Gateway, sh
 
 ADDRESSES = ("10.20.128.2", "fd02::8:2")
-LISTENS = 4_000  # the port of a client that is dialled
+LISTENS = 4_000  # the port of a client that is dialed
 
 
 def some_key() -> str:
@@ -22,7 +22,7 @@ def some_key() -> str:
 
 
 def talk(near: Namespace, own: str, far: Namespace, address: str) -> str:
-    """Send until an answer has come back, and return the source that the far host has seen."""
+    """Send until a reply arrives, and return the source address that the far host saw."""
     with udp(near, own) as asking, udp(far, address) as answering:
         sources = []
 
@@ -38,7 +38,7 @@ def talk(near: Namespace, own: str, far: Namespace, address: str) -> str:
 
 
 class Remote:
-    """A client with a preshared key. It has the addresses `behind` besides its own, and ends with its host."""
+    """A client with a preshared key. It has the addresses `behind` in addition to its own, and ends with its host."""
 
     def __init__(
         self,
@@ -77,6 +77,6 @@ class Remote:
             talk(self.host, own, far, address)
 
     def mute(self) -> None:
-        """Begin no handshake any more. So only a gateway that calls gets its packets."""
+        """Stop initiating handshakes, so that only a gateway that initiates one gets its packets."""
         rule = f"udp dport {PORT} @th,64,8 1 drop"
         sh(self.host, f"nft 'table inet mute {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}'")

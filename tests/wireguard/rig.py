@@ -1,4 +1,4 @@
-"""Gateways whose nodes never run, in network namespaces that vanish with this process."""
+"""Gateways whose nodes never run, in network namespaces that disappear with this process."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def sh(host: Namespace, script: str) -> str:
 
 
 class Loop:
-    """An event loop in a thread of its own, in the network namespace of a host."""
+    """An event loop in its own thread, in a host's network namespace."""
 
     def __init__(self, host: Namespace) -> None:
         self._loop = asyncio.new_event_loop()
@@ -58,7 +58,7 @@ class Loop:
 
 
 class Gateway(Loop):
-    """The data path of one gateway. Its node never runs, so the tests say whom it serves."""
+    """The data path of one gateway. Its node never runs, so the tests decide which clients it serves."""
 
     def __init__(self, host: Namespace, directory: Path) -> None:
         super().__init__(host)
@@ -75,16 +75,16 @@ class Gateway(Loop):
         self.settings = WireguardTable(address=SHARED[0], key=str(key), outer="outer", inner="inner", clients=CLIENTS)
 
     def start(self, **keys: Any) -> None:
-        """Begin a new process of the gateway, with these changes to the table [wireguard]."""
+        """Start a new gateway process, with these changes to the [wireguard] table."""
         self.end_process()
         self.settings = replace(self.settings, **keys)
         self.run(self.open())
 
     def restart(self) -> None:
-        """Begin a new process that finds the same table, and to which the same clients belong."""
+        """Start a new process that finds the same table and owns the same clients."""
         entries = self.path.clients
         self.start()
-        if self._has_ipv6:  # The new process has taken it for a former virtual IP.
+        if self._has_ipv6:  # The new process has mistaken it for an old virtual IP.
             self.run(self.add_ipv6())
         self.path.clients = entries
         self.path._installed.clients.update({key: InstalledClient(entry) for key, entry in entries.items()})
@@ -93,7 +93,7 @@ class Gateway(Loop):
         return sh(self.host, script)
 
     def restore(self) -> None:
-        """Let the gateway compare the kernel with what it should be now, and not some seconds later."""
+        """Make the gateway compare the kernel with the desired state now, rather than a few seconds later."""
         self.path._restorer.hurry()
         self.run(self.path.endpoints())
 
@@ -118,7 +118,7 @@ class Gateway(Loop):
         return ClusterMap(1, "c1", 1, members, ()) if members else None
 
     async def add_ipv6(self) -> None:
-        """Give the gateway a second virtual IP, so that one site serves for both kinds."""
+        """Give the gateway a second virtual IP, so that one site covers both IP versions."""
         self._has_ipv6 = True
         second = SharedIp("outer", SHARED[1])
         self.path._path.sockets.append(second.socket)
@@ -136,7 +136,7 @@ class Gateway(Loop):
         await self.serve(clients.ClientEntry(key, addresses, SERVER), endpoint)
 
     async def serve(self, client: clients.ClientEntry, endpoint: str | None = None) -> None:
-        """Serve a client that has sent last from `endpoint`. The id of its session is its key."""
+        """Serve a client that last sent from `endpoint`. Its session id is its key."""
         key, entry = client.key, client.pack()
         self.path.clients = {**self.path.clients, key: entry}
         self.path._installed.clients[key] = InstalledClient(entry)
@@ -144,13 +144,13 @@ class Gateway(Loop):
         await self.path.carry(Session(key, SessionState.ATTACHED, "vpn-1", 1, 1, binding, 0, 0), entry)
 
     def give_up(self, user: User) -> str | None:
-        """Return from where the client sent last."""
+        """Return the client's last endpoint."""
         endpoint = self.peers()[user.key].endpoint
         self.run(self.path.release(user.key))
         return endpoint
 
     def end_process(self) -> None:
-        """Close everything, as if the process had ended. Only the kernel and `wireguard-go` go on."""
+        """Close everything, as if the process had exited. Only the kernel and `wireguard-go` keep running."""
         if self.path is not None:
             self.run(self.path.close())
 
@@ -176,7 +176,7 @@ class Site:
         return part
 
     def user(self, host: Namespace, endpoint: str = f"{SHARED[0]}:{PORT}") -> User:
-        """Return a client that has connected through the first gateway, and may begin no handshake any more."""
+        """Return a client that has connected through the first gateway, and may no longer initiate handshakes."""
         user = self.add(self._stack, User(self.net, host))
         self.first.take(user)
         user.connect(endpoint)

@@ -1,4 +1,4 @@
-"""The network of the examples with a `raftstore run` on each gateway, and a witness if there are only two."""
+"""The example network with a `raftstore run` on each gateway, and a witness if there are only two."""
 
 import asyncio
 import json
@@ -37,7 +37,7 @@ class Nodes(LocalProcesses):
 
 
 class RunningNetwork(ExampleNetwork):
-    """`start` begins the cluster. Gateways are called by their ids here."""
+    """`start` bootstraps the cluster. Gateways are identified by their ids here."""
 
     def __init__(self, stack, directory, gateways, timing=BUSY_TIMING):
         super().__init__(stack, directory, gateways)
@@ -57,7 +57,7 @@ class RunningNetwork(ExampleNetwork):
         asyncio.run(self.nodes.bootstrap())
 
     def restart(self, name, **keys):
-        """Kill a node, and start it with a cluster.conf of its own that has these values in [wireguard]."""
+        """Kill a node, and start it with its own cluster.conf that has these values in [wireguard]."""
         text = (self.nodes.directory / CONFIG_NAME).read_text()
         for key, value in keys.items():
             text = re.sub(rf"^{key} = .*\n", "", text, flags=re.M)
@@ -71,11 +71,11 @@ class RunningNetwork(ExampleNetwork):
         return asyncio.run(self.nodes.status(name)) or {}
 
     def command(self, *words):
-        """Type a command of raftstore, and return click's result."""
+        """Run a raftstore command, and return click's result."""
         return CliRunner().invoke(main, [*words, "--config", str(self.nodes.directory / CONFIG_NAME)])
 
     def wait(self, condition):
-        """Return the first true answer. A failure shows what `status` and the logs say."""
+        """Return the first truthy result. A failure shows the output of `status` and the logs."""
         try:
             return wait_until(condition, within_s=PATIENCE_S, poll_s=0.2)
         except Exception as problem:
@@ -97,13 +97,13 @@ class RunningNetwork(ExampleNetwork):
         self.wait(lambda: self.told(name).get("probed", {}).items() >= results.items())
 
     def wait_until_proven(self):
-        """Wait until each gateway passes all steps, and `status` ends with 0."""
+        """Wait until each gateway passes all steps, and `status` exits with status 0."""
         for name in self.machines:
             self.wait(lambda name=name: set(self.told(name).get("probed", {}).values()) == {"passes"})
         self.wait(lambda: self.command("status").exit_code == 0)
 
     def alarms(self):
-        """Return the lines in which gateways have ever logged a trouble or a warning about their machine."""
+        """Return all lines in which gateways have logged a fault or a warning about their machine."""
         lines = (line for name in self.machines for line in self.nodes.log(name).splitlines())
         return [
             line

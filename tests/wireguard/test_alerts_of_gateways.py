@@ -1,7 +1,7 @@
-"""Three real gateways go through routine work and through outages, and the alert rules get their real series.
+"""Three real gateways go through routine work and outages, and the alert rules run on their real series.
 
-Where a state lasts, such as that of a node that is stopped for an upgrade, the recording repeats its last scrape, so
-that the test need not wait.
+Where a state persists, such as a node being stopped for an upgrade, the recording repeats its last scrape so that the
+test need not wait.
 """
 
 import asyncio
@@ -20,9 +20,9 @@ from tests.support.prometheus import Recording, promtool
 
 pytestmark = pytest.mark.slow
 
-# A lease that ends because the machine is busy would rightly page.
+# A lease that expires because the machine is busy would rightly page.
 TIMING = {"lease_ttl_ms": 5_000, "election_timeout_min_ms": 800, "election_timeout_max_ms": 1_200}
-PAGE_WITHIN_S = 25  # after `raftstore status` has told of the outage
+PAGE_WITHIN_S = 25  # after `raftstore status` has reported the outage
 UPGRADE_S = 45  # longer than any rule waits before it pages
 REMOVALS = 5
 WAIT_S = 60
@@ -96,7 +96,7 @@ class Monitor:
         await self.assert_raised([alert], only=f'severity="page",cause="{cause}"')
 
     async def assert_raised(self, wanted, **selection):
-        """Check the alerts since the last check, and begin a new recording."""
+        """Check the alerts since the last check, and start a new recording."""
         async with self._turn:
             await asyncio.to_thread(self._recording.assert_raised, wanted, **selection)
             self._recording = Recording(self._directory, interval_s=1)
@@ -140,7 +140,7 @@ async def test_routine_work_pages_nobody_and_an_outage_does(tmp_path, monkeypatc
         scraping = tasks.create_task(monitor.run())
 
         await do_routine_work(site, monitor)
-        await monitor.assert_raised(["ticket"], by="severity")  # for the nodes that were away
+        await monitor.assert_raised(["ticket"], by="severity")  # for the nodes that were down
 
         for host in site.hosts.values():
             host.run("nft", "-f", "-", text=FORWARD_DROP)

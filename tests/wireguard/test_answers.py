@@ -1,4 +1,7 @@
-"""Which clients ask and which are answered, by their byte counters. The test says how these grow in each second."""
+"""Which clients are asking and which are answered, judged by their byte counters.
+
+Each test sets the growth per second.
+"""
 
 from dataclasses import replace
 
@@ -14,7 +17,7 @@ SECOND_NS = 10**9
 
 
 def watch(growths, *, handshakes=(), every_s=1):
-    """Return the seconds in which the client is answered, and those in which it asks. Growths are (received, sent)."""
+    """Return the seconds in which the client is answered, and those in which it asks. Deltas are (received, sent)."""
     counters = CounterWatch()
     answers = AnswerWatch(counters.initiations)
     peer = Peer("alice", frozenset(), last_handshake=1, received_bytes=10**6, sent_bytes=10**6)

@@ -1,4 +1,4 @@
-"""A gateway looks at its kernel when that has notified a change, and on its own clock only for what sends none."""
+"""A gateway checks its kernel state when notified of a change, and on a timer only for state without notifications."""
 
 import logging
 import os
@@ -37,7 +37,7 @@ SWEPT = ["ip neigh del proxy 10.20.128.1 dev inner", "wg set wg0 listen-port 7"]
 
 
 class Bench:
-    """A gateway with one client, whose schedules have a clock that only the test moves."""
+    """A gateway with one client, whose schedules run on a clock that only the test advances."""
 
     def __init__(self, gateway, monkeypatch):
         self.gateway = gateway
@@ -49,7 +49,7 @@ class Bench:
         monkeypatch.setattr(subprocess, "run", lambda words, **more: self._started.append(words) or run(words, **more))
 
     def start(self, *, sweeps=(), **keys):
-        """Of the looks that need no notification, only those that are named take place."""
+        """Of the checks that need no notification, only the named ones run."""
         for name in {"GATE_EVERY_S", "QUICK_CHECK_EVERY_S", "CLIENTS_EVERY_S"}.difference(sweeps):
             self._monkeypatch.setattr(restorer, name, 10**6)
         self._monkeypatch.setattr(changes, "SWEEP_S", 10**6)
@@ -61,7 +61,7 @@ class Bench:
             self.settle()
 
     def round(self, seconds=PAUSE_S):
-        """Let so much time pass, do what the gateway's loops would, and return the programs that this has started."""
+        """Advance the clock, do what the gateway's loops would, and return the programs that were started."""
         self.now_s += seconds
         self._started.clear()
         self.gateway.run(self._round(self.gateway.path))
@@ -75,7 +75,7 @@ class Bench:
         await path._inspect_if_due()
 
     def settle(self):
-        """The kernel notifies it when a link-local address has passed its duplicate address detection."""
+        """The kernel sends a notification when a link-local address passes duplicate address detection."""
         wait_until(lambda: "tentative" not in self.gateway.sh("ip address") and not self.round())
 
 

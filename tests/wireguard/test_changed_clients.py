@@ -37,7 +37,7 @@ async def test_a_new_key_reaches_holder_and_standbys_and_a_label_leaves_the_clie
         first = await manage.add_wireguard_client(cluster, "alice", preshared_key=True)
         before = await served(cluster)
         await manage.set_wireguard_client(cluster, "alice", label="new")
-        await manage.add_wireguard_client(cluster, "bob")  # When he is served, the gateways have seen the label.
+        await manage.add_wireguard_client(cluster, "bob")  # Once he is served, the gateways have seen the label.
         after = await served(cluster)
         assert (after.label, after.epoch, after.arrived_at) == ("new", before.epoch, before.arrived_at)
 
@@ -88,7 +88,7 @@ async def test_status_names_a_client_that_expired_early_and_one_command_brings_i
     async with Site(BUSY_TIMING, mode="floating") as site:
         cluster = manage.Cluster(site.directory / "cluster.conf", timeout_s=WAIT_S)
         await manage.add_wireguard_client(cluster, "alice", expires_at=int(time.time()) + 3_600)
-        async with cluster.connect() as client:  # This is what an owner does whose clock is ahead.
+        async with cluster.connect() as client:  # An owner whose clock is ahead does this.
             await change_table(client, lambda entries: expiring(entries, "alice", expiry_of(entries, "alice")))
 
         async def is_named():

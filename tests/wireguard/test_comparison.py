@@ -36,7 +36,7 @@ def clients_expecting(*keys):
 
 
 def compared(*others, public_key=KEY, entries=None, lans=(), is_idle=True, **keys):
-    """Return the comparison of a gateway, and its report. The others have made these reports."""
+    """Return a gateway's comparison and its report, given these reports from the others."""
     reports = {f"vpn-{number}": report for number, report in enumerate(others, 2)}
     store = SimpleNamespace(reports_of_others=lambda: reports)
     comparison = Comparison(store, replace(SETTINGS, **keys))
@@ -112,7 +112,7 @@ def test_a_lan_that_clients_reach_only_through_another_gateway_is_named(lone):
 
 
 def is_accepted(key, told, *expected, reported=None):
-    """Return whether `add` takes this key. Gateways tell the keys `told`, and one that is out of reach `reported`."""
+    """Return whether `add` accepts this key. Gateways return the keys `told`, and an unreachable one has `reported`."""
     leases = [{"node": "far", "live": True}, {"node": "dead", "live": False}]
     statuses = {f"vpn-{n}": {"settings": {"public_key": each}} for n, each in enumerate(told)}
     entries = {CLIENTS + name: entry for name, entry in clients_expecting(*expected).items()}

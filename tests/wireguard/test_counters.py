@@ -1,4 +1,4 @@
-"""What the byte counters of peers show. The test says by how much they grow in each second."""
+"""What the byte counters of peers show. Each test sets their growth per second."""
 
 from dataclasses import replace
 
@@ -12,10 +12,10 @@ UNANSWERED = [PING] * 15 + [PING + INITIATION, *[PING] * 4] * 3
 
 
 def watch(*, handshakes=(), **growths):
-    """Return what each look finds. All clients complete a handshake in the seconds of `handshakes`."""
+    """Return the result of each poll. All clients complete a handshake in the seconds listed in `handshakes`."""
     counters = CounterWatch()
     peers = {name: Peer(name, frozenset(), last_handshake=1, received_bytes=1_000) for name in growths}
-    assert counters.poll(peers, 0) == (False, [])  # They have sent that long ago.
+    assert counters.poll(peers, 0) == (False, [])  # They sent that long ago.
     found = []
     for second, counts in enumerate(zip(*growths.values(), strict=True), 1):
         peers = {
@@ -50,7 +50,7 @@ def test_packets_without_padding_are_no_initiations(growths):
 
 
 def test_a_look_each_second_is_needed_only_while_all_senders_may_be_stuck():
-    """Between two slow looks a client sends up to three initiations."""
+    """Between two slow polls a client sends up to three initiations."""
     counters = CounterWatch()
     peers = {name: Peer(name, frozenset(), last_handshake=1) for name in ("alice", "bob", "carol")}
     counters.poll(peers, 0)

@@ -1,4 +1,4 @@
-"""When and where the gateway dials a site, on virtual time. `kernel/test_peers.py` does it with real packets."""
+"""When and where the gateway dials a site, in virtual time. `kernel/test_peers.py` covers this with real packets."""
 
 import socket
 from dataclasses import replace
@@ -20,7 +20,7 @@ BACK_WITHIN_S = 30
 
 
 class World:
-    """The clock and the name server. A lookup of a name that begins with "slow" takes `SLOW_S`."""
+    """The clock and the name server. Resolving a name that starts with "slow" takes `SLOW_S`."""
 
     SLOW_S = 20
 
@@ -64,7 +64,7 @@ class World:
 
 
 class Site:
-    """A site that has a session, sends only answers, and is at `address`. The counters are read each `sweep_s`."""
+    """A site at `address` that has a session and sends only replies. The counters are read every `sweep_s`."""
 
     def __init__(self, world, *, keepalive=25, sweep_s=1):
         self.world, self.sweep_s = world, sweep_s

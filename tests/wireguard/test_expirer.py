@@ -1,4 +1,4 @@
-"""A gateway disables the clients whose time has come, on real nodes and without a data path."""
+"""A gateway disables clients that have expired, on real nodes and without a data path."""
 
 import asyncio
 import time
@@ -76,7 +76,7 @@ async def test_a_client_that_gets_more_time_at_the_last_moment_stays(monkeypatch
 
 
 async def test_a_client_that_is_enabled_after_its_date_expires():
-    """Only the client's entry moves, so the date is not among the changed names."""
+    """Only the client's entry changes, so the date is not among the changed names."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
         expirer = Expirer(GatewayApi(node))

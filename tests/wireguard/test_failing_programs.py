@@ -1,4 +1,4 @@
-"""Three gateways, each a `raftstore run` in a network namespace, at all of which a program fails."""
+"""Three gateways, each a `raftstore run` in a network namespace, with a program that fails on all of them."""
 
 import asyncio
 import contextlib
@@ -28,7 +28,7 @@ async def until_all_say(site, node_ids, condition):
 
 
 async def test_a_client_goes_on_while_wg_fails_everywhere_and_the_standbys_restart(tmp_path, monkeypatch):
-    """The holder needs the vote of a standby, and must go on to answer ARP for the virtual IP."""
+    """The holder needs a standby's vote, and must keep answering ARP for the virtual IP."""
     if why := why_no_laboratory():
         pytest.skip(why)
     is_broken, wg = tmp_path / "broken", tmp_path / "wg"

@@ -1,4 +1,4 @@
-"""Three gateways, each a `raftstore run` in a network namespace. A stock client goes on when its gateway dies."""
+"""Three gateways, each a `raftstore run` in a network namespace. A stock client keeps working when its gateway dies."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from raftstore.wireguard.clients import entry as clients
 from tests.support.effort import BUSY_TIMING
 from tests.wireguard.polling import PATIENCE_S, until_told
 
-# With this drift, more than a second lies between the end of a gateway and the next one.
+# With this drift, more than a second passes between one gateway stopping and the next one starting.
 TIMING = BUSY_TIMING | {"max_clock_drift_ppm": 200_000}
-LOST_IN_A_ROW = 10  # A small part of what even a busy machine sends in that time.
+LOST_IN_A_ROW = 10  # a small fraction of what even a busy machine sends in that time
 
 
 async def test_a_client_survives_the_death_of_its_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The process is killed, and the kernel goes on. The gate shuts there long before the next gateway may begin."""
+    """The process is killed, and the kernel keeps running. The gate closes long before the next gateway may start."""
     if why := why_no_laboratory():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", PATIENCE_S)
@@ -33,7 +33,7 @@ async def test_a_client_survives_the_death_of_its_gateway(monkeypatch: pytest.Mo
             await asyncio.to_thread(user.connect, f"{SHARED[0]}:{PORT}")
             is_known = lambda session: session.binding and session.binding.remote != "none"  # noqa: E731
             lost = (await until_told(site.clients["vpn-1"], is_known, session="alice")).owner
-            user.mute()  # The next gateway must call the client.
+            user.mute()  # The next gateway must initiate the handshake.
             with contextlib.closing(Traffic(site.net, user)) as traffic:
                 site.processes[lost].kill()
                 rest = next(api for node_id, api in site.clients.items() if node_id != lost)

@@ -1,4 +1,4 @@
-"""The port of `wireguard.health_port`, on a host of its own."""
+"""The `wireguard.health_port` listener, on a dedicated host."""
 
 import contextlib
 import socket

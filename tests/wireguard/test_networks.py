@@ -1,4 +1,4 @@
-"""Each recipe of docs/networks.md works, and a power-off leaves of a download what the table of that page says."""
+"""Each recipe in docs/networks.md works, and a download survives a power-off as the table on that page says."""
 
 import contextlib
 import re
@@ -23,7 +23,7 @@ CONNTRACKD_UNIT = Path("/lib/systemd/system/conntrackd.service")
 
 
 def promises():
-    """Return what survives, for each return path and each mode that it is for."""
+    """Return what survives, for each return path and each mode that it applies to."""
     [modes] = re.findall(r"^\| the return path \| needs \| (.*) \|$", NETWORKS_PAGE.read_text(), re.M)
     rows = re.findall(r"^\| \[(.*?)\]\(#.*?\) \|.*?\|(.*)\|$", NETWORKS_PAGE.read_text(), re.M)
     cells = ((way, zip(re.findall(r"\w+", modes), row.split("|"), strict=True)) for way, row in rows)
@@ -32,7 +32,7 @@ def promises():
 
 @pytest.fixture
 def network(tmp_path):
-    """Returns a function that makes the network with so many gateways."""
+    """A function that builds the network with a given number of gateways."""
     if why := why_no_laboratory():
         pytest.skip(why)
     with contextlib.ExitStack() as stack:
@@ -100,7 +100,7 @@ def route_that_moves(net, mode):
 
 
 def announce_script(net, gateway):
-    """Return a script that ends with the name of the example program, which has the environment of the page."""
+    """Return a script that sets the page's environment and ends with the name of the example program."""
     [variables] = blocks("A route that the program moves", "sh")
     own_variables = re.sub(r"(?<=10\.0\.0\.)1\b|(?<=fd00::)1\b", str(net.number(gateway)), variables)
     without_ssh = f"ON_ROUTER='{' '.join(net.router.enter)}'"
@@ -168,7 +168,7 @@ def test_a_power_off_leaves_what_the_table_says(network, way, mode):
     promise = promises()[way, mode]
     if promise != "connections":
         downloads[-1].wait_for_retransmission()
-        net.download(CLIENT[0])  # The tunnel works, and the retransmission has had its time.
+        net.download(CLIENT[0])  # The tunnel works, and the retransmission has had time to arrive.
         for download in downloads:
             assert not download.has_something_arrived()
             download.reader.sendall(b"?")
@@ -206,7 +206,7 @@ def test_conntrackd_keeps_a_download_through_moves_and_a_reboot_in_a_cloud(netwo
     move(net, first)
     download = net.download(CLIENT[0])
     wait_for_copies(net, download)
-    for gateway in (second, first, third):  # The first one remembers a TCP window that the download has left.
+    for gateway in (second, first, third):  # The first one remembers a TCP window that the download has passed.
         move(net, gateway)
         download.go_on()
 

@@ -1,4 +1,4 @@
-"""What other programs take from a running gateway comes back, and what it cannot bring back is told."""
+"""A running gateway restores what other programs remove, and reports what it cannot restore."""
 
 import json
 import logging
@@ -33,7 +33,7 @@ DAMAGE = [
 
 
 def test_all_that_a_gateway_has_set_up_comes_back(lone, caplog):
-    """The client begins no handshake, so it talks again only if the gateway sends one after a lost session."""
+    """The client never initiates a handshake, so after a lost session it resumes only if the gateway does."""
     gateway = lone.first
     gateway.start()
     user = lone.user(lone.net.near)
@@ -64,7 +64,7 @@ def test_clients_get_a_handshake_when_the_device_was_down_for_a_moment(lone):
 
 
 def test_a_client_that_was_called_while_the_rule_was_missing_is_called_again(lone, monkeypatch):
-    """Behind NAT it has heard nothing."""
+    """Behind NAT, the client has received nothing."""
     monkeypatch.setattr("raftstore.wireguard.kernel.handshake_queue.AGAIN_AFTER_S", (0.25,))
     gateway = lone.first
     gateway.start()
@@ -176,12 +176,12 @@ def test_a_gateway_needs_no_list_of_protocols(lone):
     assert lone.first.host.inside(lone.first.path._path._source_routes.restore) == []
 
 
-# --- the way back to the clients -------------------------------------------------------------------------------------
+# --- the return path -------------------------------------------------------------------------------------------------
 
 
 def test_a_range_that_inside_hosts_cannot_reach_is_told_with_its_route(lone):
     gateway, inside = lone.first, lone.net.inside
-    for host in (gateway.host, inside):  # The clients' range is no part of the inner network any more.
+    for host in (gateway.host, inside):  # The clients' range is no longer part of the inner network.
         number = 100 if host is inside else 1
         sh(host, f"ip address del 10.20.0.{number}/16 dev inner; ip address add 10.20.0.{number}/24 dev inner")
     sh(inside, "ip route add 10.20.128.0/17 dev inner")

@@ -1,4 +1,4 @@
-"""Three real gateways and two real clients that get no answers: what `raftstore status` makes of it."""
+"""Three real gateways and two real clients that get no answers: how `raftstore status` reports it."""
 
 import asyncio
 import contextlib
@@ -19,14 +19,14 @@ pytestmark = pytest.mark.slow
 
 WAIT_S = 90
 ASK_EVERY_S = 0.2
-# A gateway's inspection of its firewall cannot judge a rule with a mark, so only packets reveal this one.
+# A gateway's firewall inspection cannot evaluate a rule with a mark, so only packets reveal this one.
 HIDDEN_DROP = (
     'table inet hidden { chain c { type filter hook forward priority 0; meta mark 0 oifname "inner" drop; }; }'
 )
 
 
 async def keep_asking(askers, server):
-    """Send from each socket that is in the list at the moment. The server never answers."""
+    """Send from each socket that is currently in the list. The server never answers."""
     while True:
         for asker in askers:
             asker.sendto(b"Is anybody there?", server.getsockname())

@@ -1,4 +1,4 @@
-"""Three gateways, each a `raftstore run` in a network namespace. `status` tells before a failover what they lack."""
+"""Three gateways, each a `raftstore run` in a network namespace. `status` reports what they lack before a failover."""
 
 import io
 
@@ -30,7 +30,7 @@ async def until_health(cluster, condition):
 
 
 def told(health, key):
-    """Return what the nodes tell under this key of their status, unless it is empty."""
+    """Return what the nodes report under this key of their status, unless it is empty."""
     return {name: status[key] for name, status in answers(health.views).items() if status.get(key)}
 
 
@@ -49,7 +49,7 @@ async def test_another_key_a_refused_client_and_a_lost_file_show_until_they_are_
         assert {view["release"] for view in health.views.values()} == {__version__}
         odd, other = sorted(site.clients.keys() - set(holders(health)))
 
-        # A standby gets another key.
+        # A standby gets a different key.
         other_key = new_key()
         (site.directory / "other.key").write_text(other_key)
         text = cluster.config_path.read_text().replace("[wireguard]", '[wireguard]\nkey = "other.key"')
@@ -70,7 +70,7 @@ async def test_another_key_a_refused_client_and_a_lost_file_show_until_they_are_
         with pytest.raises(manage.RefusedError, match="is not the key that the gateways have"):
             await manage.add_wireguard_client(odd_desk, "bob")
 
-        # Now the clients expect that key. So the holder can serve nobody.
+        # Now the clients expect that key, so the holder can serve none of them.
         await manage.remove_wireguard_client(cluster, "alice")
         await manage.add_wireguard_client(odd_desk, "bob")
         await until_health(cluster, lambda health: holders(health) == [odd])
@@ -87,12 +87,12 @@ async def test_another_key_a_refused_client_and_a_lost_file_show_until_they_are_
         assert health.verdict.condition == 6 and "server.key: No such file" in health.verdict.sentence
         hidden.rename(key_file)
         await until_health(cluster, lambda health: not health.causes)
-        # The virtual IP has moved twice, and no gateway has taken another one for a rival.
+        # The virtual IP has moved twice, and no gateway has mistaken another for an address conflict.
         assert not [node_id for node_id in site.node_ids if "claims the virtual IP" in site.log(node_id)]
 
 
 async def test_after_a_rotation_the_first_restarted_gateway_serves_the_clients(monkeypatch):
-    """This is the mode `shared`. tests/systemd has a rotation in `floating`."""
+    """This covers `shared` mode. tests/systemd has a rotation in `floating` mode."""
     if why := why_no_laboratory():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", WAIT_S)

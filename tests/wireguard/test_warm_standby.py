@@ -1,4 +1,4 @@
-"""A warm standby in the kernel: its shut gate passes probes and nothing else, and one switch serves its clients."""
+"""A warm standby in the kernel: its closed gate passes only probes, and one switch serves its clients."""
 
 import contextlib
 import socket
@@ -35,7 +35,7 @@ OTHER_PORT = PROBE_PORTS.stop
 
 
 class Standby:
-    """Tells a gateway what its engine would."""
+    """Drives a gateway as its engine would."""
 
     def __init__(self, gateway):
         self.gateway = gateway
@@ -70,7 +70,7 @@ class Standby:
         return [" dev wg0 " in self.gateway.sh(f"ip route get {address}") for address in addresses]
 
     def remains(self):
-        """All that the kernel has of clients."""
+        """All client state in the kernel."""
         peers = self.gateway.sh("wg show wg0 peers").split()
         entries = self.gateway.sh("ip neigh show proxy; ip route show table all dev wg0").splitlines()
         rules = self.gateway.sh("ip rule show priority 80; ip -6 rule show priority 80").splitlines()
@@ -102,7 +102,7 @@ class Caller:
 
 
 def leaks(site, version):
-    """Return what gets through a standby's gate. The probe is sent last, so all others have had their time."""
+    """Return what gets through a standby's gate. The probe is sent last, so all others have had time to arrive."""
     standby, stranger = Standby(site.first), site.net.add_host(outer=202)
     keys = {name: new_key() for name in ("another port", "another address", "the tunnel")}
     for number, key in enumerate(keys.values(), start=1):
@@ -166,7 +166,7 @@ def test_probes_pass_only_until_their_deadline(lone):
 
 @pytest.mark.parametrize("are_many", [False, True])
 def test_the_switch_serves_a_client_that_waits_to_be_called(lone, monkeypatch, are_many):
-    """With many clients a rule lets the warm routes count first, and they move into the main table later."""
+    """With many clients, a rule activates the warm routes first, and they move into the main table later."""
     monkeypatch.setattr(floating_path, "AT_ONCE", 0 if are_many else 500)
     gateway, near = lone.first, lone.net.near
     standby = Standby(gateway)
@@ -222,7 +222,7 @@ def test_many_warm_clients_are_not_read_each_second_even_if_they_roam(lone, monk
     standby.warm(client, "198.51.100.1:1")
     before = gateway.host.inside(gateway.path._path.poll)
     standby.warm(client, "198.51.100.2:2")
-    assert gateway.host.inside(gateway.path._path.poll) is before  # A dump gives another object.
+    assert gateway.host.inside(gateway.path._path.poll) is before  # A dump would return a new object.
 
 
 def test_warm_clients_leave_when_the_gate_is_gone(lone):

@@ -1,4 +1,4 @@
-"""A gateway that cannot send to its clients notices that, in a real kernel."""
+"""A gateway notices that it cannot send to its clients, in a real kernel."""
 
 import time
 from types import SimpleNamespace
@@ -28,7 +28,7 @@ def impatient(monkeypatch):
 
 
 def checker(gateway, bindings):
-    """Return what checks the way to clients with these bindings, and tells the problem."""
+    """Return a function that checks the egress path to clients with these bindings, and returns the problem."""
 
     async def get(session_id):
         return SimpleNamespace(binding=bindings[session_id])

@@ -1,4 +1,4 @@
-"""The rules of the mode `balanced`, with real nodes. The test says what each data path hears."""
+"""The rules of `balanced` mode, with real nodes. Each test controls what the data paths receive."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from raftstore.gateway.modes.balanced import Balanced, Heard
 from raftstore.testing.waiting import until
 from tests.support.data_path import carrier, change, drain, gateways, is_well, names_for, serve
 
-HOME = "198.51.100.7:1"  # from where the data path of the tests hears a new client
+HOME = "198.51.100.7:1"  # where the fake data path first sees a new client
 AWAY = "198.51.100.8:1"
 
 
 class Listener:
     def __init__(self):
         self.proofs = {}
-        self.senders = set()  # They go on sending.
+        self.senders = set()  # These keep sending.
         self.calls = []
         self.looks = 0
         self.error = None
@@ -55,7 +55,7 @@ async def balanced_gateways(**settings):
 
 @contextlib.asynccontextmanager
 async def site():
-    """Three gateways. The first serves alice, and all know from where she sends."""
+    """Three gateways. The first serves alice, and all of them know her endpoint."""
     async with balanced_gateways(takeover="auto") as paths:
         await serve(paths, "alice")
         for path in paths:
@@ -66,11 +66,11 @@ async def site():
 async def test_a_proof_moves_a_client_at_once_and_is_used_once():
     async with site() as paths:
         first, second, _ = paths
-        for taker in (second, first):  # The second move comes within the first seconds of an owner.
+        for taker in (second, first):  # The second move happens seconds after the first.
             taker.listener.proofs["alice"] = AWAY
             await until(lambda taker=taker: carrier(paths) is taker)
             await taker.listener.has_looked()
-            assert taker.places.count(AWAY) == 1  # A second start would throw the session of the proof away.
+            assert taker.places.count(AWAY) == 1  # A second setup would discard the proof's session.
             assert not taker.engine.loops.last_errors
         assert second.next_step("alice", await second.node.get("alice")) is None
 
@@ -143,7 +143,7 @@ async def test_a_client_that_shakes_hands_before_it_has_a_session_ends_up_there(
 
 
 async def test_a_drain_serves_a_client_until_it_is_fetched_and_waits_for_none_that_was_never_heard(monkeypatch):
-    """The drain looks all the time, so it also sees the client in the middle of its move, frozen and unbound."""
+    """The drain polls constantly, so it also sees the client in mid-move, frozen and unbound."""
     monkeypatch.setattr("raftstore.store.node.drain.FETCH_POLL_S", 0)
     async with site() as paths:
         first, second, _ = paths

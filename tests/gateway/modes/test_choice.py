@@ -1,6 +1,7 @@
-"""The choice of the holder, tried against every small combination of faults, and against the cases around them.
+"""Holder selection, tested against every small combination of faults and against related edge cases.
 
-Time passes in whole seconds. Gateway "a" holds the address at first. A plain server is "a" alone, with the same faults.
+Time advances in whole seconds. Gateway "a" holds the address initially. A plain server is "a" alone, with the same
+faults.
 """
 
 from dataclasses import dataclass, field
@@ -18,12 +19,12 @@ from raftstore.store.gateway_api import Fitness
 
 FAULT_AT, PAUSE_AT, END = 10, 40, 300
 NOTICED_S = 8  # by a check, a probe, or the counters
-SILENT_S = range(20, 60)  # For so long after it was last served, a client that is not heard counts as asking.
+SILENT_S = range(20, 60)  # A silent client counts as asking for this long after it was last served.
 LOST_MAX_S = 60
 
 
 class Defect(NamedTuple):
-    """What is wrong with one gateway, and what shows it."""
+    """A fault of one gateway, and what reveals it."""
 
     hears: bool = True
     forwards: bool = True
@@ -62,7 +63,7 @@ class Run:
     end: int = END
     holder: str = "a"
     memory: Memory = field(default_factory=Memory)
-    moves: list = field(default_factory=list)  # those that no lost lease has forced
+    moves: list = field(default_factory=list)  # excludes moves forced by a lost lease
     lost: int = 0
     lost_plain: int = 0
     is_served_at_end: bool = False
@@ -131,7 +132,7 @@ class Run:
 
 
 def cases(names, faults):
-    """Yield a finished run for each way in which exactly so many gateways have a defect."""
+    """Yield a finished run for each way in which exactly this many gateways can have a defect."""
     for defects in product([SOUND, *DEFECTS], repeat=len(names)):
         if sum(defect != SOUND for defect in defects) == faults:
             for clients, has_resolver, pauses in product(CLIENTS.values(), (False, True), ((), (PAUSE_AT,))):

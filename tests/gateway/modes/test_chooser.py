@@ -1,4 +1,4 @@
-"""Trials and returns of the virtual IP with real nodes. The test says what each gateway's counters show."""
+"""Trials and returns of the virtual IP, with real nodes. Each test controls the gateways' counters."""
 
 import contextlib
 
@@ -38,7 +38,7 @@ def idle():
 
 @contextlib.asynccontextmanager
 async def site():
-    """Three gateways without traffic, of which the first is the home."""
+    """Three gateways without traffic. The first is the home."""
     cloud = Cloud()
     async with gateways(3, mode=cloud.mode, takeover="auto") as paths:
         for path in paths:

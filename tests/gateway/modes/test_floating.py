@@ -1,4 +1,4 @@
-"""The rules of the mode `floating`, with real nodes and a network that does what the test says."""
+"""The rules of `floating` mode, with real nodes and a network that the test controls."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def quick(monkeypatch):
 
 @contextlib.asynccontextmanager
 async def site():
-    """Three gateways, of which the first serves all clients."""
+    """Three gateways. The first serves all clients."""
     cloud = Cloud()
     async with gateways(3, mode=cloud.mode, takeover="auto") as paths:
         await serve(paths, *NAMES)

@@ -1,4 +1,4 @@
-"""When a mode wishes to fetch a client. There is no gateway here, and the test says what the mode learns."""
+"""When a mode wants to fetch a client. There is no gateway here: each test feeds the mode its inputs."""
 
 import asyncio
 from types import SimpleNamespace
@@ -38,7 +38,7 @@ async def balanced_with_proof():
 
 
 async def test_a_proof_does_not_outlive_the_key_with_which_it_was_made():
-    """Otherwise whoever has stolen the former key could draw the client away from its gateway."""
+    """Otherwise anyone who stole the old key could pull the client away from its gateway."""
     mode, _ = await balanced_with_proof()
     mode.forget("alice")
     assert mode.fetch_with(ALICE) is None

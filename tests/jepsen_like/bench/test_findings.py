@@ -1,4 +1,4 @@
-"""Tests of the table of the trials' figures, and of the key `targets` that bench.json keeps."""
+"""Tests of the table of trial figures, and of the `targets` key in bench.json."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_what_could_not_be_measured_has_a_row_unless_nobody_asked_for_it() -> No
 
 
 def test_ratios_of_the_comparison_stand_beside_the_targets() -> None:
-    """For throughput, latency and reads, bench.json has the measured ratio beside the bound."""
+    """For throughput, latency and reads, bench.json has the measured ratio next to the bound."""
     summary = [
         entry("transition/256/all", "raftstore", per_second=50_000.0),
         entry("transition/256/all", "etcd-aetcd", ours_to_its_rate=11.0),
@@ -85,7 +85,7 @@ def test_ratios_of_the_comparison_stand_beside_the_targets() -> None:
 
 
 def test_without_a_comparison_its_targets_are_not_measured() -> None:
-    """All nine rows are there, and say what must be run to measure them."""
+    """All nine rows are present, and say what to run to measure them."""
     rows = findings.rows(findings.compared([], {}))
     assert [found["met"] for found in rows] == [None] * 9
     assert all("needs " in found["note"] for found in rows)
@@ -122,7 +122,7 @@ async def test_a_trial_that_fails_is_named_and_its_target_is_not_measured(monkey
 
 
 async def test_a_trial_that_nobody_asked_for_has_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`targets` says what is missing from it, and one that ran brings its own rows."""
+    """`targets` shows what is missing, and a trial that ran adds its own rows."""
     monkeypatch.setattr(parts.limits, "measure", no_limits)
     monkeypatch.setattr(parts, "TRIALS", {"outage": MadeUp(), "other": MadeUp("other", target="5")})
     found = await parts.run_parts(NO_COMPARISON, {}, [MadeUp()], lambda _text: None)

@@ -1,4 +1,4 @@
-"""Tests of the part `gateways` of the benchmark: its targets, its options, and a run with a handful of clients."""
+"""Tests of the benchmark's `gateways` part: its targets, its options, and a run with a handful of clients."""
 
 import asyncio
 import itertools
@@ -56,7 +56,7 @@ def test_the_cost_of_probes_is_the_difference_of_two_sites(tmp_path):
 
 
 async def test_the_last_route_tells_the_time_although_each_dump_misses_a_peer(monkeypatch):
-    """A peer is out of its device for a moment whenever its handshake initiation is repeated."""
+    """A peer briefly leaves its device whenever its handshake initiation is retried."""
     clock = SimpleNamespace(now_s=0.0)
     routes = iter([0, 1, 2, 2, 2, 2])
     dumps = itertools.cycle([["a"], ["b"]])

@@ -1,4 +1,4 @@
-"""Tests of the benchmark's histogram: its quantiles, its precision, and the sum of several histograms."""
+"""Tests of the benchmark's histogram: quantiles, precision and merging."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_the_highest_quantile_is_the_true_maximum() -> None:
 
 
 def test_an_empty_histogram_has_no_quantiles() -> None:
-    """The quantile is None and not zero, because nothing was measured."""
+    """The quantile is None rather than zero, because nothing was measured."""
     assert HdrHistogram().quantile_ns(0.5) is None
 
 

@@ -1,4 +1,4 @@
-"""Tests of the benchmark's callers, which ask a dictionary instead of a real cluster."""
+"""Tests of the benchmark's callers, which run against a dictionary instead of a real cluster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ READING_NS = 20_000
 
 
 class Dictionary:
-    """A store in memory that counts what it is asked for. Every `fails_every`th change fails."""
+    """An in-memory store that counts its requests. Every `fails_every`th change fails."""
 
     def __init__(self, fails_every: int = 0) -> None:
         self.versions: dict[str, int] = {}
@@ -69,7 +69,7 @@ class Dictionary:
 
 @pytest.fixture(autouse=True)
 def counted_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let time pass only when the load reads its clock. So it does as many ops on a busy machine as on an idle one."""
+    """Advance time only when the load reads its clock, so that a busy machine runs as many ops as an idle one."""
     readings = itertools.count(step=READING_NS)
     monkeypatch.setattr("jepsen_like.bench.load.time", SimpleNamespace(perf_counter_ns=lambda: next(readings)))
     monkeypatch.setattr("jepsen_like.bench.load.FAILURE_PAUSE_S", 0)
@@ -105,7 +105,7 @@ def test_each_caller_moves_a_session_of_its_own() -> None:
 
 
 def test_racers_share_a_session_and_the_losers_are_refused() -> None:
-    """Only successful changes are counted, and each makes one version of the shared session."""
+    """Only successful changes are counted, and each adds one version to the shared session."""
     target = Dictionary()
     told = run(target, "race", RACERS)
     moved = [version for version in target.versions.values() if version > 1]
@@ -127,13 +127,13 @@ def test_failures_are_counted_by_name_and_the_callers_go_on() -> None:
     target = Dictionary(fails_every=50)
     told = run(target, "transition", 2)
     lost = target.asked["change"] // 50
-    assert lost > 2  # So a caller has gone on after its failure.
+    assert lost > 2  # So a caller has continued after its failure.
     assert told["failures"] == {"ConnectionResetError": lost}
     assert (told["ops"], told["refused"]) == (target.asked["change"] - lost, 0)
 
 
 async def test_too_many_failures_end_the_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The figures would mean nothing. No caller asks a second time here, however slow the machine is."""
+    """The figures would be meaningless. No caller retries here, however slow the machine is."""
     monkeypatch.setattr("jepsen_like.bench.load.FAILURE_PAUSE_S", 60.0)
     target = Dictionary(fails_every=1)
     load = BenchLoad(target)
@@ -150,7 +150,7 @@ def test_owns_is_asked_without_any_waiting() -> None:
 
 @pytest.mark.parametrize("target", [Wire, Http, Redis, Stock])
 async def test_who_answers_over_the_network_has_no_owns(target: type) -> None:
-    """`owns` is answered from memory, so a peer over the network cannot have it, and the load says so."""
+    """`owns` is answered from memory, so a peer across the network cannot offer it, and the load reports that."""
     peer: Any = object.__new__(target)
     with pytest.raises(ValueError, match=r"no owns\(\)"):
         await BenchLoad(peer).run("owns", 1, 0.1)

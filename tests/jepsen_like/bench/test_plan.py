@@ -15,7 +15,7 @@ def test_peers_take_turns() -> None:
 
 
 def test_one_caller_is_measured_on_the_leader_and_on_a_follower_and_many_on_one_node_and_on_all() -> None:
-    """These are all places for which the benchmark states figures."""
+    """These are all the placements for which the benchmark reports figures."""
     names = [case.name for case in cases_of((1, 64)) if case.kind == "transition"]
     assert names == ["transition/1/leader", "transition/1/follower", "transition/64/leader", "transition/64/all"]
 
@@ -28,13 +28,13 @@ def test_every_kind_is_measured_unless_few_are_asked_for() -> None:
 
 @pytest.mark.parametrize("concurrency", [(1,), (256,), (1, 8)])
 def test_no_case_is_measured_twice(concurrency: tuple[int, ...]) -> None:
-    """That holds even if only a few numbers of callers are asked for."""
+    """That holds even if only a few caller counts are requested."""
     cases = cases_of(concurrency)
     assert len(cases) == len(set(cases))
 
 
 def test_a_case_that_does_not_exist_is_refused() -> None:
-    """Otherwise a misspelt name would silently measure something else."""
+    """Otherwise a misspelled name would silently measure something else."""
     with pytest.raises(ValueError, match="no such case"):
         Case("transiton", 1, "all")
 
@@ -46,7 +46,7 @@ def test_callers_are_where_the_case_says() -> None:
 
 
 def test_the_case_with_many_sessions_comes_last_and_has_the_most_callers() -> None:
-    """Its sessions stay, and would slow down the cases after it."""
+    """Its sessions remain, and would slow down later cases."""
     assert cases_of((1, 256), working_set=100_000) == (
         *cases_of((1, 256)),
         Case("transition-many", 256, "all", 100_000),

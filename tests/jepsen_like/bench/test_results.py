@@ -50,7 +50,7 @@ def entry(result: dict[str, Any], peer: str) -> dict[str, Any]:
 
 
 def test_figures_are_medians_over_rounds() -> None:
-    """Rates of 900 and 1100 per second give 1000. The latencies of all rounds are put together."""
+    """Rates of 900 and 1100 per second give 1000. The latencies of all rounds are merged."""
     ours = entry(made_up(), "raftstore")
     assert (ours["per_second"], ours["rounds"], ours["ops"]) == (1_000.0, 2, 20)
     assert ours["p50_us"] == pytest.approx(400, rel=0.01)
@@ -64,7 +64,10 @@ def test_what_one_round_does_not_know_has_no_median() -> None:
 
 
 def test_every_peer_stands_beside_ours_and_beside_the_floor() -> None:
-    """Rate 1000 to 300, p50 400 to 800, and 800 us are four times 100 us of sync and 100 us of round trip."""
+    """The rates are 1000 and 300, and the p50s 400 and 800.
+
+    800 us is four times a sync plus a round trip, at 100 us each.
+    """
     other = entry(made_up(), "other")
     assert other["ours_to_its_rate"] == pytest.approx(1_000 / 300)
     assert other["ours_to_its_p50"] == pytest.approx(0.5, rel=0.02)
@@ -72,7 +75,7 @@ def test_every_peer_stands_beside_ours_and_beside_the_floor() -> None:
 
 
 def test_the_floor_is_the_least_that_a_sync_took() -> None:
-    """Longer times may come from an idle processor that woke up late. They are shown, but not used for comparisons."""
+    """Longer times may come from an idle CPU that woke up late. They are shown, but not used for comparisons."""
     limits = made_up()["limits"]
     assert (limits["sync_floor_ms"], limits["sync_op_ms"], limits["sync_op_idle_ms"]) == (0.1, pytest.approx(0.2), 4.0)
     assert results.floor_us("owns/1/leader", limits) is None
@@ -138,7 +141,7 @@ def test_an_older_etcd_is_not_measured(version: str, tmp_path: Path, monkeypatch
 
 
 def test_an_absent_client_is_named_with_its_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If only the Python client for etcd is missing, only that row is absent."""
+    """If only the Python client for etcd is missing, only that row is left out."""
     install_etcd("3.5.16", tmp_path, monkeypatch)
     monkeypatch.setattr(etcd.importlib.util, "find_spec", lambda _name: None)
     measured, absent = command.present(("etcd-aetcd", "etcd-wire"))
@@ -146,7 +149,7 @@ def test_an_absent_client_is_named_with_its_package(tmp_path: Path, monkeypatch:
 
 
 def test_use_per_op_is_that_of_all_processes_between_two_moments() -> None:
-    """What was used before the measurement does not count.
+    """Usage before the measurement does not count.
 
     If one process does not report a value, the sum is unknown.
     """

@@ -52,12 +52,12 @@ def no_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def processes_of(directory: Path) -> list[str]:
-    """Return the command lines of running processes that name a directory."""
+    """Return the command lines of running processes that mention a directory."""
     return list(pids_of(directory).values())
 
 
 def pids_of(directory: Path) -> dict[int, str]:
-    """Return the ids of running processes that name a directory."""
+    """Return the ids of running processes that mention a directory."""
     found = {}
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
@@ -84,7 +84,7 @@ def test_raftstore_is_measured_and_everything_is_counted(tmp_path: Path) -> None
     assert one["cpu_us_per_op"] is None or one["cpu_us_per_op"] > 0
     assert entries["owns/1/leader"]["p50_us"] < 1_000
     assert (tmp_path / "bench" / "latest" / "bench.txt").read_text() in ended.output
-    assert not (tmp_path / "latest").exists()  # that is for runs that can be judged
+    assert not (tmp_path / "latest").exists()  # only for runs that get a verdict
 
 
 @pytest.mark.usefixtures("no_limits")
@@ -96,7 +96,7 @@ def test_every_peer_that_is_here_does_transitions_races_and_reads(name: str) -> 
         assert peer.presence().missing
         return
     cases = (Case("transition", 2, "all"), Case("race", 8, "leader"), Case("mixed", 2, "all"))
-    if name.startswith("raftstore-worker"):  # It names no version, so its callers cannot race for one.
+    if name.startswith("raftstore-worker"):  # It sends no version, so its callers cannot race for one.
         cases = (Case("transition", 2, "all"), Case("transition-many", 2, "all", 30))
     plan = BenchPlan((name,), cases, rounds=1, seconds=SECONDS, warm_up_seconds=0.05)
     found = asyncio.run(run.rounds(plan, {name: peer}, lambda _text: None))
@@ -131,7 +131,7 @@ def test_the_machines_limits_are_measured(short_directory: Path) -> None:
 
 @pytest.mark.usefixtures("no_limits")
 def test_a_peer_that_fails_is_named_and_the_next_one_is_measured() -> None:
-    """The figures of the failed peer are missing, and not zero."""
+    """The figures of the failed peer are missing rather than zero."""
 
     class Broken:
         name, about = "broken", "never starts"
@@ -185,7 +185,7 @@ def test_an_interrupt_leaves_nothing_behind(short_directory: Path, tmp_path: Pat
 
 
 def test_a_trial_that_is_ended_leaves_no_stopped_node(short_directory: Path, tmp_path: Path) -> None:
-    """The trial ends while two nodes are stopped, so that only SIGKILL can end them."""
+    """The trial is terminated while two nodes are stopped, so only SIGKILL can end them."""
 
     def is_cut(said: str) -> bool:
         return "cut off" in said and wait_stopped(short_directory) == 2

@@ -62,7 +62,7 @@ def figures() -> dict[str, Any]:
 
 
 def test_every_promise_about_many_sessions_has_a_row_and_the_worst_node_counts() -> None:
-    """Memory of the node that takes most, the stall beside the one without a snapshot, others' latency in a drain."""
+    """The highest memory use of any node, the stall with and without a snapshot, and others' latency during a drain."""
     rows = findings(figures())
     assert {row.target for row in rows} == {"6"} and len(rows) == 9
     assert [row.is_met for row in rows] == [False, True, False, True, True, False, True, False, True]
@@ -91,7 +91,7 @@ def test_measurements_of_several_nodes_add_up_and_those_after_each_other_are_ave
 
 
 def test_what_was_done_beside_a_snapshot_is_told_as_a_share_of_all() -> None:
-    """Writing a snapshot takes processor time, so whoever compares rates must know this share."""
+    """Writing a snapshot takes CPU time, so anyone who compares rates needs this share."""
     found = load()
     assert share_beside_snapshots(found) == 0.5
     found["latency"] = {"quiet": HdrHistogram([1, 2, 3]).as_json(), "snapshot": HdrHistogram([]).as_json()}
@@ -115,14 +115,14 @@ async def test_a_pause_counts_for_the_snapshot_that_it_touches() -> None:
     pulse._due_ns -= 9 * MS
     pulse._turned()
     assert pulse.worst_ns["snapshot"] == 0 and pulse.worst_ns["quiet"] >= 7 * MS
-    pulse.begun, pulse.is_writing = 1, True  # what froze the state is part of the pause that ends now
+    pulse.begun, pulse.is_writing = 1, True  # freezing the state is part of the pause that ends now
     pulse._due_ns -= 9 * MS
     pulse._turned()
     pulse.is_writing = False
     assert pulse.take()["worst_ms"]["snapshot"] >= 7
     pulse._due_ns -= 9 * MS
     pulse._turned()
-    assert pulse.take()["worst_ms"]["snapshot"] >= 7  # it ended since the last turn
+    assert pulse.take()["worst_ms"]["snapshot"] >= 7  # it ended since the last iteration
     pulse._due_ns -= 9 * MS
     pulse._turned()
     assert pulse.take()["worst_ms"]["snapshot"] == 0
@@ -156,7 +156,7 @@ def test_its_size_is_chosen_by_the_number_of_sessions() -> None:
 
 @pytest.mark.slow
 def test_the_trial_at_its_smallest_finds_everything(short_directory: Path) -> None:
-    """All phases on real nodes: filled, compared, snapshots, expiry, drain, restarts; every row has a value."""
+    """Runs all phases on real nodes: fill, compare, snapshots, expiry, drain and restarts. Every row has a value."""
     said: list[str] = []
     small = Scale(
         sessions=1_200, moved=200, callers=4, seconds=0.1, rounds=1, snapshot_every_entries=100, due_after_ms=4_000
@@ -165,6 +165,6 @@ def test_the_trial_at_its_smallest_finds_everything(short_directory: Path) -> No
     assert all(row.measured is not None for row in result.findings)
     found = result.figures
     assert found["drain"]["moved"] == 200 and found["drain"]["failed"] == 0
-    assert found["wiped"]["sessions"] == found["restart_one"]["sessions"] == 1_400  # tombstones of the expired included
+    assert found["wiped"]["sessions"] == found["restart_one"]["sessions"] == 1_400  # includes expired tombstones
     assert found["snapshot_full"]["snapshot_ms"] and found["snapshot_light"]["snapshot_ms"]
     assert any("restart" in line for line in said)

@@ -39,7 +39,7 @@ def done(trial: Trial, directory: Path) -> TrialResult:
 
 
 def test_a_quantile_is_a_value_that_was_measured() -> None:
-    """The p99 of fifty values is the greatest of them, and that of two hundred values is the third greatest."""
+    """The p99 of 50 values is the largest, and that of 200 values is the third largest."""
     assert numbers.quantile(range(1, 51), 0.99) == 50
     assert numbers.quantile(range(1, 201), 0.99) == 198
     assert numbers.spread([3.0, 1.0, 2.0]) == {"p50": 2.0, "p99": 3.0, "worst": 3.0}
@@ -47,7 +47,7 @@ def test_a_quantile_is_a_value_that_was_measured() -> None:
 
 
 def test_growth_is_judged_on_the_second_half_alone() -> None:
-    """Memory that a process takes while it warms up does not count as growth."""
+    """Memory that a process allocates while it warms up does not count as growth."""
     warming_up = [*range(50), *[50.0] * 50]
     assert numbers.growth(warming_up) == 0
     assert numbers.growth([0.0] * 50 + [float(value) for value in range(50)]) == pytest.approx(34)
@@ -129,7 +129,7 @@ def test_one_node_that_grows_is_enough(row: int, name: str, values: list[float])
 
 
 def test_a_lease_that_ended_under_load_misses_the_target() -> None:
-    """The note tells how close the others came."""
+    """The note reports how close the others came."""
     found = soak.lease_finding([{"least_ms": 812.4, "lost": 0}, {"least_ms": 1_700.0, "lost": 3}])
     assert found.is_met is False and "812 ms" in found.note
 
@@ -155,7 +155,7 @@ def test_a_short_soak_claims_nothing_about_memory_and_queues() -> None:
 
 
 def test_every_kind_of_outage_is_measured(short_directory: Path) -> None:
-    """One of each: the others commit again, and take over what the dead node owned, not before they may."""
+    """One of each. The others commit again and take over the dead node's sessions, but no earlier than allowed."""
     result = done(outage.Outage(kills=1), short_directory)
     assert [found.measured is not None for found in result.findings] == [True] * 3
     killed, paused, owner = (result.figures[kind][0] for kind in ("killed", "paused", "owner"))

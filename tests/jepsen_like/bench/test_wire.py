@@ -40,7 +40,7 @@ def on_loop(work: Callable[[], Awaitable[None]]) -> None:
 
 
 async def turn() -> None:
-    """Run the callbacks that wait for the next turn of the loop."""
+    """Run the callbacks that are waiting for the next loop iteration."""
     await asyncio.sleep(0)
 
 
@@ -57,7 +57,7 @@ def answer(stream: int, message: bytes) -> bytes:
 
 
 def test_answers_find_their_calls_in_any_order_and_in_any_pieces() -> None:
-    """There are two open calls. The second is answered first, one byte at a time."""
+    """Two calls are pending. The second is answered first, one byte at a time."""
 
     async def work() -> None:
         connection, _ = grpc()
@@ -84,7 +84,7 @@ def test_an_answer_without_a_whole_message_is_a_failure(told: bytes) -> None:
 
 
 def test_settings_and_pings_are_acknowledged() -> None:
-    """A server would close the connection if it got no acknowledgement."""
+    """A server would close the connection if it got no acknowledgment."""
 
     async def work() -> None:
         connection, pipe = grpc()
@@ -115,7 +115,7 @@ def test_bodies_wait_for_room_in_the_servers_window() -> None:
 
 
 def test_a_lost_connection_fails_every_call() -> None:
-    """That holds for open calls and for later ones."""
+    """That holds for pending calls and for later ones."""
 
     async def work() -> None:
         connection, pipe = grpc()
@@ -139,7 +139,7 @@ def test_a_transaction_names_key_version_and_value_as_etcd_numbers_them() -> Non
 
 @pytest.mark.parametrize("value", [0, 1, 127, 128, 300, 1 << 40, (1 << 64) - 1])
 def test_numbers_of_any_size_come_back(value: int) -> None:
-    """Numbers are encoded with seven bits in each byte."""
+    """Numbers are encoded with seven bits per byte."""
     assert list(etcd_wire.fields(etcd_wire.number_field(15, value) + etcd_wire.bytes_field(16, b""))) == [
         (15, value),
         (16, b""),
@@ -164,7 +164,7 @@ def redis() -> tuple[redis_wire.RedisConnection, Pipe]:
 
 
 def test_changes_of_one_turn_share_a_wait_and_none_is_answered_before_it() -> None:
-    """A read among these changes is answered at once."""
+    """A read among these changes is answered immediately."""
 
     async def work() -> None:
         connection, pipe = redis()
@@ -206,7 +206,7 @@ def test_replies_of_every_simple_kind(data: bytes, reply: Any) -> None:
 
 
 def test_an_error_reply_fails_its_request() -> None:
-    """The exception has the text of the server."""
+    """The exception carries the server's message."""
 
     async def work() -> None:
         connection, _ = redis()

@@ -33,21 +33,21 @@ class Correct(Gateway):
         await asyncio.to_thread(self.gate.attach_addresses, "eth1", "10.0.0.0/24")
 
     async def carry(self, session, entry):
-        await asyncio.sleep(0.01)  # A real data path takes time, and that must convict no correct gateway.
+        await asyncio.sleep(0.01)  # A real data path takes time, which must not fail a correct gateway.
         (self.device / session.session_id).write_bytes(entry)
 
     async def release(self, session_id):
-        await asyncio.sleep(0.03)  # Meanwhile the check still sees the client, whose release has not returned.
+        await asyncio.sleep(0.03)  # Until the release returns, the check still sees the client.
         (self.device / session_id).unlink(missing_ok=True)
 
     async def endpoints(self):
         found = dict.fromkeys(os.listdir(self.device))
-        await asyncio.sleep(0.04)  # So the answer is old when it arrives.
+        await asyncio.sleep(0.04)  # The answer is stale by the time it arrives.
         return found
 
 
 class Ungated(Correct):
-    """Correct too. Its clients wait for it when it is lost."""
+    """Also correct. Its clients wait for it when it is lost."""
 
     async def attach(self):
         pass
@@ -67,7 +67,7 @@ class StartsADaemon(Correct):
 
 
 class ReleasesTooEarly(Correct):
-    """Only begins to remove the peer."""
+    """Returns before the peer has been removed."""
 
     async def release(self, session_id):
         asyncio.get_running_loop().call_later(5, (self.device / session_id).unlink, True)
@@ -81,7 +81,7 @@ class ForgetsSilentPeers(Correct):
 
 
 class AsksItsMemory(Correct):
-    """Lists the peers that this process has added, and so none that a crashed one has left."""
+    """Lists the peers that this process has added, and so misses those that a crashed process left behind."""
 
     def __init__(self, node):
         super().__init__(node)
@@ -96,14 +96,14 @@ class AsksItsMemory(Correct):
 
 
 class NeverAttachesTheGate(Correct):
-    """Has a gate, which stands before no device."""
+    """Has a gate, but attaches it to no device."""
 
     async def attach(self):
         pass
 
 
 class NeedsTheEntryToRelease(Correct):
-    """Looks the peer up in the table, which no longer has a removed one."""
+    """Looks the peer up in the table, which no longer contains a removed client."""
 
     async def release(self, session_id):
         if session_id in self.clients:
@@ -116,7 +116,7 @@ class NeedsTheEntryToRelease(Correct):
 
 
 class CarriesOnlyOnce(Correct):
-    """Remembers whom it has set up, and does not forget that in `release`."""
+    """Remembers which clients it has set up, and does not forget them in `release`."""
 
     def __init__(self, node):
         super().__init__(node)
@@ -149,7 +149,7 @@ class FailsForAnAbsentPeer(Correct):
 
 
 class Careless(Correct):
-    """Breaks no promise. But `carry` blocks the loop, and `release` removes all peers."""
+    """Breaks no guarantee, but `carry` blocks the loop and `release` removes all peers."""
 
     async def carry(self, session, entry):
         if entry == b"slow":
@@ -171,7 +171,7 @@ def answers(node_id, client, directory):
 
 
 class InUserSpace(Gateway):
-    """Correct. It answers each packet itself, and asks its gate before."""
+    """Correct. It answers each packet itself, and checks its gate first."""
 
     def __init__(self, node):
         super().__init__(node, gate=UserSpaceGate(node))

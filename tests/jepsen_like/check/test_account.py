@@ -1,4 +1,4 @@
-"""What the notes of two gateways prove, and what they do not. Times are milliseconds."""
+"""What the records of two gateways prove, and what they do not. Times are in milliseconds."""
 
 import pytest
 
@@ -10,7 +10,7 @@ MS = 1_000_000
 
 
 class Told:
-    """Tells an account about the client alice."""
+    """Feeds an account with events about the client alice."""
 
     def __init__(self, node, *, gate=False, has_probe=False, in_user_space=False, is_attached=True):
         self.account = Account(node, has_probe=has_probe)
@@ -75,7 +75,7 @@ def test_a_client_that_left_and_came_back_between_two_answers_was_not_served_in_
     first.probed(20, 21)
     first.call("release", 40, 50)
     first.call("carry", 200, 210)
-    first.probed(150, 220)  # It was asked after the release, and may have looked after the carry.
+    first.probed(150, 220)  # It was sent after the release, and may have run after the carry.
     first.probed(230, 231)
     assert kinds(first, serving(60, 190)) == set()
 
@@ -179,7 +179,7 @@ def test_a_data_path_that_asks_by_itself_serves_nobody_during_a_pause(kind):
     first.call("carry", 10, 11)
     first.listed(20, 21)
     first.probed(20, 21)
-    first.probed(90, 600)  # It was paused between the question and the send.
+    first.probed(90, 600)  # It was paused between the check and the send.
     first.listed(600, 601)
     first.gate(610, 900)
     first.probed(620, 621)
@@ -200,7 +200,7 @@ def test_release_is_not_blamed_for_a_client_that_was_seen_gone_and_came_back(has
     first = Told("vpn-1", has_probe=True)
     first.call("carry", 10, 11)
     first.call("release", 40, 50)
-    first.listed(51, 52, [])  # It counts only what the same witness has said.
+    first.listed(51, 52, [])  # Only reports from the same observer count.
     if has_left:
         first.account.probed("alice", False, 60 * MS, 61 * MS)
     first.probed(700, 701)

@@ -1,4 +1,4 @@
-"""The command `check`, as somebody types it who has a gateway in the working directory."""
+"""The `check` command, as typed by a user whose gateway is in the working directory."""
 
 import itertools
 import os

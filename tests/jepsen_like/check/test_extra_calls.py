@@ -9,7 +9,7 @@ from jepsen_like.check.extra_calls import EXTRA_TRIES, ExtraCalls
 
 
 def repeat(carry, *, carries=1, endpoints=None, owns=True):
-    """Offer so many calls of `carry` for repetition, and return the kinds of the notes."""
+    """Offer this many `carry` calls for repetition, and return the kinds of the resulting records."""
     journal = MagicMock()
     extra = ExtraCalls(MagicMock(**{"node.owns.return_value": owns}), journal, endpoints or AsyncMock())
 

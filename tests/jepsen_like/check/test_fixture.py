@@ -1,6 +1,6 @@
-"""The fixture convicts each wrong gateway with a message that points to its mistake, and lets correct ones pass.
+"""The fixture fails each faulty gateway with a message that points to its mistake, and passes correct ones.
 
-The tests of the command have the gateway whose `release` returns too early.
+The gateway whose `release` returns too early is covered by the tests of the command.
 """
 
 import json
@@ -21,7 +21,7 @@ HOOK = Path(__file__).with_name("checked_hook")
 
 @pytest.fixture
 def start(check_gateway):  # noqa: F811 - the fixture
-    """Start a check with the client alice. Returns it, the gateway that serves her, and another one."""
+    """Start a check with the client alice. Return the check, the gateway that serves her, and another gateway."""
 
     def start(*arguments, **options):
         check = check_gateway(*arguments, **options)
@@ -46,7 +46,7 @@ def lose(check, fault, node):
 
 
 def test_endpoints_that_forget_their_peers(start, monkeypatch):
-    """The library carries a missing client again at once, so a move rarely shows this mistake. The end does."""
+    """The library sets up a missing client again immediately, so a move rarely reveals this. The final check does."""
     check, _, _ = start(users.ForgetsSilentPeers)
     monkeypatch.setattr("jepsen_like.check.overdue.GRACE_S", 0.0)
     said = conviction(check, lambda: None)

@@ -1,4 +1,4 @@
-"""Damages the runs that `reference` makes, for the tests of checkers."""
+"""Corrupts the runs that `reference` generates, for the checker tests."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def is_change(event: Event) -> bool:
 
 
 def gapped(run: Run, node: str) -> tuple[int, int]:
-    """Replace whole batches in the middle of a node's trail by a gap. Returns the first and the last missing number."""
+    """Replace whole batches in the middle of a node's trail with a gap. Return the first and last missing number."""
     lines = run.finals[node]["events"]
     ends = [place for place, event in enumerate(lines) if "head" in event]
     first, last = ends[10] + 1, ends[15]

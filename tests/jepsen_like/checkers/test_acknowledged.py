@@ -1,6 +1,6 @@
-"""Tests of the checker that compares the answers to callers with the logs.
+"""Tests of the checker that compares the responses to callers with the logs.
 
-At the end, random damage tests all checkers.
+The last tests apply random damage to exercise all checkers.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def test_an_acknowledged_op_that_happened_twice_is_found(either: Run) -> None:
 
 
 def test_an_acknowledged_op_that_one_node_lacks_is_found(either: Run) -> None:
-    """The operation is missing at the end of one trail, where numbers do not show that, or a node has no events."""
+    """The operation is missing at the end of one trail, where the numbering shows no gap, or a node has no events."""
     del either.finals["n2"]["events"][-40:]
     assert any("is missing on n2" in error for error in of_acknowledged(either).errors)
     either.finals["n2"]["events"] = []
@@ -105,7 +105,7 @@ def test_a_refused_op_that_happened_is_found(either: Run, f: str) -> None:
 
 
 def test_an_unknown_op_that_came_after_its_deadline_is_found(either: Run) -> None:
-    """The time stamp of the log entry decides."""
+    """The timestamp of the log entry decides."""
     answer = answers(either, "ok", "reattach")[1]
     later = [e for e in either.history if e["process"] == answer["process"] and e["index"] > answer["index"]]
     for event in later:
@@ -117,7 +117,7 @@ def test_an_unknown_op_that_came_after_its_deadline_is_found(either: Run) -> Non
 
 
 def test_an_unknown_op_that_happened_twice_is_found() -> None:
-    """An operation with an unknown outcome may happen once at most."""
+    """An operation with an unknown outcome may happen at most once."""
     run = reference.run(23, ops=300)
     ids = {e["op_id"] for e in run.history if e["type"] == "info" and "op_id" in e}
     place = place_of(run, lambda e: is_change(e) and trail.op_id(e) in ids, nth=0)
@@ -170,14 +170,14 @@ def forget_op(run: Run, rng: Random) -> bool:
 
 
 def lie_about_outcome(run: Run, rng: Random) -> bool:
-    """Call an operation refused that has happened."""
+    """Report an operation that happened as refused."""
     done = [e for e in run.history if e["type"] == "ok" and e["f"] in ("create", "reattach", "renew", "migrate")]
     rng.choice(done).update(type="fail", value={"reason": "LEASE_LOST", "session": None})
     return True
 
 
 def second_owner(run: Run, rng: Random) -> bool:
-    """Let another node answer for a session while its owner does."""
+    """Make another node answer for a session while its owner does."""
     seen = [e for e in run.history if e["f"] in ("owns", "packet") and "from" not in e["value"]]
     if not seen:
         return False

@@ -54,7 +54,7 @@ def test_a_heal_ends_the_faults_of_its_kind_and_one_without_a_kind_all() -> None
 
 
 def test_a_recovery_that_took_too_long_is_a_failure_where_the_test_says_so() -> None:
-    """It is none if the test has no limit, or if the run ended before the limit."""
+    """It is not a failure if the test has no limit, or if the run ended before the limit."""
     slow = numbered(fault(1), fault(10, "heal"), *op(20, 2_000, "ok", 1))
     assert availability.check(slow, TEST).valid == "not checked"
     assert availability.check(slow, TEST | {"recovery_max_ms": 1_000}).valid is False

@@ -28,7 +28,7 @@ def passed(*asked: Any) -> Valid:
 
 
 def test_a_checker_that_fails_is_unknown_and_the_others_still_run() -> None:
-    """The verdict keeps the last line of the error, for whoever repairs the checker."""
+    """The verdict keeps the last line of the error, to help fix the checker."""
 
     def broken(*_: Any) -> Verdict:
         raise KeyError("epoch")
@@ -54,7 +54,7 @@ def test_all_checkers_pass_the_tiny_world() -> None:
 
 
 def test_a_run_names_the_questions_it_can_answer() -> None:
-    """If nobody observed the data path, the other checkers still give a verdict."""
+    """If the data path was not observed, the other checkers still give a verdict."""
     run = reference.run(12)
     history = [event for event in run.history if event["f"] not in ("owns", "packet")]
     assert passed(history, TEST, run.finals) == "unknown"

@@ -37,7 +37,7 @@ def verdict(*events: Event, **test: Any) -> Any:
 
 
 def test_owners_one_after_the_other_are_fine() -> None:
-    """Intervals may touch, a new owner has a new epoch, and an owner may pause and go on under the same epoch."""
+    """Intervals may touch, a new owner has a new epoch, and an owner may pause and resume in the same epoch."""
     assert verdict(owns("n1", 0, 5), owns("n1", 6, 9), owns("n2", 9, 12, 2), owns("n1", 12, 13, 3)).valid is True
 
 
@@ -62,8 +62,8 @@ def test_two_owners_at_once_are_found(events: tuple[Event, ...]) -> None:
 
 
 def test_the_error_names_both_owners_and_their_events() -> None:
-    """So a person can look the events up in the history."""
-    error, _ = verdict(owns("n1", 0, 5), owns("n2", 4, 9, 2)).errors  # the other is of the epochs
+    """That lets a reader look the events up in the history."""
+    error, _ = verdict(owns("n1", 0, 5), owns("n2", 4, 9, 2)).errors  # the other error is about epochs
     assert error == (
         "s: two owners at once: n1 (epoch 1, event 0, 0.000000 s to 0.005000 s) "
         "and n2 (epoch 2, event 1, 0.004000 s to 0.009000 s)"
@@ -77,7 +77,7 @@ def test_sessions_do_not_mix() -> None:
 
 @pytest.mark.parametrize("f", ["owns", "packet"])
 def test_an_epoch_that_goes_back_is_found(f: str) -> None:
-    """An owner still acts after its successor has begun."""
+    """An owner still acts after its successor has started."""
     result = verdict(seen("n1", 1, 1, f), seen("n2", 2, 2, f), seen("n1", 3, 1, f))
     assert result.valid is False
     assert "an epoch went back: n1 (epoch 1, event 2" in result.errors[0]
@@ -97,7 +97,7 @@ def test_a_successor_that_began_within_the_old_owners_interval_is_found_by_epoch
 
 
 def test_what_may_have_been_in_order_is_no_error() -> None:
-    """An answer was true at some moment between question and answer. So only certain overlaps are errors."""
+    """A response was true at some moment between request and response, so only definite overlaps are errors."""
     late = (seen("n2", 10, 2, "packet"), seen("n1", 12, 1, "packet", asked=9 * MS))
     assert verdict(*late).valid is True
     certain = (seen("n2", 10, 2, "packet"), seen("n1", 14, 1, "packet", asked=11 * MS))
@@ -123,7 +123,7 @@ def test_many_sights_are_judged_in_seconds() -> None:
     assert verdict(*packets).valid is True
 
 
-# -- bindings that nobody confirmed -----------------------------------------------------------------------------------
+# -- unconfirmed bindings ---------------------------------------------------------------------------------------------
 
 
 def bind(kind: str, at: int, done: int, process: int = 1, version: int = 1, f: str = "reattach") -> list[Event]:
@@ -158,7 +158,7 @@ def test_a_late_commit_that_is_owned_is_found() -> None:
 
 
 def test_a_binding_that_was_refused_or_given_up_founds_nothing() -> None:
-    """After a detach, the node must act neither on the former binding nor on one that commits late."""
+    """After a detach, the node must act neither on the previous binding nor on one that commits late."""
     assert judged(*bind("fail", 1, 5), seen("n1", 9)) is False
     ended = bind("ok", 6, 7, version=2, f="detach")
     assert judged(*bind("ok", 1, 5), *ended, seen("n1", 7)) is True
@@ -169,7 +169,7 @@ def test_a_binding_that_was_refused_or_given_up_founds_nothing() -> None:
 
 
 def test_an_epoch_that_nobody_was_given_is_found() -> None:
-    """The node acts under another epoch than that of the acknowledged binding."""
+    """The node acts under a different epoch than that of the acknowledged binding."""
     assert judged(*bind("ok", 1, 5), seen("n1", 9, 2)) is False
 
 

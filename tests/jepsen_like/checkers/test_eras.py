@@ -16,7 +16,7 @@ from tests.jepsen_like.reference import TEST
 
 
 def restored(seed: int = 1) -> reference.Run:
-    """A run in which one cluster is lost, and another one begins with its sessions."""
+    """A run in which one cluster is lost, and another one starts with its sessions."""
     world = reference.World(seed, processes=6, sessions=3)
     world.run(100)
     world.restore()
@@ -33,7 +33,7 @@ def test_each_cluster_is_judged_by_itself(seed: int) -> None:
 
 
 def test_a_node_of_the_former_cluster_belongs_to_it_until_its_directory_is_emptied() -> None:
-    """What it says meanwhile is old, and that is no error."""
+    """What it reports in the meantime is stale, which is not an error."""
     run = restored()
     place = next(place for place, event in enumerate(run.history) if event["f"] == "restore")
     run.history[place]["value"]["former"] = ["n9"]

@@ -1,4 +1,4 @@
-"""Tests of the checker that allows one leader for each term."""
+"""Tests of the checker that allows one leader per term."""
 
 from __future__ import annotations
 

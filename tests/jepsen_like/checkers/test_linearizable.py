@@ -31,7 +31,7 @@ def session(
 
 
 class Told:
-    """Writes a history of one session, one operation after the other."""
+    """Writes the history of one session, one operation at a time."""
 
     def __init__(self) -> None:
         self.history: list[Event] = []
@@ -111,7 +111,7 @@ def test_what_a_session_cannot_do_is_found(f: str, node: str, args: Event, resul
 
 
 def lives_again() -> Told:
-    """The session of `begun` ends at version 2 and is revived, and ends at version 4."""
+    """The session from `begun` ends at version 2, is revived, and ends again at version 4."""
     told = begun()
     told.do("terminate", session(2, "TERMINATED"), expected_version=1)
     told.do("revive", session(3, epoch=2, binding="t2"), expected_version=2, binding="t2")
@@ -120,13 +120,13 @@ def lives_again() -> Told:
 
 
 def valid_above(told: Told, floor: int) -> bool | str:
-    """The verdict if the cluster has forgotten sessions up to that version, and the next life begins above it."""
+    """The verdict if the cluster has forgotten sessions up to that version, and the next life starts above it."""
     model = Session(floor=floor, births={"s": [1, floor + 1]})
     return linearizable.check_ops(by_key(pair(told.history)), model, {}).valid
 
 
 def test_an_ended_session_lives_again() -> None:
-    """Revived from where it was. After it was forgotten, it is not there, and then it begins above the floor."""
+    """A revived session continues where it was. A forgotten one is not found, and then starts above the floor."""
     told = lives_again()
     assert told.valid is True
     told.answer(told.invoke("get"), "fail", {"reason": "SESSION_NOT_FOUND"})
@@ -137,7 +137,7 @@ def test_an_ended_session_lives_again() -> None:
 
 
 def test_a_life_that_cannot_have_begun_is_found() -> None:
-    """Forgotten above the floor, gone while it lived, or begun in the middle of the life before."""
+    """It was forgotten above the floor, vanished while alive, or started in the middle of the previous life."""
     told = lives_again()
     told.do("get", None)
     assert valid_above(told, 3) is False and valid_above(told, 4) is True
@@ -155,9 +155,9 @@ def test_a_life_that_cannot_have_begun_is_found() -> None:
 
 
 def test_a_birth_that_nobody_saw_may_have_any_version() -> None:
-    """A session was created and then taken over. Its caller and the audit trails of all nodes have lost the creation.
+    """A session was created and then taken over. Neither its caller nor any audit trail has a record of the creation.
 
-    With a whole trail, the first life begins with the version that the trail tells, and with no other.
+    With a complete trail, the first life must start with the version that the trail shows.
     """
     told = Told()
     told.answer(told.invoke("create", "n3", binding="t1"), "info", {"reason": "DEADLINE_PASSED"})
@@ -246,7 +246,7 @@ def test_a_refused_op_has_no_effect() -> None:
 
 
 def test_a_refusal_with_a_session_is_a_read() -> None:
-    """VERSION_MISMATCH must show the present state. A refusal before the proposal may show an old one."""
+    """VERSION_MISMATCH must show the current state. A refusal before the proposal may show a stale one."""
     for reason, valid in (("VERSION_MISMATCH", False), ("OWNERSHIP_CONFLICT", False), ("LEASE_LOST", True)):
         told = begun()
         told.do("renew", session(2, binding="t1"), expected_version=1)
@@ -348,7 +348,7 @@ def test_an_op_that_the_model_does_not_know_is_not_passed_over() -> None:
 
 
 def test_out_of_budget_is_unknown_and_no_pass() -> None:
-    """A search that was given up proves nothing."""
+    """An abandoned search proves nothing."""
     run = reference.run(6, ops=60)
     verdict = linearizable.check(run.history, TEST | {"linearizable_steps_max": 5})
     assert verdict.valid == "unknown"
@@ -356,7 +356,7 @@ def test_out_of_budget_is_unknown_and_no_pass() -> None:
 
 
 def test_the_clock_ends_a_search_too() -> None:
-    """The search looks at the clock once in a thousand steps."""
+    """The search reads the clock once every thousand steps."""
     budget = Budget(10**9, time.monotonic() - 1)
     with pytest.raises(OutOfBudgetError):
         for _ in range(1024):
@@ -373,7 +373,10 @@ def test_the_time_of_a_judgement_grows_with_the_number_of_ops() -> None:
 
 
 def test_callers_who_have_asked_for_the_same_in_vain_cost_little() -> None:
-    """Ten renewals of unknown outcome can lead to each of seven versions. The search must not try all 10 to the 7th."""
+    """Ten renewals with unknown outcomes can each lead to seven versions.
+
+    The search must not try all 10^7 combinations.
+    """
     told = begun()
     for version in range(1, 8):
         for _ in range(10):
@@ -383,7 +386,7 @@ def test_callers_who_have_asked_for_the_same_in_vain_cost_little() -> None:
 
 
 def test_many_reads_at_once_cost_nothing() -> None:
-    """Among forty open reads one answer is wrong. The search must not try all 2 to the 40th orders."""
+    """One of forty concurrent reads is wrong. The search must not try all 2^40 orders."""
     told = begun()
     reads = [told.invoke("get", "n2") for _ in range(40)]
     for read in reads[:-1]:

@@ -1,4 +1,4 @@
-"""Tests of the checker for the policy "terminate"."""
+"""Tests of the checker for the "terminate" policy."""
 
 import pytest
 

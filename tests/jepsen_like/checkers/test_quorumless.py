@@ -32,9 +32,9 @@ LIMIT = 3_600  # election timeout + lease
         (op(6_000, 6_001, "ok", 1, node="n2"), True),
         (op(6_000, 6_001, "fail", 1), True),
         (op(1_100, 1_000 + LIMIT, "ok", 1), "not checked"),  # the lease may still run
-        (op(900, 6_000, "ok", 1), True),  # asked before the loss: its answer was held up
+        (op(900, 6_000, "ok", 1), True),  # invoked before the loss, and answered late
         ([found(5_000), *op(6_000, 6_001, "ok", 1)], True),
-        ([lost(2_000), *op(5_000, 5_001, "ok", 1)], False),  # said twice: it counts from the first
+        ([lost(2_000), *op(5_000, 5_001, "ok", 1)], False),  # reported twice: the first one counts
         ([found(2_000), lost(3_000), *op(6_000, 6_001, "ok", 1)], "not checked"),
         ([at(6_000, "ok", "owns", node="n1", key="s", value={"owns": True, "epoch": 1})], False),
         ([at(6_000, "ok", "owns", node="n1", key="s", value={"owns": False, "epoch": 1})], True),
@@ -55,12 +55,12 @@ def test_a_node_without_majority_serves_nothing_beyond_its_lease(events: list[Ev
     [
         (9_000, "info", {"error": "DEADLINE_PASSED"}, False),
         (9_000, "fail", {"error": "NO_QUORUM"}, True),
-        (9_000, "info", {"error": "CALLER_LEFT"}, True),  # who leaves is told nothing
+        (9_000, "info", {"error": "CALLER_LEFT"}, True),  # a caller that leaves gets no answer
         (2_000, "info", {"error": "DEADLINE_PASSED"}, "not checked"),  # it could not know yet
     ],
 )
 def test_a_deaf_node_leaves_nobody_in_doubt(asked_ms: int, kind: str, more: dict[str, Any], valid: bool | str) -> None:
-    """The node hears nobody after the first second.
+    """The node receives nothing after the first second.
 
     It knows that after two election timeouts, and must then refuse new operations.
     """

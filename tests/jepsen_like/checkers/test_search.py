@@ -18,7 +18,7 @@ Event = dict[str, Any]
 
 
 class Register:
-    """One value that can be read, written, and compared and set.
+    """A single value that supports read, write and compare-and-set.
 
     A write has {"value": v} as its arguments, and a compare-and-set {"expected": v, "new": v}. A read returns the
     value.
@@ -59,7 +59,7 @@ def event(process: int, kind: str, f: str, value: Any, index: int) -> Event:
 
 
 def register_history(rng: Random, *, valid: bool) -> list[Event]:
-    """Make a history of a register with three or four clients. In an invalid one, some answers are made up."""
+    """Generate a register history with three or four clients. In an invalid one, some answers are made up."""
     value: int = 0
     history: list[Event] = []
     open_ops: dict[int, tuple[str, Event, str | None, Any]] = {}
@@ -127,7 +127,7 @@ def detangles_verdict(ops: Iterable[Op]) -> bool:
 
 
 def test_our_search_and_detangles_agree_on_registers() -> None:
-    """Both give the same verdict on some thousand small histories, of which many are valid and many are not."""
+    """Both give the same verdict on a few thousand small histories, many of them valid and many not."""
     verdicts = []
     for seed in range(4_000):
         history = register_history(Random(seed), valid=seed % 2 == 0)
@@ -140,14 +140,14 @@ def test_our_search_and_detangles_agree_on_registers() -> None:
 
 
 class OnItsOwn(Session):
-    """The model of a session without changes that nobody asked for, because detangle's models cannot have them."""
+    """The session model without spontaneous changes, which detangle's models cannot express."""
 
     def internal(self, state: State) -> list[State]:
         return []
 
 
 class StepModel(detangle.lin.Model):
-    """Gives the steps of our model to detangle."""
+    """Exposes the steps of our model to detangle."""
 
     def init(self) -> State:
         return ABSENT
@@ -204,7 +204,7 @@ def test_our_search_and_detangles_agree_on_sessions() -> None:
 
 
 def without_wit(model: Model, steps: Sequence[Step], state: Any, done: frozenset[int], by_itself: int) -> bool:
-    """Try every order, without memory or short cuts, and with a few changes in a row that nobody asked for."""
+    """Try every order, without memoization or shortcuts, and with a few consecutive spontaneous changes."""
     missing = [step for number, step in enumerate(steps) if number not in done and step.ret is not None]
     if not missing:
         return True
@@ -219,7 +219,7 @@ def without_wit(model: Model, steps: Sequence[Step], state: Any, done: frozenset
 
 
 def test_short_cuts_lose_nothing() -> None:
-    """The search gives the same verdicts as trying every order, also for sessions that time out by themselves."""
+    """The search gives the same verdicts as trying every order, even for sessions that time out."""
     verdicts = []
     for seed in range(1_500):
         rng = Random(seed)

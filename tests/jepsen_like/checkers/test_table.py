@@ -62,5 +62,5 @@ def test_a_broken_promise_is_found(ops: Any, kind: str) -> None:
 
 
 def test_the_last_state_of_each_node_counts() -> None:
-    """A change that its caller was told of must not get lost."""
+    """An acknowledged change must not be lost."""
     assert shared_table.check(one_by_one(*SOUND), {}, {"n2": {"table": {"version": 2, "entries": {}}}}).valid is False

@@ -1,4 +1,4 @@
-"""Tests of the checker for cluster time and the ends of sessions, on hand-written trails with one error each."""
+"""Tests of the checker for cluster time and session expiry, on handwritten trails with one error each."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ def test_an_op_at_or_after_the_end_is_found(at_ms: int) -> None:
 
 
 def test_a_ttl_that_is_called_over_too_early_is_found() -> None:
-    """The reason of the sweep names the TTL. Another timeout may well be over."""
+    """The sweep's reason names the TTL. A different timeout may well have expired."""
     (error,) = judge(CREATED, event(4_999, "Expired", "sweep", 9, reason="TTL_EXPIRED"))
     assert "was expired, but its TTL runs until 5000 ms" in error
     assert judge(CREATED, event(4_000, "Expired", "sweep", 9, reason="REATTACH_WINDOW")) == []
 
 
 def test_a_renewal_moves_the_end() -> None:
-    """A renewal without a TTL uses the default. If nobody knows what a renewal asked for, the end is not known."""
+    """A renewal without a TTL uses the default. If the requested TTL is unknown, so is the expiry."""
     renewed, late = event(3_000, "Renewed", "renew", 2), event(5_500, "Detached", "detach", 3)
     created = asked("create", 1, 4_000)
     assert judge(CREATED, renewed, late, history=created + asked("renew", 2, 3_000)) == []
@@ -75,7 +75,7 @@ def test_of_a_trail_with_gaps_no_end_is_known() -> None:
 
 
 def test_time_that_goes_back_is_found() -> None:
-    """An event has an earlier time stamp than the event before it."""
+    """An event has an earlier timestamp than the event before it."""
     (error,) = judge(CREATED, event(999, "NodeJoined", session_id=None))
     assert error == "audit event 2 is stamped before event 1"
 

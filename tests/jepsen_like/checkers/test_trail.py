@@ -1,4 +1,4 @@
-"""Tests of the checkers for audit trails, which look at the hash chain and at the versions of sessions."""
+"""Tests of the audit trail checkers, which verify the hash chain and the session versions."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Event = dict[str, Any]
 
 @pytest.fixture(scope="module")
 def made() -> Run:
-    """A valid run with some hundred events."""
+    """A valid run with a few hundred events."""
     return reference.run(21, ops=300)
 
 
@@ -35,7 +35,7 @@ def run(made: Run) -> Run:
 
 
 def test_the_second_copy_of_the_format_agrees_with_the_first() -> None:
-    """If a number changed in the production code, auditors could not read their old files any more."""
+    """If a number changed in the production code, auditors could no longer read their old files."""
     assert (*trail.FIELDS, *trail.LATER_FIELDS) == events.FIELDS
     assert {name: code for code, name in enumerate(events.EVENT_NAMES) if code} == trail.EVENTS
     assert {None: 0} | {name: code for code, name in ops.OP_NAMES.items()} == trail.OPS
@@ -58,7 +58,7 @@ def chain(run: Run, **test: Any) -> Any:
 
 
 def test_equal_whole_trails_pass(run: Run) -> None:
-    """They pass with and without a reported head, with headers of files, and with a gap that is explained."""
+    """They pass with and without a reported head, with file headers, and with an explained gap."""
     assert chain(run).valid is True
     for event in run.finals["n1"]["events"]:
         event.pop("head", None)
@@ -116,7 +116,7 @@ def test_damage_to_one_trail_is_found(run: Run, damage: Callable[[list[Event]], 
 
 
 def test_an_event_that_is_missing_everywhere_is_found_by_the_state(run: Run) -> None:
-    """The replicated head also covers events that are missing in the files."""
+    """The replicated head also covers events that are missing from the files."""
     for final in run.finals.values():
         del final["events"][-1]
         final["events"][-1].pop("head", None)
@@ -156,7 +156,7 @@ def of_versions(run: Run, **test: Any) -> Any:
 
 
 def test_versions_of_a_valid_run_make_one_line(run: Run) -> None:
-    """Answers, audit events and last states agree, even if the trail of one node has a gap."""
+    """Answers, audit events and final states agree, even if one node's trail has a gap."""
     assert of_versions(run).valid is True
     gapped(run, "n1")
     assert of_versions(run).valid is True
@@ -197,7 +197,7 @@ def test_a_transition_that_is_missing_or_twice_is_found(run: Run) -> None:
 
 
 def test_a_session_does_not_go_on_after_its_end(run: Run) -> None:
-    """A session that is TERMINATED must not change any more."""
+    """A TERMINATED session must never change again."""
 
     def spoil(lines: list[Event]) -> None:
         event = lines[place_of(run, is_change)]
@@ -252,7 +252,7 @@ def test_a_refusal_without_a_reason_is_found(run: Run) -> None:
 
 
 def test_a_node_that_ends_with_less_than_was_told_is_found(run: Run) -> None:
-    """In its last state, a session has an older version than a caller was told, or is missing."""
+    """In its final state, a session is missing or has an older version than a caller was told."""
     told = max((e for e in answers(run, "ok", "get")), key=lambda e: e["value"]["state_version"])
     for keep in (True, False):
         broken = copied(run)
@@ -284,7 +284,7 @@ LIVES = [  # event, state before and after, owner, epoch, version
 
 
 def told_of(lives: list[tuple[Any, ...]]) -> Any:
-    """The verdict on a trail with these events, whose callers heard nothing."""
+    """The verdict on a trail with these events, whose callers got no answers."""
     lines = []
     for number, (event, before, after, owner, epoch, version) in enumerate(lives, 1):
         line = dict.fromkeys(trail.FIELDS) | {"number": number, "index": number, "event": event}
@@ -301,12 +301,12 @@ def test_an_id_may_live_again_above_everything_that_was_before() -> None:
 @pytest.mark.parametrize(
     ("place", "row"),
     [
-        (2, ("Revived", "TERMINATED", "ATTACHED", "n1", 1, 3)),  # the epoch of the life before
+        (2, ("Revived", "TERMINATED", "ATTACHED", "n1", 1, 3)),  # the epoch of the previous life
         (2, ("Revived", "TERMINATED", "ATTACHED", "n1", 2, 4)),
-        (2, ("Reattached", "TERMINATED", "ATTACHED", "n1", 1, 3)),  # no life begins with that
-        (5, ("SessionCreated", None, "ATTACHED", "n2", 1, 1)),  # as if nothing had been before
+        (2, ("Reattached", "TERMINATED", "ATTACHED", "n1", 1, 3)),  # no life starts with that
+        (5, ("SessionCreated", None, "ATTACHED", "n2", 1, 1)),  # as if there were no past
         (5, ("SessionCreated", None, "ATTACHED", "n2", 5, 5)),  # above its own past, but not above the floor
-        (3, ("Renewed", "ATTACHED", "ATTACHED", "n1", 2, 4)),  # the next one begins although this one lives
+        (3, ("Renewed", "ATTACHED", "ATTACHED", "n1", 2, 4)),  # the next life starts while this one lasts
     ],
 )
 def test_a_life_that_goes_back_or_overlaps_is_found(place: int, row: tuple[Any, ...]) -> None:

@@ -53,7 +53,7 @@ def test_the_worst_error_is_shown_however_many_lesser_ones_there_are() -> None:
 
 
 def test_the_console_shows_the_worst_error_and_true_totals(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """It says how many errors of each kind there are, not how many were kept."""
+    """It shows how many errors of each kind there are, not how many were kept."""
     run = ruined()
     verdicts = {"versions": versions.check(run.history, TEST, run.finals)}
     checkers = {name: verdict.as_dict() for name, verdict in verdicts.items()}
@@ -65,7 +65,7 @@ def test_the_console_shows_the_worst_error_and_true_totals(tmp_path: Path, capsy
 
 
 def test_an_error_of_a_kind_that_the_checker_did_not_name_is_a_mistake() -> None:
-    """Nobody would know how severe it is compared with the others."""
+    """Its severity relative to the others would be unknown."""
     with pytest.raises(KeyError):
         Errors("bad").add("worse", "text")
 
@@ -98,7 +98,7 @@ def test_a_verdict_comes_with_what_the_run_covered(tmp_path: Path, capsys: pytes
 
 
 def test_coverage_counts_what_happened() -> None:
-    """The numbers are the same as those that the run itself has counted."""
+    """The numbers match those that the run itself counted."""
     run = reference.run(12, ops=400)
     found = covered(run.history, run.finals, check_all(run.history, TEST, run.finals))
     clients = [event for event in run.history if isinstance(event["process"], int)]
@@ -114,7 +114,7 @@ def test_coverage_counts_what_happened() -> None:
 @pytest.mark.parametrize("know_ids", [True, False])
 def test_unknown_outcomes_that_happened_after_all_are_counted(know_ids: bool) -> None:
     """They are found by their ids, or without ids by what they asked for."""
-    with_ids = reference.run(3, ops=600)  # the same run, but for the ids
+    with_ids = reference.run(3, ops=600)  # the same run, except for the ids
     unknown = [op for op in pair(with_ids.history) if op.type == "info"]
     changes = {op_id(event) for event in with_ids.finals["n1"]["events"] if is_transition(event)}
     run = reference.run(3, ops=600, know_ids=know_ids)
@@ -129,7 +129,7 @@ def test_unknown_outcomes_that_happened_after_all_are_counted(know_ids: bool) ->
 def test_the_verdict_on_the_stock_library_says_that_its_reads_may_be_old(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The console and the page both say so beside the verdict."""
+    """The console and the page both say so next to the verdict."""
     run = write_run(tmp_path / "run", reference.run(11).history)
     checkers = ["linearizable", "versions", "dual_owner"]
     store.write_json(run / "test.json", {**StockProgram().parameters(), "checkers": checkers})
@@ -141,7 +141,7 @@ def test_the_verdict_on_the_stock_library_says_that_its_reads_may_be_old(
 
 
 def test_a_torn_history_is_said_and_never_passes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Nobody knows what the missing end would have shown."""
+    """There is no way to know what the missing end would have shown."""
     run = write_run(tmp_path / "run", history(1, ops=20, sessions=2))
     store.write_json(run / "test.json", {"checkers": ["availability", "leaders"]})
     assert store.judge(run)["valid"] is True

@@ -46,13 +46,13 @@ print(json.dumps({"refused": refused, "kept": kept}))
 
 
 def test_a_power_cut_takes_what_was_not_synced(tmp_path: Path) -> None:
-    """After the cut the disk takes nothing more; after the next mount it holds what was synced, and only that."""
+    """After the cut the disk accepts no more writes. After the next mount it holds exactly what was synced."""
     done = subprocess.run([sys.executable, "-c", SCRIPT, str(tmp_path)], capture_output=True, text=True, check=True)
     told = json.loads(done.stdout)
     assert told == {"refused": True, "kept": ["synced"]} or told["why"]
 
 
 def test_nothing_stays_mounted(tmp_path: Path) -> None:
-    """The mounts belong to the process that made them. No other process sees them, and they end with it."""
+    """The mounts belong to the process that created them. No other process sees them, and they disappear with it."""
     subprocess.run([sys.executable, "-c", SCRIPT, str(tmp_path)], capture_output=True, text=True, check=True)
     assert str(tmp_path) not in Path("/proc/self/mounts").read_text()

@@ -18,7 +18,7 @@ from raftstore.system.programs import CommandError
 
 NODES = ["n1", "n2", "n3"]
 ARRIVES_S = 3.0
-QUIET_S = 0.25  # in which a packet that is not cut arrives many times over
+QUIET_S = 0.25  # ample time for a packet that is not cut to arrive
 
 
 class Stations:
@@ -56,7 +56,7 @@ class Stations:
 @pytest.mark.parametrize("has_moved", [False, True])
 @pytest.mark.parametrize("shaped", [False, True])
 def test_a_cut_loses_packets_in_one_direction_and_no_others(shaped: bool, has_moved: bool, tmp_path: Path) -> None:
-    """Only the direction from n1 to n2 is cut, also if n2 has another address than before.
+    """Only the direction from n1 to n2 is cut, even if n2's address has changed.
 
     This is tested with the kernel's bridge and with our own switch.
     """
@@ -95,7 +95,7 @@ def test_a_cut_loses_packets_in_one_direction_and_no_others(shaped: bool, has_mo
 
 
 def test_what_a_machine_cannot_do_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without namespaces, "auto" chooses loopback and says what that cannot do. Asking for namespaces is an error."""
+    """Without namespaces, "auto" chooses loopback and reports its limitations. Requesting namespaces is an error."""
     monkeypatch.setattr(host_kinds, "why_no_namespaces", lambda: "the kernel said no")
     chosen = host_kinds.choose("auto", NODES, tmp_path, 1, shaped=True)
     assert isinstance(chosen, LoopbackHosts)
@@ -106,7 +106,7 @@ def test_what_a_machine_cannot_do_is_told(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_without_nft_our_own_switch_makes_the_cuts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel's bridge needs nft. Without nft, our own switch is used, and the run says so."""
+    """The kernel's bridge needs nft. Without nft, the run uses our own switch and reports that."""
     made: list[bool] = []
 
     class Recorded(NamespaceHosts):

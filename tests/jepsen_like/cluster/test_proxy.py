@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager, suppress
 from jepsen_like.cluster.proxy import Proxies, Shape, holder_of
 from raftstore.testing.files import free_ports
 
-QUIET_S = 0.15  # long enough for what passes on loopback to have passed
+QUIET_S = 0.15  # ample time for data to cross loopback
 
 
 class Pair:
@@ -64,7 +64,7 @@ async def test_data_passes_both_ways() -> None:
 
 
 async def test_a_cut_stops_one_direction_and_the_heal_lets_it_through() -> None:
-    """While the direction from a to b is cut, what a sends waits, and what b sends still arrives. Nothing is lost."""
+    """While a to b is cut, data from a is held back and data from b still arrives. Nothing is lost."""
     async with pair() as found:
         found.proxies.cut(frozenset({("a", "b")}))
         found.near[1].write(b"ping")
@@ -76,7 +76,7 @@ async def test_a_cut_stops_one_direction_and_the_heal_lets_it_through() -> None:
 
 
 async def test_delay_is_added() -> None:
-    """Data on a delayed link arrives as late as was asked for."""
+    """Data on a delayed link arrives with the requested delay."""
     async with pair() as found:
         found.proxies.shape(Shape(delay_ms=80))
         began = time.monotonic()
@@ -94,7 +94,7 @@ async def test_an_end_that_closes_closes_the_other() -> None:
 
 
 def test_the_process_behind_a_port_is_found() -> None:
-    """The process that holds the socket of a connection tells which node has dialled."""
+    """The process that owns a connection's socket identifies the node that dialed."""
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as dialled:
         port = dialled.getsockname()[1]
         assert holder_of(port, {"n1": 1 << 22, "n2": os.getpid()}) == "n2"

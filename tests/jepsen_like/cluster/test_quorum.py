@@ -16,7 +16,7 @@ NODES = ["n1", "n2", "n3", "n4", "n5"]
 
 
 class Paper(Cluster):
-    """A cluster without processes. `down` and `paused` say which nodes do not run."""
+    """A cluster without processes. `down` and `paused` list the nodes that are not running."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(Raftstore(), NODES, LoopbackHosts(NODES, 1), directory)
@@ -54,7 +54,7 @@ def test_a_partition_takes_the_majority_from_whom_it_should(form: str, without: 
 
 
 def test_nodes_that_do_not_run_count_for_nobody(tmp_path: Path) -> None:
-    """Of five nodes, two may be down or paused. If three are, nobody has a majority."""
+    """Two of five nodes may be down or paused. If three are, no node has a majority."""
     cluster = Paper(tmp_path)
     cluster.down, cluster.paused = {"n1"}, {"n2"}
     assert lacking(cluster) == ["n1", "n2"]

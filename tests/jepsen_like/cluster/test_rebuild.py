@@ -1,4 +1,4 @@
-"""Tests that a node that refuses its damaged files is rebuilt, and that the history says so."""
+"""Tests that a node that refuses its damaged files is rebuilt, and that the history records it."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Shell:
 
 
 class Shells(FaultyCluster):
-    """A cluster of such programs, which are asked through their files."""
+    """A cluster of such programs, which are queried through their files."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(Shell(), NODES, LoopbackHosts(NODES, 1), directory)
@@ -80,9 +80,9 @@ def test_what_nodes_say_is_understood() -> None:
 
 
 async def test_a_node_that_refuses_its_files_is_rebuilt(tmp_path: Path) -> None:
-    """It starts again with an empty disk.
+    """It restarts with an empty disk.
 
-    The history has the begin and the end of that fault, and the run has no other problem.
+    The history has the start and the end of that fault, and the run has no other problem.
     """
     async with shells(tmp_path) as cluster:
         cluster.kill("n2")
@@ -117,7 +117,7 @@ async def test_a_node_that_refuses_only_at_a_later_start_is_rebuilt_then(tmp_pat
 
 
 async def test_a_node_that_ends_for_another_reason_is_not_rebuilt(tmp_path: Path) -> None:
-    """If the message does not name the remedy, the node keeps its disk, and its end is a problem of the run."""
+    """If the message does not name the remedy, the node keeps its disk, and its exit counts as a problem of the run."""
     async with shells(tmp_path) as cluster:
         cluster.kill("n2")
         cluster.damage("n2", "broken")
@@ -129,12 +129,15 @@ async def test_a_node_that_ends_for_another_reason_is_not_rebuilt(tmp_path: Path
 
 
 async def test_a_node_that_ends_while_it_is_stopped_is_judged_at_once(tmp_path: Path) -> None:
-    """A removed node may end by itself just before the signal. When it is a member again, that would be a surprise."""
+    """A removed node may exit on its own just before the signal.
+
+    Once it is a member again, that would be unexpected.
+    """
     cluster = Shells(tmp_path)
     cluster.removed.add("n1")
     cluster.start("n1")
     child = cluster.processes["n1"]
-    child.resume = lambda: (os.kill(child.pid, signal.SIGKILL), child.wait())  # The stop begins with this call.
+    child.resume = lambda: (os.kill(child.pid, signal.SIGKILL), child.wait())  # The stop starts with this call.
     await cluster.stop("n1")
     cluster.removed.clear()
     cluster.note_ends()

@@ -1,4 +1,4 @@
-"""Tests of the shim, which makes the clocks of a process wrong and its disk fail."""
+"""Tests of the shim, which skews a process's clocks and makes its disk fail."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def clocks(shim: Shim) -> dict[str, float]:
 
 
 def test_an_idle_shim_changes_nothing(shim: Shim, tmp_path: Path) -> None:
-    """Without orders, the disk works and the clocks are right. The shim counts how often it was called."""
+    """With no faults set, the disk works and the clocks are correct. The shim counts how often it was called."""
     told = disk(shim, tmp_path)
     assert [told[f"{name} {call}"] for name in ("inside", "outside") for call in ("write", "sync")] == ["ok"] * 4
     assert shim.get("clock_reads") > 0
@@ -144,7 +144,7 @@ def test_a_rate_beyond_reason_is_refused(shim: Shim) -> None:
 
 
 def test_threads_take_turns_as_soon_as_ever(library: Path, tmp_path: Path) -> None:
-    """Threads wait for the interpreter lock by a clock that the shim changes.
+    """Threads wait for the GIL on a clock that the shim changes.
 
     They must not wait longer because of that, whether the clock is fast or slow.
     """

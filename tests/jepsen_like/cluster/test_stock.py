@@ -50,7 +50,7 @@ async def opened(cluster: FaultyCluster, caller: Caller) -> AsyncIterator[None]:
 async def asked(
     cluster: FaultyCluster, caller: Caller, nodes: Sequence[str], op: Invocation, *, leads: bool
 ) -> Mapping[str, Any]:
-    """Ask the nodes for an operation until one of them owns the session. Returns the session.
+    """Send an operation to the nodes until one of them owns the session. Return the session.
 
     With `leads`, ask only the leader. With plain PySyncObj only the leader notices that a peer is silent, because
     followers send nothing to each other.
@@ -108,7 +108,7 @@ def judged(cluster: FaultyCluster, caller: Caller, directory: Path) -> Verdict:
 
 
 def test_stock_pysyncobj_has_two_owners_when_the_owner_is_cut_off(directory: Path) -> None:
-    """The old owner relies on its own copy of the dictionary, and cannot know that this copy is old."""
+    """The old owner relies on its own copy of the dictionary, and cannot know that the copy is stale."""
     cluster = StockCluster(StockProgram(), NODES, LoopbackHosts(NODES, 1), directory)
     verdict = judged(cluster, StockCaller(cluster.endpoint), directory)
     assert verdict.valid is False

@@ -1,4 +1,4 @@
-"""Tests of the decisions of the packet switch, which depend only on its seed."""
+"""Tests of the packet switch's decisions, which depend only on its seed."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_reordering_lets_frames_pass() -> None:
 
 
 def test_loss_and_duplication_have_their_share() -> None:
-    """The shares of lost and duplicated frames are close to those that were asked for."""
+    """The shares of lost and duplicated frames are close to the requested rates."""
     found = forwarding()
     found.shape(Shape(loss=0.2, duplicate=0.25))
     for _ in range(4_000):

@@ -1,4 +1,4 @@
-"""Tests of damage to the files of a node that does not run."""
+"""Tests of damage to the files of a stopped node."""
 
 from __future__ import annotations
 
@@ -41,5 +41,5 @@ def test_without_a_file_worth_damaging_nothing_happens(tmp_path: Path) -> None:
 
 
 def test_what_is_written_ends_before_the_zeros(tmp_path: Path) -> None:
-    """A log segment has its full size from the beginning, so the zeros at its end are not content."""
+    """A log segment is preallocated, so its trailing zeros are not content."""
     assert written_bytes(_data(tmp_path)) == 255 * 80

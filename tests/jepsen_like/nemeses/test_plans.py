@@ -1,4 +1,4 @@
-"""Tests of plans of faults, which depend on the seed alone and keep faults of one family apart."""
+"""Tests of fault plans, which depend only on the seed and keep faults of one family apart."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_one_seed_gives_one_plan() -> None:
 
 
 def test_a_plan_is_plain_data() -> None:
-    """A plan can be written into a file and read back."""
+    """A plan can be written to a file and read back."""
     lanes = [[fault._asdict() for fault in lane] for lane in plan(list(NEMESES), NODES, 3, 120)]
     assert json.loads(json.dumps(lanes)) == lanes
 
@@ -49,7 +49,7 @@ def test_faults_end_before_the_run_does(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_each_family_comes_before_any_comes_again(seed: int) -> None:
-    """So a short run tries all that were asked for."""
+    """That way a short run tries every requested family."""
     names = ["partition", "kill", "pause"]
     lanes = plan(names, NODES, seed, 25)
     assert {fault.name for lane in lanes for fault in lane} == set(names)
@@ -74,7 +74,7 @@ def test_a_partition_is_told_by_its_sides(form: str, sides: str) -> None:
 
 
 def test_one_family_makes_one_lane() -> None:
-    """A single family has no other one with which it could overlap."""
+    """A single family has no other to overlap with."""
     assert len(plan(["kill"], NODES, 1, 60)) == 1
     assert plan([], NODES, 1, 60) == []
 

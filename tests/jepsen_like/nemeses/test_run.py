@@ -1,4 +1,4 @@
-"""Tests that plans of faults are carried out and noted in the history, and that all faults are healed."""
+"""Tests that fault plans are carried out and recorded in the history, and that all faults are healed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from jepsen_like.runner import Plan, Run
 
 
 class Fake:
-    """A nemesis that notes how it is called. It raises `problem` when it starts or heals."""
+    """A nemesis that records its calls. It raises `problem` when it starts or heals."""
 
     def __init__(self, name: str, problem: Exception | None = None) -> None:
         self.name = name
@@ -71,7 +71,7 @@ def carried_out(monkeypatch: pytest.MonkeyPatch, fakes: Sequence[Fake], *, heals
 
 
 def test_a_fault_stands_in_the_history_when_ordered_and_when_in_effect(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The start and the stop are both noted twice, with the nodes that the fault really struck."""
+    """The start and the stop are each recorded twice, with the nodes that the fault actually hit."""
     told = carried_out(monkeypatch, [Fake("kill")])
     assert [(f, value["effective"], value["nodes"]) for f, value in told] == [
         ("fault", False, []),
@@ -105,7 +105,7 @@ def test_a_fault_that_cannot_be_is_left_out_and_told(monkeypatch: pytest.MonkeyP
     ],
 )
 async def test_a_run_names_each_fault_that_never_happened(name: str, detail: Detail, why: str) -> None:
-    """One has struck nothing, one was not planned, and one is impossible on this machine."""
+    """One hit nothing, one was not planned, and one is impossible on this machine."""
     cluster = MagicMock(**{"is_running.return_value": False, "hosts.kind": "loopback"})
     told: list[str] = []
     run = Run(Plan(nemeses=[name, "partition", "power"]), print, impossible={"power": "it needs root rights"})

@@ -93,20 +93,20 @@ def test_a_level_that_rises_too_early_is_a_surprise(tmp_path: Path, monkeypatch:
 
 
 def test_an_old_release_that_says_nothing_is_a_surprise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the node has logged before its start does not count."""
+    """What the node logged before this start does not count."""
     monkeypatch.setattr(fault, "REFUSED_WAIT_S", 0.2)
     (found,) = surprises(tmp_path, lambda cluster: start_outdated(cluster, "n2"))
     assert found == "n2 should have been refused, and does not say so: the end of the log"
 
 
 def test_an_old_release_that_serves_is_a_surprise(tmp_path: Path) -> None:
-    """It must not serve after the level has risen. When the fault stops, the node gets the next release."""
+    """It must not serve after the level is raised. When the fault stops, the node gets the next release."""
     (found,) = surprises(tmp_path, lambda cluster: Upgrade().stop(cluster, {}))
     assert found == f"n2 serves with the old release at protocol level {NEW}"
 
 
 def test_a_disk_of_a_former_cluster_that_serves_is_a_surprise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Here the node with that disk says that it is ready, and nobody refuses it."""
+    """Here the node with that disk reports that it is ready, and no other node refuses it."""
     monkeypatch.setattr(fault, "REFUSED_WAIT_S", 0.2)
     silent, serves = surprises(tmp_path, lambda cluster: return_with_old_disk(cluster, "n2"))
     assert silent.startswith("n2 should have been refused")

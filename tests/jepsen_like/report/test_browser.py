@@ -1,4 +1,4 @@
-"""Tests of the pages in a real browser, with pointer and keys. The browser must not report any error."""
+"""Tests of the pages in a real browser, with mouse and keyboard. The browser must not report any error."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def page() -> Iterator[Browser]:
 
 @pytest.fixture(scope="module")
 def big(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run with 10,000 operations in 200 sessions. It has no pictures, because only its lanes are looked at."""
+    """A run with 10,000 operations in 200 sessions. It has no plots, because only its lanes are tested."""
     run = write_run(tmp_path_factory.mktemp("big") / "run", history(7, ops=10_000, sessions=200))
     with patch.dict(plots.PLOTS, clear=True):
         write_report(run)
@@ -90,7 +90,7 @@ def test_ten_thousand_ops_are_drawn(page: Browser, big: Path) -> None:
 
 
 def test_only_what_fits_on_the_screen_is_drawn(page: Browser, big: Path) -> None:
-    """So scrolling and zooming stay quick, however many sessions there are."""
+    """That keeps scrolling and zooming fast, however many sessions there are."""
     opened(page, big)
     assert page.ask("lanes_.height / devicePixelRatio") <= page.ask("innerHeight") < page.ask("200 * LANE")
 
@@ -116,7 +116,7 @@ def test_lanes_are_drawn_wherever_the_reader_scrolls(page: Browser, big: Path) -
 
 
 def test_pointing_at_a_lane_tells_what_was_there(page: Browser, big: Path) -> None:
-    """A text shows the session, its owner with epoch and version, and the time."""
+    """A tooltip shows the session, its owner with epoch and version, and the time."""
     opened(page, big)
     x, y = page.ask(
         "(() => { const box = lanes_.getBoundingClientRect(), row = visible[2].own.at(-1); "
@@ -131,7 +131,7 @@ def test_pointing_at_a_lane_tells_what_was_there(page: Browser, big: Path) -> No
 
 
 def test_every_mark_can_be_pointed_at(page: Browser, big: Path) -> None:
-    """If the reader points at a refusal, the page shows its reason."""
+    """Hovering over a refusal shows its reason."""
     opened(page, big)
     x, y = page.ask(
         "(() => { const box = lanes_.getBoundingClientRect(); "
@@ -144,7 +144,7 @@ def test_every_mark_can_be_pointed_at(page: Browser, big: Path) -> None:
 
 
 def test_keys_go_through_sessions_and_their_events(page: Browser, big: Path) -> None:
-    """The tabulator key stops once. Arrow keys choose a session and an event, and screen readers announce them."""
+    """There is a single tab stop. Arrow keys select a session and an event, and screen readers announce them."""
     opened(page, big)
     assert page.ask("document.querySelectorAll('button.lane[tabindex=\"0\"]').length") == 1
     page.ask("document.querySelector('button.lane[tabindex=\"0\"]').focus()")
@@ -203,7 +203,7 @@ def test_filters_leave_what_was_asked_for(page: Browser, big: Path) -> None:
 
 
 def test_sessions_of_another_time_can_be_left_out(page: Browser, big: Path) -> None:
-    """If the reader zooms in, only the few sessions with something in that time are of interest."""
+    """After zooming in, only the few sessions with activity in that range are of interest."""
     opened(page, big)
     shown = "document.querySelectorAll('button.lane:not([hidden])').length"
     page.ask("look(data.lanes[3].ops[5][OP.at] - 100, data.lanes[3].ops[5][OP.at] + 5000)")
@@ -214,7 +214,7 @@ def test_sessions_of_another_time_can_be_left_out(page: Browser, big: Path) -> N
 
 
 def test_two_owners_glare(page: Browser, failed: Path) -> None:
-    """They are shown at the top of the page, beside the session and on its lane. A key leads to them."""
+    """They are shown at the top of the page, next to the session and on its lane. A key jumps to them."""
     opened(page, failed)
     assert "two owners: 1 anomaly" in str(page.ask("document.getElementById('count').textContent"))
     assert page.ask("document.querySelector('button.lane .flag').textContent") == "2 owners"
@@ -242,7 +242,7 @@ def test_two_owners_glare(page: Browser, failed: Path) -> None:
     ],
 )
 def test_both_owners_of_a_simulation_are_drawn(page: Browser, tmp_path: Path, kind: str, said: str, lane: str) -> None:
-    """The run ends at that instant, so they stand behind its end, each in the colour of its node."""
+    """The run ends at that instant, so they are drawn past its end, each in the color of its node."""
     write_report(run := stopped_simulation(tmp_path / "run", said, kind))
     opened(page, run)
     assert detail(page).startswith(f"session {lane}, ")
@@ -259,7 +259,7 @@ def test_both_owners_of_a_simulation_are_drawn(page: Browser, tmp_path: Path, ki
 
 
 def test_a_link_leads_to_its_moment(page: Browser, failed: Path) -> None:
-    """An error on the page of the verdict links to its session and time."""
+    """An error on the verdict page links to its session and time."""
     opened(page, failed, "index.html")
     assert page.ask("document.getElementById('verdict').textContent") == "FAIL"
     assert page.ask("[...document.images].every((image) => image.complete && image.naturalWidth > 0)")
@@ -271,7 +271,7 @@ def test_a_link_leads_to_its_moment(page: Browser, failed: Path) -> None:
 
 
 def test_a_link_to_one_of_many_sessions_shows_its_lane(page: Browser, big: Path) -> None:
-    """The lane that the link names is scrolled into sight, and something is drawn on it."""
+    """The linked lane is scrolled into view, and something is drawn on it."""
     session, seconds = page_target(page, big, 150)
     opened(page, big, f"ownership.html#t={seconds}&session={session}")
     page.frames()

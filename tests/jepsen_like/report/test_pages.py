@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def one_picture(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Draw only one picture. All three would take most of the time of tests that do not look at them."""
+    """Draw only one plot. All three would dominate the run time of tests that do not check them."""
     monkeypatch.setattr(plots, "PLOTS", {"rate.png": plots.PLOTS["rate.png"]})
 
 
@@ -60,7 +60,7 @@ def test_a_failure_says_why_and_where(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("no_pictures")
 def test_the_picture_of_the_owners_comes_before_the_errors(tmp_path: Path) -> None:
-    """Whoever opens the page of a failed run should not have to look for it."""
+    """A reader who opens the page of a failed run should not have to search for it."""
     run = write_run(tmp_path / "run", two_owners(), failed("dual_owner", ["s1: an epoch went back"]))
     write_report(run)
     text = (run / "index.html").read_text()
@@ -97,7 +97,7 @@ def test_a_verdict_that_is_none_counts_as_unknown(tmp_path: Path) -> None:
 
 
 def damaged(run: Path, kind: str) -> str:
-    """Damage a run; what the page must say of it."""
+    """Damage a run, and return what the page must say about it."""
     path = run / "history.jsonl"
     lines = path.read_bytes().splitlines(keepends=True)
     if kind == "torn":
@@ -133,7 +133,7 @@ def test_what_is_damaged_is_named_and_the_rest_is_shown(tmp_path: Path, kind: st
 
 
 def test_an_empty_directory_has_a_report(tmp_path: Path) -> None:
-    """A run that ended at once has left no files, and the page says so."""
+    """A run that ended immediately has left no files, and the page says so."""
     write_report(tmp_path)
     text = (tmp_path / "index.html").read_text()
     for name in ("history.jsonl is missing", "test.json is missing", "results.json is missing", "final/ is empty"):
@@ -155,7 +155,7 @@ def test_events_with_odd_values_do_not_stop_a_report(tmp_path: Path, value: Any)
 
 @pytest.mark.usefixtures("one_picture")
 def test_a_second_report_replaces_the_first(tmp_path: Path) -> None:
-    """After an old run is analyzed again, nothing of its former pages is left."""
+    """After an old run is analyzed again, nothing of its previous pages is left."""
     run = write_run(tmp_path / "run", history(1, ops=10, sessions=2))
     write_report(run)
     (run / "results.json").write_text(json.dumps({"valid": False, "checkers": {}}))
@@ -209,7 +209,7 @@ def test_rates_count_every_answer_once(tmp_path: Path) -> None:
 
 
 def test_latencies_fall_into_the_window_of_their_question(tmp_path: Path) -> None:
-    """A window has one value for each quantile, or none if nobody asked anything in that time."""
+    """A window has one value for each quantile, or none if there was no request in that time."""
     slow = [
         plots.Point(0.1, 5.0, "get", "ok"),
         plots.Point(0.2, 9.0, "get", "ok"),
@@ -220,7 +220,7 @@ def test_latencies_fall_into_the_window_of_their_question(tmp_path: Path) -> Non
 
 
 def test_ops_are_paired_where_a_checker_would_refuse() -> None:
-    """A completion without an invoke is ignored. An operation stays open if its process begins another one."""
+    """A completion without an invoke is ignored. An operation stays open if its process starts another one."""
     events = [
         {"time": 1, "type": "ok", "process": 1, "f": "get"},
         {"time": 2, "type": "invoke", "process": 1, "f": "get"},
@@ -240,9 +240,9 @@ def test_an_error_has_its_place_where_its_events_are() -> None:
 
 
 def test_what_a_simulation_saw_has_its_place_too() -> None:
-    """A simulation stops at once and names no events.
+    """A simulation stops immediately and names no events.
 
-    The history tells the time, and the error text names the session.
+    The history gives the time, and the error message names the session.
     """
     said = "s1-0 is owned by n1 (epoch 1) and n3 (epoch 2) at 9"
     events = [{"index": 0, "f": "get", "key": key, "time": 5} for key in ("s1", "s1-0")]
@@ -260,7 +260,7 @@ def test_sessions_are_counted_as_people_do() -> None:
 
 @pytest.mark.usefixtures("no_pictures")
 def test_the_figures_of_a_checker_are_told_in_words(tmp_path: Path) -> None:
-    """A figure that is zero is left out, and one of a new checker is told by its name."""
+    """A zero figure is left out, and a figure from a new checker is shown under its name."""
     stats = {"answers_without_quorum": 1_200, "deaf": 0, "refusal_max_ms": 2.5, "new_thing": 3, "seconds": 0.1}
     results = {"valid": True, "checkers": {"quorumless": Verdict(True, "quorumless", stats=stats).as_dict()}}
     write_report(run := write_run(tmp_path / "run", history(1, ops=5, sessions=1), results))

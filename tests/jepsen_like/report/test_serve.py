@@ -27,9 +27,9 @@ from tests.jepsen_like.runs_on_disk import failed, history, write_run
 
 @pytest.fixture(scope="module")
 def reported(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run with its report, which is made once for all tests."""
+    """A run with its report, generated once for all tests."""
     run = write_run(tmp_path_factory.mktemp("reported") / "run", history(1, ops=10, sessions=2))
-    with patch.dict(plots.PLOTS, clear=True):  # The server needs no pictures, and they take long.
+    with patch.dict(plots.PLOTS, clear=True):  # The server needs no plots, and they are slow.
         write_report(run)
     return run
 
@@ -122,7 +122,7 @@ def test_runs_of_the_benchmark_are_listed_beside_those_of_tests(store: Path) -> 
 
 
 def test_an_empty_store_says_so(tmp_path: Path) -> None:
-    """A store that does not exist any more says so, too."""
+    """So does a store that no longer exists."""
     assert "No runs yet" in catalogue.render(tmp_path)
     assert "No runs yet" in catalogue.render(tmp_path / "gone")
 
@@ -146,7 +146,7 @@ def test_pages_and_files_are_served_as_they_lie_there(store: Path) -> None:
                 assert answer.headers["X-Content-Type-Options"] == "nosniff"
         async with session.get(url) as answer:
             assert "lease-kill" in await answer.text()
-        async with session.get(base) as answer:  # without the slash, links of the page would lead elsewhere
+        async with session.get(base) as answer:  # without the slash, the page's links would break
             assert answer.url.path.endswith("/") and answer.status == 200
         async with session.get(URL(f"{url}runs/ownership-all/latest/", encoded=True)) as answer:
             assert answer.status == 200 and "history.jsonl" in await answer.text()
@@ -206,7 +206,7 @@ def test_only_reading_is_possible(store: Path) -> None:
 
 
 def test_the_finder_knows_its_root(store: Path) -> None:
-    """A directory whose name only begins like that of the store is not inside the store."""
+    """A directory whose name merely starts with the store's name is not inside the store."""
     beside = store.with_name("store-2")
     beside.mkdir()
     (beside / "x.txt").write_text("secret")
@@ -217,7 +217,7 @@ def test_the_finder_knows_its_root(store: Path) -> None:
 
 
 def test_the_command_serves_until_it_is_told_to_stop(store: Path) -> None:
-    """`serve` prints its address, answers there, and ends with status 0 after a signal."""
+    """`serve` prints its address, answers there, and exits with status 0 after a signal."""
     command = [sys.executable, "-m", "jepsen_like", "serve", "--store", str(store), "--port", "0"]
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, text=True, env={**os.environ, "PYTHONUNBUFFERED": "1"}

@@ -1,4 +1,4 @@
-"""Tests of the data in the page of lanes, which shows who owned each session at what time."""
+"""Tests of the data in the timeline page, which shows who owned each session and when."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def seen(owner: str, epoch: int, version: int, state: str = "ATTACHED") -> dict[
 
 
 def test_an_owner_is_known_from_the_first_answer_to_the_last_question(tmp_path: Path) -> None:
-    """The owner is unknown from the last question that showed one owner to the first answer that shows the next."""
+    """The owner is unknown from the last request that showed one owner to the first response that shows the next."""
     events = [
         *answer(1, 10, 20, seen("n1", 1, 1)),
         *answer(2, 30, 40, seen("n1", 1, 2)),
@@ -47,7 +47,7 @@ def test_an_owner_is_known_from_the_first_answer_to_the_last_question(tmp_path: 
 
 
 def test_old_news_do_not_move_an_owner_back(tmp_path: Path) -> None:
-    """An old state in a local read does not change the lane if a newer answer is known."""
+    """A stale state in a local read does not change the lane if a newer answer is known."""
     events = [
         *answer(1, 10, 20, seen("n1", 1, 1)),
         *answer(2, 30, 40, seen("n2", 2, 2)),
@@ -92,7 +92,7 @@ def test_outcomes_and_reasons_are_told_op_by_op(tmp_path: Path) -> None:
 
 
 def test_sights_are_joined_only_where_they_are_close() -> None:
-    """A bar joins observations of one owner. A long time without any, or another epoch, begins a new bar."""
+    """A bar joins observations of one owner. A long gap or a different epoch starts a new bar."""
     second = 1_000_000_000
     moments = [
         Sighting(at, at + MS, "n1", epoch, False, place)
@@ -135,9 +135,9 @@ def test_errors_of_other_checkers_are_marked_without_that_alarm(tmp_path: Path) 
 
 
 def test_faults_are_bands_with_their_detail(tmp_path: Path) -> None:
-    """A band begins when the fault takes effect, and ends when it is healed.
+    """A band starts when the fault takes effect, and ends when it is healed.
 
-    Without a heal, it lasts to the end and says so.
+    Without a heal, it lasts to the end and is labeled accordingly.
     """
     maker = Maker(1)
     maker.fault("fault", "partition", ["n1"])
@@ -153,7 +153,7 @@ def test_faults_are_bands_with_their_detail(tmp_path: Path) -> None:
 
 
 def test_leaders_are_told_by_term(tmp_path: Path) -> None:
-    """A node leads from when it says so until it says something else."""
+    """A node leads from when it reports so until it reports otherwise."""
     maker = Maker(1)
     for node, role in (("n1", "leader"), ("n2", "follower"), ("n1", "follower"), ("n2", "leader")):
         maker.tell("info", "role", "observer", node=node, value={"term": 7, "role": role})
@@ -213,7 +213,7 @@ def test_an_owner_takes_over_in_the_middle_of_a_bar(tmp_path: Path) -> None:
 
 
 def test_what_is_left_of_too_many_ops_covers_the_whole_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Operations are left out evenly over the run, but none of a session with an error."""
+    """Operations are dropped evenly across the run, except those of a session with an error."""
     monkeypatch.setattr(timeline, "OPS_MAX", 60)
     events = history(5, ops=400, sessions=10)
     error = next(f"x of s4 (event {event['index']})" for event in events if event["key"] == "s4")

@@ -27,7 +27,7 @@ from jepsen_like.runner import Plan
 
 
 def test_concurrency_is_a_number_or_a_number_per_node() -> None:
-    """Only texts like "12" and "3n" are accepted."""
+    """Only values like "12" and "3n" are accepted."""
     assert parse_concurrency("12", 5) == 12
     assert parse_concurrency("3n", 5) == 15
     for wrong in ("", "n", "0", "0n", "2.5", "-1", "2n2", "1001"):

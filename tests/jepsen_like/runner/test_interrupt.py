@@ -42,7 +42,7 @@ def holders(directory: str) -> list[int]:
 
 
 def test_an_interrupted_sweep_ends_and_leaves_nothing_behind(tmp_path: Path) -> None:
-    """Two signals come during a fault. The run is cleaned up, no other run begins, and the verdict is unknown."""
+    """Two signals arrive during a fault. The run is cleaned up, no other run starts, and the verdict is unknown."""
     history = tmp_path / "store" / "latest" / "history.jsonl"
     arguments = ["--workloads", "lease,register", "--nemeses", "pause", "--nodes", "3", "--hosts", "loopback"]
     arguments += ["--time-limit", "60", "--seed", "1", "--store", str(tmp_path / "store")]
@@ -70,7 +70,7 @@ def test_an_interrupted_sweep_ends_and_leaves_nothing_behind(tmp_path: Path) -> 
 
 
 def test_a_killed_run_leaves_no_directory_once_another_run_has_begun(tmp_path: Path) -> None:
-    """After SIGKILL, a run cannot clean up. The next run removes the directories that nobody uses, and nothing else."""
+    """After SIGKILL, a run cannot clean up. The next run removes unused directories, and nothing else."""
     with tempfile.TemporaryDirectory(prefix="jl", dir="/tmp") as short:
         command = [sys.executable, "-m", "jepsen_like", "test", "--nemesis", "member", "--nodes", "1"]
         command += ["--hosts", "loopback", "--seed", "1", "--store", str(tmp_path / "store")]

@@ -1,4 +1,4 @@
-"""Short runs on real processes, with the kind of hosts that this machine has. Nothing may stay behind."""
+"""Short runs on real processes, with whichever kind of host this machine supports. Nothing may be left behind."""
 
 from __future__ import annotations
 
@@ -92,9 +92,9 @@ def faults_of(run: Run) -> list[dict[str, Any]]:
 
 
 def test_members_and_timing_change_under_load(light: None, short_tmp: Path, tmp_path: Path) -> None:
-    """The leader gets another address. One node leaves and returns, another one returns with an empty disk.
+    """The leader gets a new address. One node leaves and returns, and another returns with an empty disk.
 
-    Then all get another timing.
+    Then all nodes get new timing settings.
     """
     plan = Plan("ownership", ["member"], 3, 16, 6, 40, seed=9721, store=tmp_path)
     results = finish(run := Run(plan, lambda _line: None))
@@ -103,9 +103,10 @@ def test_members_and_timing_change_under_load(light: None, short_tmp: Path, tmp_
 
 
 def test_the_cluster_is_upgraded_under_load(light: None, short_tmp: Path, tmp_path: Path) -> None:
-    """All nodes get the next release, one of them goes back meanwhile, and then the protocol level rises.
+    """All nodes get the next release, one of them is rolled back along the way, and then the protocol level is raised.
 
-    From then on a node with the old release says which one it needs, whether it was there when the level rose or not.
+    From then on a node with the old release reports which one it needs, whether or not it was running when the level
+    was raised.
     """
     plan = Plan("ownership", ["upgrade"], 3, 10, 6, 40, seed=163, store=tmp_path)
     results = finish(run := Run(plan, lambda _line: None))
@@ -121,8 +122,8 @@ def test_a_cluster_is_restored_under_load(
 ) -> None:
     """It is restored from a backup, and later from one survivor.
 
-    Each time another node lives on for a while, and must be refused when it comes back with its old disk. With the long
-    lease of other runs, its life would overlap with that of the new cluster, but this test would take a minute longer.
+    Each time another node keeps running for a while, and must be refused when it comes back with its old disk. With the
+    long lease of other runs it would overlap with the new cluster, but this test would take a minute longer.
     """
     monkeypatch.setattr("jepsen_like.runner.LONG_LEASE_MS", 2_000)
     plan = Plan("ownership", ["restore"], 3, 10, 6, 40, seed=1740, store=tmp_path)
@@ -136,9 +137,9 @@ def test_a_cluster_is_restored_under_load(
 
 
 def test_an_interrupted_run_leaves_nothing_behind(short_tmp: Path, tmp_path: Path) -> None:
-    """The run is cancelled during a fault.
+    """The run is canceled during a fault.
 
-    Its processes, namespaces and files vanish, but its history so far is kept.
+    Its processes, namespaces and files are removed, but its history so far is kept.
     """
     before = descendants()
 
@@ -162,7 +163,7 @@ def test_an_interrupted_run_leaves_nothing_behind(short_tmp: Path, tmp_path: Pat
 def test_a_cluster_that_does_not_start_is_a_failure_and_leaves_nothing_behind(
     short_tmp: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If a node ends at its start, the run fails with the node's message, and everything is cleaned up."""
+    """If a node exits at startup, the run fails with the node's message, and everything is cleaned up."""
     monkeypatch.setattr(clusters.Cluster, "data_dir", lambda self, node: self.directory / "cluster.conf")
     monkeypatch.setattr(
         "jepsen_like.cluster.programs.Raftstore.command",

@@ -49,7 +49,7 @@ def test_ops_have_the_arguments_that_they_need(name: str) -> None:
 
 
 def test_the_book_keeps_the_newest() -> None:
-    """The highest version counts, and not the latest answer."""
+    """The highest version counts, not the latest answer."""
     book = Book(2)
     book.learn(session("s0", version=5))
     book.learn(session("s0", version=4, owner="n2"))
@@ -68,14 +68,14 @@ def test_a_session_with_many_ops_is_replaced() -> None:
 
 
 def test_a_register_outlives_the_lease_of_its_owner_many_times() -> None:
-    """So at the usual rate, other nodes can take it over when its owner is cut off or killed."""
+    """That way, at the usual rate, other nodes can take it over when its owner is cut off or killed."""
     register = WORKLOADS["register"]
     lives_s = register.ops_per_session * register.sessions / Plan().rate
     assert lives_s > 5 * TIMING_MS["lease_ttl_ms"] / 1000
 
 
 def test_an_ended_session_is_replaced_soon() -> None:
-    """It gets a few more operations, to see that it stays ended."""
+    """It gets a few more operations, to check that it stays ended."""
     book = Book(1)
     book.learn(session("s0", state="TERMINATED"))
     for _ in range(OPS_AFTER_END + 1):

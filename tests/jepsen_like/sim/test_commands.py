@@ -30,7 +30,7 @@ def test_a_seed_that_passes_exits_with_0() -> None:
 
 @pytest.mark.usefixtures("no_pictures")
 def test_a_seed_that_fails_exits_with_1_and_says_how_to_repeat_it(tmp_path: Path) -> None:
-    """The history and the verdict are kept in the directory that was asked for."""
+    """The history and the verdict are kept in the requested directory."""
     options = ["sim", "--seeds", "10:13", "--mutant", "commit-by-a-minority", "--time-limit", "12"]
     done = CliRunner().invoke(main, [*options, "--store", str(tmp_path)])
     assert done.exit_code == 1, done.output
@@ -59,7 +59,7 @@ def test_a_mode_that_was_given_is_repeated() -> None:
 def test_an_installed_package_names_its_version(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_in_a_repository: bool
 ) -> None:
-    """The repository in which a virtual environment lies is somebody else's."""
+    """The repository that contains a virtual environment belongs to another project."""
     for words in ("init", "commit --allow-empty -m first") if is_in_a_repository else ():
         git = ["git", "-c", "user.name=a", "-c", "user.email=a@example.org", *words.split()]
         subprocess.run(git, cwd=tmp_path, check=True, capture_output=True)
@@ -78,7 +78,7 @@ def test_bad_arguments_run_nothing(arguments: list[str]) -> None:
 
 
 def test_the_mutants_table_names_the_check_that_found_it() -> None:
-    """The mutant does not tell embedders about lost sessions, and the check "fenced" finds that."""
+    """The mutant does not notify embedders of lost sessions, and the "fenced" check finds that."""
     done = CliRunner().invoke(
         main, ["mutants", "fenced-callback-missing", "--seeds", "1:21", "--jobs", "1", "--time-limit", "12"]
     )
@@ -120,7 +120,7 @@ def original() -> Iterator[object]:
 
 
 def test_a_mutant_leaves_nothing_behind(original: object) -> None:
-    """After the context of any mutant, everything is as before."""
+    """Leaving any mutant's context restores everything."""
     for make in mutants.MUTANTS.values():
         with make():
             pass
@@ -147,7 +147,7 @@ def test_a_defect_takes_the_arguments_of_what_it_replaces() -> None:
 
     class Door:
         def open(self, width: int) -> None:
-            """Nothing is behind it."""
+            """It is not backed by anything."""
 
     with (
         pytest.raises(TypeError, match="positional arguments"),
@@ -157,7 +157,7 @@ def test_a_defect_takes_the_arguments_of_what_it_replaces() -> None:
 
 
 def test_a_mutant_changes_what_happens() -> None:
-    """A seed gives another digest with a defect, as soon as the defect matters in its history."""
+    """A defect changes a seed's digest as soon as it affects the history."""
 
     def digest(seed: int, mutant: str) -> str:
         return run_seed(seed, Options(time_limit_s=8, mutant=mutant)).digest

@@ -70,7 +70,7 @@ def test_an_event_that_never_ends_is_noticed(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_node_stops_when_a_session_has_changed_in_memory_that_nobody_touches() -> None:
-    """It finds out by itself, with its next snapshot."""
+    """It detects this itself, at its next snapshot."""
     small = {"raftstore.store.ownership.sessions.UNPACKED_KEPT": 0, "raftstore.store.ownership.sessions.PACK_MIN": 1}
     plan = replace(quiet_plan(), snapshot_every_entries=20, bounds=small)
     failures: list[str] = []
@@ -93,7 +93,7 @@ def test_a_node_stops_when_a_session_has_changed_in_memory_that_nobody_touches()
 
 
 def test_a_former_process_reaches_neither_its_disk_nor_its_peers() -> None:
-    """It runs beside the next process with its own clock, and adds nothing to the log or the audit files."""
+    """It runs alongside the next process with its own clock, and adds nothing to the log or the audit files."""
     world = World(plan_with(3))
     machine = world.machine_list[0]
     seen: list[bool] = []

@@ -1,4 +1,4 @@
-"""Tests of what only some seeds use. Seeds must reach it, and the checks must notice its defects."""
+"""Tests of features that only some seeds use. Seeds must reach them, and the checks must notice their defects."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HAS: dict[str, Callable[[Plan], bool]] = {
 
 
 class Defect(NamedTuple):
-    """The feature that a defect spoils, and the check that notices it."""
+    """The feature that a defect breaks, and the check that notices it."""
 
     feature: str
     check: str

@@ -27,7 +27,7 @@ class FleetPlan(Plan):
 
 @pytest.fixture
 def rare_polling(monkeypatch):
-    """Ask what a run waits for only every few milliseconds. Asking all nodes after each event is too slow."""
+    """Evaluate wait conditions only every few milliseconds. Querying all nodes after each event is too slow."""
     run_until = Scheduler.run_until
 
     def polling(scheduler, end, condition=None):

@@ -1,4 +1,4 @@
-"""Tests of troubles that hit all gateways at once, in the simulator. Each defect must be noticed by its check."""
+"""Tests of faults that hit all gateways at once, in the simulator. Each defect must be noticed by its check."""
 
 from dataclasses import replace
 from random import Random
@@ -12,8 +12,8 @@ from jepsen_like.sim.run import Options, run_plan
 
 pytestmark = pytest.mark.slow
 
-SEEDS = (3, 0, 1, 2, *range(4, 10))  # With the first one, most troubles last long enough.
-SCENES = {  # with the check that notices the defect, and words that it says
+SEEDS = (3, 0, 1, 2, *range(4, 10))  # With the first seed, most faults last long enough.
+SCENES = {  # with the check that notices the defect, and part of its message
     "old-report-believed": ("false_alarms", "needless_move", "the same ailments"),
     "all-troubles-rank-alike": ("false_alarms cut_cable", "unserved", "could"),
     "sessions-wait-for-the-data-path": ("programs_fail", "needless_end", "its client is connected"),

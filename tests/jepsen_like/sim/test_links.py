@@ -1,4 +1,4 @@
-"""The links of the simulator keep the contract of the real ones: who is connected, and what arrives."""
+"""The simulator's links keep the contract of the real ones: which nodes are connected, and what arrives."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_what_the_accepting_node_says_at_once_arrives(seed: int) -> None:
 
 
 def test_links_follow_the_members() -> None:
-    """Who is not named any more is cut off, and who is named again is linked again."""
+    """A node that is no longer a member is disconnected, and one that is added again is reconnected."""
     nodes = Nodes(1, "abc")
     nodes.start()
     nodes.run(3_000)
@@ -99,7 +99,7 @@ def test_links_follow_the_members() -> None:
 
 @pytest.mark.parametrize("superseded_deliver", [False, True])
 def test_after_greeting_again_nothing_of_the_former_connections_arrives(superseded_deliver: bool) -> None:
-    """Not even what came together with the message that gave the cluster id."""
+    """Not even data that arrived together with the message that gave the cluster id."""
     nodes = Nodes(2)
     nodes.network.superseded_deliver = superseded_deliver
     nodes.start()

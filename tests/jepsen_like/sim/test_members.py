@@ -65,7 +65,7 @@ def test_a_member_without_a_seat_counts_as_lost() -> None:
 
 
 def test_every_map_in_a_log_may_come_into_force() -> None:
-    """It is forgotten when a newer one is in force."""
+    """It is forgotten once a newer one is in effect."""
     maps, second, other = Maps(), FIRST.without_member("n3"), FIRST.without_member("n2")
     maps.took_effect(FIRST)
     maps.appended(second)

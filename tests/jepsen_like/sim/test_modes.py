@@ -1,4 +1,4 @@
-"""Tests of the modes `floating` and `balanced` in the simulator. Each defect must be noticed by its check."""
+"""Tests of `floating` and `balanced` mode in the simulator. Each defect must be noticed by its check."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SEEDS = range(10)
 
 
 class Scene(NamedTuple):
-    """A small calm run in which a defect shows, and the check that notices it."""
+    """A small, quiet run that exposes a defect, and the check that notices it."""
 
     names: str
     check: str
@@ -92,7 +92,7 @@ def test_a_scene_fails_with_its_defect_alone(mutant: str) -> None:
 
 @pytest.mark.plain
 def test_a_client_that_goes_back_and_forth_is_noticed() -> None:
-    """The run goes on after the first proof was used again, which another check notices earlier."""
+    """The run continues after the first proof is reused, which another check notices earlier."""
     plan = replace(scene_plan("balanced", "rehash", 12, 0), clients=2)
     result = run_plan(plan, Options(mutant="proof-used-again"), lambda run: run.world.scheduler.run_until(12_000 * MS))
     assert "back_and_forth" in dict(result.found)
@@ -109,7 +109,7 @@ def test_a_mode_under_all_faults_passes_and_repeats(mode: str) -> None:
 
 
 def test_the_seed_chooses_a_mode_unless_one_is_given() -> None:
-    """Hooks know only `shared`. Naming the mode that a seed chooses anyway changes nothing."""
+    """Hooks support only `shared`. Naming the mode that a seed would choose anyway changes nothing."""
     options = Options(5, workload="gateway")
     plans = [plan_of(seed, options) for seed in range(150)]
     modes = Counter(plan.mode for plan in plans if not plan.has_hooks)

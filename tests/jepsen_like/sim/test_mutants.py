@@ -57,9 +57,9 @@ def test_no_name_stands_for_two_defects() -> None:
 
 
 def found_after_power_failures(mutant: str) -> Iterator[str]:
-    """Run one cluster after the other, as long as the caller asks, and yield the checks that find something.
+    """Run one cluster after another for as long as the caller iterates, and yield the checks that find something.
 
-    All nodes lose power at once, several times. So everything that a disk has lost is missing afterwards.
+    All nodes lose power simultaneously, several times, so anything that a disk has lost stays missing.
     """
     faults = tuple(Moment(at_ms, "power_all", salt=at_ms) for at_ms in (3_000, 6_000, 9_000))
     for seed in range(20):
@@ -68,7 +68,7 @@ def found_after_power_failures(mutant: str) -> Iterator[str]:
 
 
 def test_a_log_cleared_at_a_restart_is_noticed() -> None:
-    """Acknowledged entries behind the newest snapshot are missing."""
+    """Acknowledged entries after the newest snapshot are missing."""
     assert any(found_after_power_failures("snapshot-clears-the-log"))
 
 
@@ -78,7 +78,7 @@ def test_a_lost_audit_event_is_noticed() -> None:
 
 
 def test_a_program_that_hears_of_no_loss_is_noticed() -> None:
-    """It has no `on_release`, and goes on serving sessions that others have taken away."""
+    """It has no `on_release`, and keeps serving sessions that others have taken over."""
     plan = replace(draw(0, time_limit_s=60), releases=False, follows_recipe=False)
     assert run_plan(plan, Options()).valid is True
     assert "fenced" in dict(run_plan(plan, Options(mutant="loss-told-only-to-releasers")).found)

@@ -1,4 +1,4 @@
-"""Tests of each part of the simulator, because a wrong simulator would find no errors."""
+"""Tests of each part of the simulator, because a faulty simulator would find no errors."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_a_loop_runs_coroutines_on_virtual_time() -> None:
 
 
 def test_each_task_has_its_own_context_variables() -> None:
-    """The node tells by a context variable whether a call comes from inside `on_release`."""
+    """The node uses a context variable to detect calls from inside `on_release`."""
     scheduler, loop, errors = make_loop()
     name = ContextVar[str]("name")
     seen: list[str] = []
@@ -113,7 +113,7 @@ def test_a_thread_takes_the_time_of_its_disk() -> None:
 
 
 def test_nothing_of_a_dead_process_happens() -> None:
-    """Whatever a process has planned or waits for ends with the process."""
+    """Whatever a process has scheduled or is waiting for ends with the process."""
     scheduler, loop, errors = make_loop()
     seen: list[str] = []
 
@@ -132,7 +132,7 @@ def test_nothing_of_a_dead_process_happens() -> None:
 
 
 def test_a_paused_process_goes_on_in_order() -> None:
-    """A pause delays all events but keeps their order. If only the loop stalls, threads go on."""
+    """A pause delays all events but keeps their order. If only the loop stalls, threads keep running."""
     scheduler, life = Scheduler(), Life()
     seen: list[str] = []
     for name, when, on_loop in (("a", 10, True), ("thread", 20, False), ("b", 30, True)):
@@ -160,7 +160,7 @@ def test_a_power_loss_before_the_sync_is_through_may_lose_it() -> None:
     """Data is safe only from the instant at which its sync is done."""
     disk = SimDisk(Random(1))
     disk.sync_min_ns = disk.sync_max_ns = 10
-    written(disk, 0, sync=True)  # through at 10, 20 (the name) and 30
+    written(disk, 0, sync=True)  # completes at 10, 20 (the name) and 30
     disk.lose_power(25, 0.0)
     assert disk.open("/f").pread(3, 0) == b"old"
 
@@ -244,7 +244,7 @@ def watched_lists(found: list[str]) -> tuple[Scheduler, list[Owned], list[Tracke
 
 
 def test_two_owners_are_seen_at_once() -> None:
-    """A second owner during the interval of the first one is an error, and after that interval it is none."""
+    """A second owner is an error during the first one's interval, but not after it."""
     found = list[str]()
     scheduler, lists, trackers = watched_lists(found)
     lists[0].grant("s", 1, 10**12)
@@ -314,7 +314,7 @@ def test_a_plan_shrinks_to_what_matters() -> None:
 
 
 def test_a_data_path_outlives_its_process_until_the_lease_ends() -> None:
-    """Another gateway that carries the session before that is a violation. After that it is none."""
+    """If another gateway carries the session before then, that is a violation. Afterwards it is not."""
     scheduler = Scheduler()
     found: list[tuple[str, str]] = []
     paths = DataPaths(lambda kind, detail: found.append((kind, detail)), lambda: scheduler.now)

@@ -39,7 +39,7 @@ def test_a_seed_runs_the_recipe():
 
 
 def released_recipe(node, add_peer, remove_peer):
-    """The recipe as the manual of version 0.2.0 has it."""
+    """The recipe as it appears in the manual of version 0.2.0."""
     locks = defaultdict(asyncio.Lock)
 
     async def carry(session):

@@ -1,4 +1,4 @@
-"""Tests of simulated clusters that lose their majority for good and are restored."""
+"""Tests of simulated clusters that permanently lose their majority and are restored."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FIRST = ClusterMap(1, "c" * 32, 1, FOUNDERS, ())
 
 @pytest.mark.parametrize("seed", range(8))
 def test_a_restored_cluster_keeps_every_promise(seed: int, tmp_path: Path) -> None:
-    """Some of these runs use a survivor, and the others use a backup. A former owner may still act at first."""
+    """Some of these runs use a survivor, and the others use a backup. A previous owner may still act at first."""
     plan = replace(draw(seed, time_limit_s=20), faults=(Moment(5_000, RESTORE, seed),))
     result = run_plan(plan, Options(store=str(tmp_path)))
     assert result.valid is True, result.line()
@@ -42,7 +42,7 @@ def test_half_of_the_seats_may_go_on() -> None:
 
 
 def test_a_directory_can_be_copied_to_an_empty_disk() -> None:
-    """The audit trail goes on there. Everything else is gone."""
+    """The audit trail continues there. Everything else is gone."""
     disk = SimDisk(Random(1))
     for directory in ("/data/audit", "/data/wal"):
         disk.makedirs(directory)

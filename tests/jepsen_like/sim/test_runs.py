@@ -28,7 +28,7 @@ SHORT = Options(time_limit_s=12)
 
 @cache
 def short_run(seed: int, workload: str = "mix") -> Result:
-    """The result of a short run, at which several tests look."""
+    """The result of a short run, shared by several tests."""
     return run_seed(seed, SHORT._replace(workload=workload))
 
 
@@ -40,14 +40,14 @@ def test_a_seed_passes(seed: int) -> None:
 
 
 def test_a_sticky_node_keeps_its_sessions_through_crashes() -> None:
-    """A single node, which makes the ids of its sessions, loses power and any part of its unsynced data."""
+    """A single node, which generates its own session ids, loses power and any part of its unsynced data."""
     result = run_seed(3, Options(workload="sticky"))
     assert result.valid is True, result.line()
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_real_gateways_serve_each_client_once(seed: int) -> None:
-    """Their kernels fail and hang at times, besides all other faults."""
+    """Their kernels occasionally fail and hang, on top of all other faults."""
     result = short_run(seed, "gateway")
     assert result.valid is True, result.line()
 
@@ -92,9 +92,9 @@ def test_what_is_packed_and_when_changes_no_history(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("workload", ["mix", "sticky"])
 def test_promises_hold_with_all_bounds_small(workload: str) -> None:
-    """The product reaches its bounds all the time here, and must keep every promise.
+    """The product hits its bounds constantly here, and must keep every guarantee.
 
-    Afterwards the usual bounds are back.
+    Afterwards the usual bounds are restored.
     """
     bounds = {name: values[-1] for name, values in (CONSTANTS | RAFT_BOUNDS).items()}
     places = [name.rpartition(".") for name in CONSTANTS]

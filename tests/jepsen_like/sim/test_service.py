@@ -20,7 +20,7 @@ SEEDS = range(10)
 
 
 class Scene(NamedTuple):
-    """A small calm run in which a defect shows, and the checks that may notice it."""
+    """A small, quiet run that exposes a defect, and the checks that may notice it."""
 
     name: str
     has_hooks: bool
@@ -81,7 +81,7 @@ def test_hooks_under_all_faults_pass_and_repeat() -> None:
 
 
 def test_a_hand_over_needs_one_attach_that_was_not_refused() -> None:
-    """Two clients wait at one node, and the trail does not tell for which of them the owner has acted."""
+    """Two clients wait at one node, and the trail does not show for which of them the owner acted."""
     found = []
     attaches = Attaches(lambda check, detail: found.append(check))
     first, second = attaches.begin("n2", "alice"), attaches.begin("n2", "alice")

@@ -1,4 +1,4 @@
-"""The laboratory for gateways: it finds two gateways that carry one client, and no others."""
+"""The gateway laboratory detects two gateways that carry one client, and raises no false alarms."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from jepsen_like.tunnel.watch import Carriers, moves
     ("looks", "pairs"),
     [
         ("A+ B- A+ B- A- B+ A- B+", []),  # The client has moved.
-        ("A+ B+ A- B+", []),  # It moved between the first two looks.
+        ("A+ B+ A- B+", []),  # It moved between the first two polls.
         ("A+ B+ A+ B-", [("A", "B")]),  # A had it before and after B had it.
         ("A+ C- B+ C- A+", [("A", "B")]),
         ("A+ B+ C+ A+", [("A", "B"), ("A", "C")]),
@@ -112,7 +112,7 @@ def test_the_comparison_says_what_to_install(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_the_kernel_has_no_process_that_could_hang(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Whoever names the fault is refused. A run of all faults leaves it out, and says so."""
+    """Requesting this fault by name is refused. A run of all faults skips it, and reports that."""
     planned = []
 
     async def run(opening, plan, trials) -> None:

@@ -1,4 +1,4 @@
-"""The benchmark beside a plain server: how it counts losses, and that it can run a row."""
+"""The benchmark against a plain server: how it counts losses, and that it can run a row."""
 
 from __future__ import annotations
 
@@ -182,5 +182,5 @@ def test_a_power_failure_ends_the_plain_server_and_moves_the_virtual_ip(tmp_path
     assert not result.cluster.is_still_down
     assert 0 < result.cluster.lost_s < result.plain.lost_s
     assert result.moves == 1
-    assert result.cluster.broken >= 1  # NAT gives the active client's connection another source address.
+    assert result.cluster.broken >= 1  # NAT changes the source address of the active client's connection.
     assert "has announced it" in (tmp_path / f"{result.holders[-1][1]}.log").read_text()

@@ -49,7 +49,7 @@ async def assert_second_carrier_is_found(laboratory):
 
 
 async def assert_open_standby_is_found(laboratory):
-    """A warm standby has the client's peer already. So it is a second carrier as soon as its gate opens."""
+    """A warm standby already has the client's peer, so it is a second carrier as soon as its gate opens."""
     site, carriers = laboratory.site, laboratory.watch.carriers
     assert carriers.overlaps == []
     owner = (await site.clients["vpn-1"].get(CLIENT)).owner
@@ -64,7 +64,7 @@ async def assert_open_standby_is_found(laboratory):
 
 
 def hold_packets_until_the_fault(laboratory):
-    """Let the user's last packets leave wireguard-go after the cables are pulled, and wait for ARP without end."""
+    """Make the user's last packets leave wireguard-go after the cables are pulled, and wait for ARP forever."""
     site, inject = laboratory.site, laboratory._faults.inject
 
     async def inject_behind_packets(fault, owner):
@@ -91,7 +91,7 @@ async def test_floating_moves_the_route_after_a_power_failure(tmp_path):
     async with Laboratory.open(
         tmp_path, BUSY_TIMING, setup=Setup("floating", ROUTED, ip_version=6), others=1
     ) as laboratory:
-        laboratory.user.mute()  # The next holder must send the handshake initiation, and through her NAT.
+        laboratory.user.mute()  # The next holder must send the handshake initiation, through her NAT.
         if not uses_kernel():
             hold_packets_until_the_fault(laboratory)
         assert_survived(await laboratory.run("off", as_leader=True))
@@ -99,8 +99,8 @@ async def test_floating_moves_the_route_after_a_power_failure(tmp_path):
 
 
 async def test_balanced_follows_a_rehash(tmp_path):
-    """All gateways have her as a peer all the time. That is no overlap, until a second one gives her an address."""
-    setup = Setup("balanced", ROUTED, check_every_ms=2_000)  # A quicker check could fail on a busy machine.
+    """All gateways always have her as a peer. That is not an overlap until a second one gives her an address."""
+    setup = Setup("balanced", ROUTED, check_every_ms=2_000)  # A faster check could fail on a busy machine.
     async with Laboratory.open(tmp_path, BUSY_TIMING, setup=setup, others=1) as laboratory:
         assert_survived(await laboratory.run("rehash"))
         await assert_second_carrier_is_found(laboratory)

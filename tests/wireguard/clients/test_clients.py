@@ -1,4 +1,4 @@
-"""Tests of what a new client gets, and of the messages that say what is missing on a machine."""
+"""Tests of what a new client gets, and of the messages that report what a machine lacks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_the_public_key_belongs_to_the_private_key() -> None:
 
 
 def test_all_gateways_read_the_same_clients_from_the_shared_table() -> None:
-    """Other programs may keep other things in the table, and a newer release may say more about a client."""
+    """Other programs may keep their own entries in the table, and a newer release may add fields to a client."""
     alice = clients.ClientEntry(ALICE_PUBLIC, ("10.0.0.129", "fd00::8:1"), new_key())
     newer = alice.pack()[:-1] + b',"more":1}'
     entries = {clients.CLIENTS + "alice": alice.pack(), "other": b"\xff", clients.CLIENTS + "bob": newer}
@@ -40,7 +40,7 @@ def test_a_client_that_is_added_again_gets_another_entry() -> None:
 
 @pytest.mark.parametrize("wrong", ["", "alice", ALICE_PUBLIC[:-1], ALICE_PUBLIC + "\n", "A" * 43 + "é", "AAAA"])
 def test_what_is_no_key_is_refused(wrong: str) -> None:
-    """A key becomes an argument of the command `wg`, so it must not be anything else."""
+    """A key becomes an argument of `wg`, so it must not be anything else."""
     with pytest.raises(InvalidArgument, match="44 characters"):
         check_key(wrong)
 
@@ -53,7 +53,7 @@ def test_a_name_that_would_confuse_somebody_is_refused(wrong: str) -> None:
 
 
 def test_a_client_gets_the_first_free_addresses() -> None:
-    """A second range of the same kind is used when the first one is full."""
+    """A second range of the same IP version is used when the first one is full."""
     both = ["10.0.0.128/25", "fd00::8:0/112"]
     assert free_addresses(both, []) == ("10.0.0.129", "fd00::8:1")
     assert free_addresses(both, ["10.0.0.129", "10.0.0.131", "fd00:0::8:1"]) == ("10.0.0.130", "fd00::8:2")
@@ -64,7 +64,7 @@ def test_a_client_gets_the_first_free_addresses() -> None:
 
 
 def test_the_configuration_fits_into_a_qr_code() -> None:
-    """The data path's tests connect with such a configuration."""
+    """The data path tests connect with such a configuration."""
     text = configuration(
         ALICE_PRIVATE,
         ["10.0.0.129", "fd00::8:1"],
@@ -91,7 +91,7 @@ def test_a_missing_library_is_named_with_the_pip_of_this_python(monkeypatch, tmp
 
 
 def test_a_command_that_cannot_work_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Complaints that the caller expects are ignored, and no others."""
+    """Errors that the caller expects are ignored, and no others."""
     refusal = "echo RTNETLINK answers: Operation not permitted >&2; exit 2"
     with pytest.raises(CommandError, match=r"Operation not permitted; run this as root"):
         run("sh", "-c", refusal)

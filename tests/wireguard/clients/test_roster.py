@@ -39,7 +39,7 @@ def roster():
         ({"addresses": ("10.9.0.1",)}, "outside 10.8.0.0/24"),
         ({"addresses": ("fe80::1",)}, "overlaps fe80::/10"),
         ({"addresses": ("alice",)}, "'alice' is not an IP address"),
-        ({"addresses": ("fd00::8:5%eth0",)}, "is not an IP address"),  # `wg` would refuse it, with all other clients.
+        ({"addresses": ("fd00::8:5%eth0",)}, "is not an IP address"),  # `wg` would refuse it, and all other clients.
         ({"networks": ("10.8.0.2",)}, "10.8.0.2/32 is taken by alice"),
         ({"networks": ("192.168.7.9/24",)}, "192.168.7.0/24 is taken by alice"),
         ({"networks": ("::/0",)}, "is a default route"),

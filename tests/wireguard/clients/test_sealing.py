@@ -33,7 +33,7 @@ def test_a_sealed_key_opens_for_no_other_gateway_or_client_and_not_when_it_is_da
 
 
 def test_a_key_that_a_release_has_sealed_opens():
-    """Commit 4f510df made this text. Such texts stand in shared tables and in backups."""
+    """Commit 4f510df produced this value. Such values are stored in shared tables and in backups."""
     sealed = "SxE6pA0WV62L2EG9NTPGuqYlZ8Pl3cmVczu7vrVIsFzfgzC6mc2ZfURl59HnEej7j5SYuX3DbAuDrv1E"
     server, client, preshared = (b64encode(bytes(range(start, start + 32))).decode() for start in (0, 32, 64))
     assert PresharedKeySeal(server).open(sealed, client) == preshared

@@ -1,4 +1,4 @@
-"""The order and the pace of calls, against a model of a network and of WireGuard's queue, on virtual time."""
+"""The order and pacing of handshake initiations, on a model of a network and WireGuard's queue, in virtual time."""
 
 import heapq
 import random
@@ -32,7 +32,7 @@ def queue_of(count):
 
 
 def send(queue, now_s, take=HandshakeQueue.take_first):
-    """Return the numbers of the clients that are called at this time."""
+    """Return the numbers of the clients that get an initiation at this time."""
     queue.follow_timers(now_s)
     calls = take(queue, now_s)
     queue.note_sent(calls, now_s)
@@ -46,7 +46,7 @@ class Outcome:
 
 
 def call_all(round_trips_s, *, sent_per_tick=10, handled_per_tick=5):
-    """A silent client has None for its round trip. WireGuard sends twice as fast as it handles responses."""
+    """A silent client's round trip time is None. WireGuard sends twice as fast as it handles responses."""
     queue, outcome = queue_of(len(round_trips_s)), Outcome()
     under_way, responses, tick, free_at = [], deque(), 0, 0
     while queue.waiting or under_way or responses:
@@ -90,7 +90,7 @@ def test_without_a_window_the_model_is_overloaded(monkeypatch):
 
 @pytest.mark.parametrize("living", [range(9_500, 10_000), range(0, 10_000, 20), range(500, 10_000, 1_000)])
 def test_thousands_of_silent_clients_do_not_hold_the_living_up(living):
-    """With a fixed window and the same patience, they would take 25 s."""
+    """With a fixed window and the same timeout, they would take 25 s."""
     outcome = call_all([0.02 if number in living else None for number in range(10_000)])
     assert outcome.finished_s.keys() == set(living) and max(outcome.finished_s.values()) < 4.0
 

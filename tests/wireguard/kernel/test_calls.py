@@ -1,4 +1,4 @@
-"""Calls to many clients through a real device: the window, its order, and what a waiting peer is like."""
+"""Handshake initiations to many clients through a real device: the window, the order, and waiting peers."""
 
 import asyncio
 import contextlib
@@ -22,13 +22,13 @@ pytestmark = pytest.mark.slow
 
 
 def fix_window(monkeypatch, size):
-    """Let no call time out, so that a busy machine changes nothing."""
+    """Keep initiations from timing out, so that a busy machine makes no difference."""
     for name, value in {"WINDOW_MIN": size, "WINDOW_MAX": size, "RESPONSE_TIMEOUT_S": 600, "AGAIN_AFTER_S": ()}.items():
         monkeypatch.setattr(handshake_queue, name, value)
 
 
 def serve_all(gateway, endpoints, **fields):
-    """Let these clients arrive at once. `endpoints` has them by their keys."""
+    """Make these clients arrive simultaneously. `endpoints` is keyed by their public keys."""
     entries = (ClientEntry(key, (client_address(n),), SERVER, **fields) for n, key in enumerate(endpoints))
 
     async def at_once():
@@ -42,7 +42,7 @@ def place(receiver):
 
 
 def test_the_window_prevents_the_cookie_replies_that_a_burst_of_responses_sets_off(lone, monkeypatch):
-    """The clients hold their responses back for as long as initiations come."""
+    """The clients hold their responses back for as long as initiations keep arriving."""
     if uses_kernel():
         pytest.skip("the kernel's WireGuard bears four times as many")
     gateway, count = lone.first, 500
@@ -135,7 +135,7 @@ def test_a_new_process_makes_the_calls_that_were_waiting(lone, monkeypatch):
 
 
 def test_a_client_that_answers_late_is_announced_again(lone, monkeypatch):
-    """A gate that was shut for a moment has dropped its call and its gratuitous ARP alike."""
+    """A briefly closed gate has dropped both its handshake initiation and its gratuitous ARP."""
     monkeypatch.setattr(handshake_queue, "AGAIN_AFTER_S", ())
     gateway, client, announced = lone.first, Remote(lone.net.near), []
     gateway.start()

@@ -1,4 +1,4 @@
-"""Networks behind clients, the gateways' own addresses in the tunnel, and a full tunnel."""
+"""Networks behind clients, the gateways' tunnel addresses, and a full tunnel."""
 
 import asyncio
 import logging
@@ -32,7 +32,7 @@ def talk_from_behind(client, inside):
 
 
 def test_networks_follow_their_client_and_come_back(site, caplog):
-    """Inside hosts route them by way of the client's address. The second gateway's machine is no router."""
+    """Inside hosts route them via the client's address. The second gateway's machine is not a router."""
     inside, gateway = site.net.inside, site.second
     gateway.sh("cd /proc/sys/net; for v in 1 0; do echo $v | tee ipv4/ip_forward ipv6/conf/all/forwarding; done")
     gateway.restore()
@@ -151,7 +151,7 @@ def test_the_tunnel_addresses_answer_at_each_gateway_and_not_on_the_lan(site):
     for own, address in zip(INSIDE, TUNNEL, strict=True):
         with udp(inside, own) as asking:
             asking.sendto(b"?", (address, 53))
-    client.talk_to(inside)  # By now each gateway has seen the questions.
+    client.talk_to(inside)  # By now each gateway has seen the requests.
     assert not [address for address in TUNNEL if "lladdr" in sh(inside, f"ip neigh show {address}")]
 
     neighbour = Remote(site.net.add_host(outer=202), ("10.20.128.3", "fd02::8:3"))
@@ -187,7 +187,7 @@ def test_former_tunnel_addresses_go_and_those_of_an_operator_stay(lone):
 
 @pytest.mark.parametrize("outer", ["outer", "inner"], ids=["two cards", "one card"])
 def test_a_full_tunnel_reaches_the_internet(lone, outer):
-    """The clients' ranges are no part of any LAN, and nobody has a route to them."""
+    """The clients' ranges are not part of any LAN, and no host has a route to them."""
     gateway, far = lone.first, ("198.51.100.7", "fd03::7")
     ipv4, ipv6 = ("203.0.113", "fd01") if outer == "outer" else ("10.20.0", "fd02")
     web = lone.net.add_host(**{outer: 202})

@@ -1,7 +1,7 @@
-"""Sends packets of stock WireGuard clients through gateways, in network namespaces that vanish with this process.
+"""Sends packets from stock WireGuard clients through gateways, in network namespaces that disappear with this process.
 
-Clients that have connected may begin no handshake any more (`User.mute`). So their packets pass again only if the new
-gateway calls them, and no test needs to measure how long that takes.
+Once connected, clients may no longer initiate handshakes (`User.mute`). Their packets therefore pass again only if the
+new gateway initiates one, and no test needs to measure how long that takes.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("place", ["ipv4", "ipv6", "nat", "slow"])
 def test_a_client_follows_its_peer_from_gateway_to_gateway(site: Site, place: str) -> None:
-    """Both gateways have the address that the client calls. Nobody tells the client that it is served elsewhere.
+    """Both gateways have the address that the client dials. The client is never told that it is served elsewhere.
 
-    The answer of the slow client takes 700 ms, so the first calls are broken off before it arrives.
+    The slow client's response takes 700 ms, so the first initiations are abandoned before it arrives.
     """
     if place == "ipv6":
         user = site.user(site.net.near, f"[{SHARED[1]}]:{PORT}")
@@ -51,7 +51,7 @@ def test_a_client_follows_its_peer_from_gateway_to_gateway(site: Site, place: st
 
 
 def test_a_gateway_with_the_wrong_key_refuses_the_client(site: Site, tmp_path: Path) -> None:
-    """WireGuard would ignore the client without a word. After a refusal, another gateway gets the client."""
+    """WireGuard would silently ignore the client. After a refusal, another gateway gets the client."""
     user = site.user(site.net.near)
     (tmp_path / "server.key").write_text(new_key())
     site.second.start()
@@ -61,9 +61,9 @@ def test_a_gateway_with_the_wrong_key_refuses_the_client(site: Site, tmp_path: P
 
 
 def test_a_silent_client_is_called_five_times(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each call is new. WireGuard's own repetition, five seconds later, would add to the bytes that the peer was sent.
+    """Each initiation is new. WireGuard's own retry, five seconds later, would add to the bytes sent to the peer.
 
-    The calls come from the address that all gateways share, because a router with NAT lets no other one in.
+    The initiations come from the virtual IP, because a NAT router lets no other source in.
     """
     monkeypatch.setattr("raftstore.wireguard.kernel.handshake_queue.AGAIN_AFTER_S", (0.1, 0.2, 0.3, 0.4))
     gateway, key = site.first, public_key(new_key())
@@ -104,7 +104,7 @@ def test_a_client_that_was_removed_or_set_anew_is_not_called_again(site: Site, m
 
 
 def test_a_place_that_nobody_can_call_holds_nobody_up(site: Site) -> None:
-    """Whoever may change a session can write anything there. The command `wg` would refuse it, or try for long."""
+    """Anyone who may change a session can write anything there. `wg` would refuse it, or retry for a long time."""
     gateway, wrong = site.first, ("203.0.113.201:5_0", "]203.0.113.201[:5", "[fe80::1%gone]:5", "a.example:5")
     keys = {public_key(new_key()): place for place in (*wrong, "[fd01::201]:5")}
     for key, place in keys.items():
@@ -115,7 +115,7 @@ def test_a_place_that_nobody_can_call_holds_nobody_up(site: Site) -> None:
 
 
 def test_many_clients_come_and_go_at_once(site: Site) -> None:
-    """One change of the device would not have room for all of them."""
+    """They would not all fit into one device update."""
     gateway, keys = site.first, {public_key(new_key()) for _ in range(AT_ONCE + 1)}
 
     async def at_once(work: Callable[[str], Coroutine[Any, Any, None]]) -> None:
@@ -142,14 +142,14 @@ def test_a_new_process_finds_what_the_device_does(site: Site) -> None:
 
 
 def test_a_device_is_made_if_there_is_none(site: Site) -> None:
-    """This is the device of `wireguard-go` wherever the kernel has no WireGuard. It is made only once."""
+    """It is a `wireguard-go` device wherever the kernel lacks WireGuard. It is created only once."""
     gateway = site.first
     for _ in range(2):
         device = gateway.host.inside(lambda: Device("wg1", key=SERVER_KEY, port=PORT + 1))
         assert gateway.host.inside(device.peers) == {}
     gateway.host.inside(lambda: device.restore_service(links()["wg1"]))
     assert gateway.host.inside(lambda: has_link("wg1"))
-    gateway.host.run("ip", "link", "del", "wg1")  # This ends wireguard-go, which may take a moment.
+    gateway.host.run("ip", "link", "del", "wg1")  # This stops wireguard-go, which may take a moment.
 
     def is_missed() -> bool:
         try:
@@ -164,7 +164,7 @@ def test_a_device_is_made_if_there_is_none(site: Site) -> None:
 
 
 def neighbours(host: Namespace, device: str) -> dict[str, str]:
-    """Return which hardware address the host believes each of its neighbours to have."""
+    """Return the MAC address that the host has cached for each neighbor."""
     said = host.inside(lambda: run("ip", "-json", "neigh", "show", "dev", device))
     return {entry["dst"]: entry["lladdr"] for entry in json.loads(said) if "lladdr" in entry}
 
@@ -180,7 +180,7 @@ def test_inside_hosts_learn_at_once_where_a_client_is(site: Site) -> None:
 
 @pytest.mark.parametrize("device", ["inner", "wg0"])
 def test_a_client_keeps_its_addresses_when_a_device_is_switched_off_and_on(site: Site, device: str) -> None:
-    """The kernel forgets them then, as it does when a network service configures the device anew."""
+    """The kernel forgets them then, as it does when a network service reconfigures the device."""
     user, gateway = site.user(site.net.near), site.first
     lines = [f"link set {device} down", f"link set {device} up", "address replace fd02::1/64 dev inner nodad"]
     gateway.host.run("ip", "-batch", "-", text="\n".join(lines))
@@ -190,7 +190,7 @@ def test_a_client_keeps_its_addresses_when_a_device_is_switched_off_and_on(site:
 
 
 def test_a_released_client_does_not_take_the_address_from_its_successor(site: Site) -> None:
-    """The data path hung, so the removed client leaves only when its address belongs to another one already."""
+    """The data path hung, so the removed client leaves only after its address already belongs to another one."""
     gateway, address = site.first, "10.20.128.1"
     former, present = (public_key(new_key()) for _ in range(2))
     for key in (former, present):
@@ -201,7 +201,7 @@ def test_a_released_client_does_not_take_the_address_from_its_successor(site: Si
 
 
 def test_calls_follow_the_routes_of_the_outer_device(site: Site) -> None:
-    """They have a routing table of their own. Without a change there, a client behind a new router is never called."""
+    """They use their own routing table. Unless that is updated, they never reach a client behind a new router."""
     gateway, far = site.first, "198.51.100.7"
 
     def way() -> tuple[str, str]:
@@ -217,13 +217,13 @@ def test_calls_follow_the_routes_of_the_outer_device(site: Site) -> None:
 
 
 def test_the_shared_ipv6_address_can_be_used_at_once(site: Site) -> None:
-    """Otherwise the kernel looks for duplicates first, and refuses routes with this source if it is busy meanwhile."""
+    """Otherwise the kernel checks for duplicates first, and refuses routes with this source if it is busy meanwhile."""
     (loopback,) = json.loads(site.first.host.inside(lambda: run("ip", "-json", "address", "show", "dev", "lo")))
     assert [found.get("nodad") for found in loopback["addr_info"] if found["local"] == SHARED[1]] == [True]
 
 
 def test_all_gateways_answer_for_the_shared_address_in_the_same_way(site: Site) -> None:
-    """The answer is a multicast address, so that all gateways hear the clients."""
+    """The answer is a multicast address, so that all gateways receive the clients' packets."""
     for address, mac in zip(SHARED, ("03:bf:cb:00:71:64", "03:bf:00:00:01:00"), strict=True):
         with udp(site.net.near, "203.0.113.201" if "." in address else "fd01::201") as sender:
             sender.sendto(b"", (address, 9))
@@ -243,7 +243,7 @@ def test_a_gateway_notices_whether_the_inner_network_can_be_reached(site: Site, 
 
 
 def put_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, script: str) -> None:
-    """Let this script take the place of a program."""
+    """Replace a program with this script."""
     (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
     (tmp_path / name).chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")

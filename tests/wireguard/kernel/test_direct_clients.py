@@ -1,4 +1,4 @@
-"""A gateway warns of clients that dial its own address, because they would not follow a failover."""
+"""A gateway warns about clients that dial its own address, because they would not follow a failover."""
 
 from ipaddress import ip_address
 
@@ -65,11 +65,11 @@ def test_clients_that_do_follow_are_not_named(lone, monkeypatch):
     site.come_to(gateway)
     reconnect(lone, site, OWN[6])
     assert warnings(gateway)
-    with monkeypatch.context() as patch:  # The client has been away for long.
+    with monkeypatch.context() as patch:  # The client has been away for a long time.
         patch.setattr("raftstore.wireguard.kernel.device.HANDSHAKE_EVERY_S", -1)
         assert not warnings(gateway)
 
-    gateway.sh("ip address add fd01::1/128 dev lo nodad")  # as an anycast address is
+    gateway.sh("ip address add fd01::1/128 dev lo nodad")  # like an anycast address
     gateway.restore()
     assert not warnings(gateway)
 

@@ -1,4 +1,4 @@
-"""A client's entry harms nobody else, and its packets fare alike at one gateway and at two."""
+"""A client's entry harms no one else, and its packets are treated the same with one gateway as with two."""
 
 import re
 import socket
@@ -21,7 +21,7 @@ from tests.wireguard.rig import sh
 
 pytestmark = pytest.mark.slow
 
-RANGES = ("10.8.0.0/24", "fd00:8::/64")  # They are no part of any LAN.
+RANGES = ("10.8.0.0/24", "fd00:8::/64")  # They are not part of any LAN.
 EVERYTHING = (*RANGES, "172.16.0.0/12", "fd07::/16", "10.20.0.0/16", "fd02::/64")
 DEFAULT_ROUTES = "ip route add default via 203.0.113.254; ip route add default via fd01::254"
 ROUTES = "ip route; ip -6 route | grep -v fe80"
@@ -36,14 +36,14 @@ def entry(*addresses, networks=()):
 
 
 def tell(gateways, *entries):
-    """Put entries into the table that these gateways know, whoever serves them."""
+    """Add entries to these gateways' table, regardless of which gateway serves them."""
     for gateway in gateways:
         gateway.path.clients = {**gateway.path.clients, **{each.key: each.pack() for each in entries}}
         review(gateway)
 
 
 def way(gateway, question):
-    """Return the device by which the kernel would send a packet, or None if it drops it."""
+    """Return the device through which the kernel would send a packet, or None if it would drop it."""
     found = re.search(r" dev (\S+)", gateway.sh(f"ip route get {question} 2>/dev/null || :"))
     return found and found[1]
 
@@ -60,7 +60,7 @@ def remote(site, number, **more):
 
 
 def arrives(sender, source, receiver, destination, then):
-    """Return whether a packet arrives. `then` lets later ones take the same tunnels, so that it cannot be late."""
+    """Return whether a packet arrives. `then` sends later ones through the same tunnels, to rule out a late arrival."""
     with udp(sender, source) as mouth, udp(receiver, destination) as ear:
         mouth.sendto(b"?", ear.getsockname())
         then()
@@ -101,7 +101,7 @@ def test_a_client_is_taken_out_when_a_node_or_a_router_comes_later(lone, address
     for client in (*clients, innocent):
         gateway.run(gateway.serve(client))
     gateway.sh("ip route add default via 10.20.128.254 dev inner onlink; ip route add 172.18.5.0/24 dev outer")
-    gateway.sh("ip route add 172.18.0.0/16 via 10.20.128.3 dev inner onlink metric 9")  # It makes no router of a site.
+    gateway.sh("ip route add 172.18.0.0/16 via 10.20.128.3 dev inner onlink metric 9")  # The site is not a router.
     review(gateway)
     assert gateway.claimed() == {"10.20.128.2", "10.20.128.3"}
 
@@ -183,7 +183,7 @@ def test_no_packet_for_an_absent_client_takes_the_default_route(lone, keys):
 
 
 def test_a_device_without_arp_gets_no_packet_for_an_absent_client(lone):
-    """With PPP on a machine with one card, that would be the default route by another name."""
+    """With PPP on a machine with one interface, that would be the default route by another name."""
     gateway = lone.first
     gateway.sh("ip tuntap add ppp0 mode tun; ip link set ppp0 up; ip route add default dev ppp0")
     gateway.start(inner="ppp0", clients=RANGES[:1], masquerade=True)
@@ -202,7 +202,7 @@ def test_a_range_in_the_lan_gets_no_route(lone):
 
 
 def test_a_gateway_that_serves_nobody_answers_clients_by_the_inner_router(lone):
-    """Without NAT that router is the way back, and the holder of the virtual IP may be in another LAN."""
+    """Without NAT that router is the return path, and the holder of the virtual IP may be on another LAN."""
     gateway, client = lone.first, entry("10.8.0.2")
     gateway.sh("ip route add default via 10.20.0.100")
     gateway.start(mode="floating", clients=RANGES)
@@ -219,7 +219,7 @@ def test_a_gateway_that_serves_nobody_answers_clients_by_the_inner_router(lone):
 
 
 def start_both(site, **keys):
-    """Their machines are no routers, and have a strict reverse path filter."""
+    """Their machines are not routers, and use strict reverse path filtering."""
     for gateway in site.gateways:
         gateway.sh("cd /proc/sys/net; for v in 1 0; do echo $v | tee ipv4/ip_forward ipv6/conf/all/forwarding; done")
         gateway.sh(f"{DEFAULT_ROUTES}; echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter")
@@ -227,7 +227,7 @@ def start_both(site, **keys):
 
 
 def connect(site, client, gateway, endpoint=None):
-    """Let a gateway serve the client, and return when their tunnel works."""
+    """Make a gateway serve the client, and return once their tunnel works."""
     number = site.gateways.index(gateway) + 1
     if gateway.settings.mode == "balanced":
         sh(client.host, f"ip route replace {SHARED[0]} via 203.0.113.{number}")
@@ -262,7 +262,7 @@ def test_nested_networks_go_to_the_right_site_wherever_it_is_served(site, keys):
     assert first.peers().keys() == {north.key, alice.key}
     assert first.path.warnings() == second.path.warnings() == []
 
-    if "masquerade" in keys:  # The table is printed as it was written, so it is not written again and again.
+    if "masquerade" in keys:  # nft prints the table as it was written, so it is not rewritten repeatedly.
         tell([first], entry("10.8.0.10", "fd00:8::10", networks=("192.168.7.0/24", "fd09::/64")))
         with_handles = first.sh("nft --handle list ruleset")
         first.restore()
@@ -275,7 +275,7 @@ def test_nested_networks_go_to_the_right_site_wherever_it_is_served(site, keys):
 
 
 def test_a_nested_network_stays_apart_while_its_client_is_called(lone, monkeypatch):
-    """For a handshake initiation, the peer is removed and set anew."""
+    """To send a handshake initiation, the peer is removed and added again."""
     gateway, south = lone.first, entry("10.20.128.3", networks=("172.16.7.0/24",))
     gateway.start()
     for client in (entry("10.20.128.2", networks=("172.16.0.0/16",)), south):
@@ -285,7 +285,7 @@ def test_a_nested_network_stays_apart_while_its_client_is_called(lone, monkeypat
 
     def look_and_update(peers):
         peers = list(peers)
-        if any(peer.endpoint for peer in peers):  # A comparison updates peers too, but calls nobody.
+        if any(peer.endpoint for peer in peers):  # A comparison updates peers too, but initiates nothing.
             meanwhile.append(gateway.sh("wg show wg0 allowed-ips"))
         update(peers)
 

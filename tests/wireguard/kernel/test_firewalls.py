@@ -1,4 +1,4 @@
-"""A gateway notices a firewall that drops its clients' packets, and the rules of docs/firewalls.md mend it."""
+"""A gateway notices a firewall that drops its clients' packets, and the rules in docs/firewalls.md fix it."""
 
 import contextlib
 import re
@@ -56,7 +56,7 @@ def inspect(gateway):
 
 
 def test_packets_that_go_on_passing_overrule_what_is_read(lone):
-    """The probes are played here, so that a table which drops everything stands for one that is misread."""
+    """The probes are faked here, so that a table that drops everything can simulate one that is misread."""
     gateway = lone.first
     gateway.start()
     switch_on(gateway, "nftables")
@@ -101,7 +101,7 @@ def test_a_gateway_that_forwards_nothing_is_unhealthy_until_its_advice_is_follow
     gateway.start()
     assert inspect(gateway) == (None, [])
     switch_on(gateway, firewall)
-    for _ in range(2 if firewall == "ufw" else 1):  # ufw also drops what comes to the port.
+    for _ in range(2 if firewall == "ufw" else 1):  # ufw also drops packets to the port.
         problem, _ = inspect(gateway)
         assert "the firewall" in problem
         gateway.sh("\n".join(re.findall("`(.*?)`", problem)))

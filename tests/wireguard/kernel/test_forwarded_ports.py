@@ -1,4 +1,4 @@
-"""The rules of docs/firewalls.md forward a port to a client and clamp the MSS, at whichever gateway serves it."""
+"""The rules in docs/firewalls.md forward a port to a client and clamp the MSS, at whichever gateway serves it."""
 
 import contextlib
 import socket
@@ -18,7 +18,7 @@ ONLY_ANSWERS = """
     iptables -A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
 """
 TCP_SAVE_SYN, TCP_SAVED_SYN = 27, 28
-MSS_OPTION = struct.Struct("!40xBxH")  # Linux puts it first, behind the headers of IPv4 and TCP.
+MSS_OPTION = struct.Struct("!40xBxH")  # Linux puts it first, after the IPv4 and TCP headers.
 ETHERNET_MSS, TUNNEL_MSS = 1460, 1380
 
 

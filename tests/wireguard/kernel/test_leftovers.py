@@ -1,4 +1,4 @@
-"""After a change of cluster.conf, the kernel has what a fresh machine would have."""
+"""After a change to cluster.conf, the kernel state matches that of a fresh machine."""
 
 import pytest
 
@@ -75,7 +75,7 @@ def test_what_another_gateway_of_the_machine_needs_stays(lone):
 
 
 def test_the_gate_stays_on_what_could_pass_packets(lone):
-    """The node has guarded another VPN before, which still runs."""
+    """The node previously guarded another VPN, which is still running."""
     gateway = lone.first
     gateway.has_gate = True
     gateway.start()

@@ -1,4 +1,4 @@
-"""`masquerade = true` gives clients' packets another source, in a table of its own."""
+"""`masquerade = true` rewrites the source of clients' packets, in a dedicated table."""
 
 from dataclasses import replace
 
@@ -28,7 +28,7 @@ def restore(gateway, **keys):
 
 
 def source_seen(client, address, server, destination, port=0, far_port=0):
-    """Send from a client until the server's answer is back, and return from where the server got the packet."""
+    """Send from a client until the server's reply arrives, and return the source address that the server saw."""
     with udp(client, address, port) as near, udp(server, destination, far_port) as far:
         senders = []
 
@@ -131,13 +131,13 @@ def test_a_network_behind_a_client_is_translated(site):
 
 @pytest.mark.parametrize(("version", "wide", "late"), [(0, "172.16.0.0/12", "172.16.7.1"), (1, "fd07::/16", "fd07::1")])
 def test_a_packet_for_a_client_that_is_not_here_yet_does_not_spoil_its_connection(lone, version, wide, late):
-    """At a takeover, one client may send to another one before the new holder serves that one."""
+    """During a takeover, one client may send to another before the new holder serves the recipient."""
     gateway, client, router = lone.first, lone.net.near, lone.net.add_host(outer=50)
     gateway.start()
     gateway.run(gateway.add_ipv6())
     user = lone.user(client)
     restore(gateway, mode="floating", address=SHARED[version])
-    gateway.sh(f"ip route add {wide} via {FAR[version]}")  # in the place of a default route
+    gateway.sh(f"ip route add {wide} via {FAR[version]}")  # instead of a default route
     router.run("ip", "address", "add", late, "dev", "lo")
     router.run("ip", "route", "add", SHARED[version], "via", OWN["outer"][version])
     client.run("wg", "set", "wg0", "peer", SERVER, "allowed-ips", "0.0.0.0/0,::/0")
@@ -155,7 +155,7 @@ def test_a_packet_for_a_client_that_is_not_here_yet_does_not_spoil_its_connectio
 
 
 def test_the_packets_of_the_tunnel_itself_keep_their_source(lone):
-    """The first packet that connection tracking sees of the tunnel is one that the gateway has encrypted."""
+    """The first tunnel packet that connection tracking sees is one that the gateway has encrypted."""
     gateway, client = lone.first, lone.net.near
     gateway.start()
     user = lone.user(client)

@@ -1,4 +1,4 @@
-"""A gateway touches only what is its own, opens no way between its networks, and tells no key."""
+"""A gateway touches only what it owns, opens no path between its networks, and leaks no key."""
 
 import os
 
@@ -54,7 +54,7 @@ def test_a_foreign_device_is_refused_before_anything_is_changed(lone, script, de
 
 
 def test_a_device_that_another_program_makes_in_place_of_ours_stays_as_it_is(lone):
-    """It may even have the same clients, if the operator goes back to the former server."""
+    """It may even have the same clients, if the operator goes back to the old server."""
     gateway = lone.first
     gateway.start()
     gateway.run(gateway.carry(PEER, ("10.20.128.1",)))
@@ -124,7 +124,7 @@ def test_a_filter_in_the_place_of_the_gate_is_named(lone):
 
 
 def test_a_network_card_without_a_multicast_filter_will_do(lone):
-    """Xen's has none, and neither has the device of the kind tun that stands for it here."""
+    """Xen's has none, and neither does the tun device that stands in for it here."""
     lone.first.sh("ip tuntap add card mode tun; ip link set card up")
     lone.first.start(outer="card")
     assert SHARED[0] in lone.first.sh("ip address show dev lo")
@@ -155,7 +155,7 @@ def test_routes_rules_and_proxy_entries_of_others_stay(lone):
 
 
 def test_proxy_entries_do_not_outlive_the_device_that_they_were_for(lone):
-    """The kernel would go on to answer for an IPv6 client that another gateway serves."""
+    """The kernel would keep answering for an IPv6 client that another gateway serves."""
     gateway = lone.first
     gateway.start()
     gateway.run(gateway.carry(PEER, ("10.20.128.1", "fd02::8:1")))
@@ -170,7 +170,7 @@ def test_proxy_entries_do_not_outlive_the_device_that_they_were_for(lone):
 
 
 def routed_between_networks(gateway):
-    """Ask the kernel by which IP versions it would forward from the outside to the inside, or the other way."""
+    """Ask the kernel for which IP versions it would forward between the outside and the inside, in either direction."""
     found = set()
     for version, near, inside in zip((4, 6), NEAR, INSIDE, strict=True):
         for question in (f"{inside} from {near} iif outer", f"{near} from {inside} iif inner"):
@@ -182,7 +182,7 @@ def routed_between_networks(gateway):
 
 
 def test_a_machine_that_did_not_route_does_not_afterwards(lone):
-    """That holds after a restart, and after the rules or the switches were reset."""
+    """That holds after a restart, and after the rules or the sysctls are reset."""
     gateway = lone.first
     assert routed_between_networks(gateway) == set()
     lose_rules = "for v in 4 6; do while ip -$v rule del priority 83 2>/dev/null; do :; done; done"

@@ -1,4 +1,4 @@
-"""What the kernel notifies, when a look is due because of that, and that routes are read only after a change."""
+"""Which changes the kernel reports, when they make a check due, and that routes are read only after a change."""
 
 from types import SimpleNamespace
 
@@ -11,7 +11,7 @@ from raftstore.wireguard.kernel.notifications import Notifications, Subject
 from tests.wireguard.rig import sh
 
 SETUP, LEARNED, TUNNEL, FILTERS, FIREWALL, NEIGHBOURS = Subject
-# The first two numbers are the types of messages about routes, which a filter must not take for a device.
+# The first two numbers are route message types, which a filter must not mistake for a device.
 DEVICES = """
     echo 1 > /proc/sys/net/ipv6/conf/default/disable_ipv6
     ip link add tunnel index 25 up type veth peer name inner index 24; ip link set inner up
@@ -19,7 +19,7 @@ DEVICES = """
     echo 0 > /proc/sys/net/ipv6/conf/tunnel/accept_dad; echo 0 > /proc/sys/net/ipv6/conf/tunnel/disable_ipv6
     ip address add 203.0.113.1/24 dev outer
 """
-# The kernel also tells of a link a moment after it was changed. So links come last.
+# The kernel also reports a link shortly after it has changed, so links come last.
 NOTIFIED = [
     ("ip route add 10.8.0.1 dev tunnel; ip route add fd00:8::1 dev tunnel", set()),
     ("ip route del 10.8.0.1 dev tunnel", {TUNNEL}),
@@ -68,7 +68,7 @@ def learn(host, count, first=11):
 
 
 def look(host, schedule):
-    """Look if that is due, and return whether it was."""
+    """Run the check if it is due, and return whether it was."""
 
     def work():
         if is_due := schedule.is_due():
@@ -194,7 +194,7 @@ def test_a_change_of_a_large_table_makes_a_look_due_when_that_can_see_it(host, c
     learn(host, 1, first=12)
     clock.now_s += routes.REUSE_S
     assert [look(host, schedule), count_routes(host), dumps] == [False, before, []]
-    clock.now_s += 21  # So many routes are worth 50 s.
+    clock.now_s += 21  # This many routes call for a 50 s interval.
     assert [look(host, schedule), count_routes(host), look(host, schedule)] == [True, before + 1, False]
 
     sh(host, "ip route add default via 203.0.113.7 proto 186")

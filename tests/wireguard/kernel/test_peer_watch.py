@@ -52,7 +52,7 @@ class Scene:
         return self.in_thread(self.watch.peers)
 
     def send(self):
-        """Let the client send what nobody answers."""
+        """Make the client send a packet that gets no reply."""
         with udp(self.client.host, ADDRESSES[0]) as sender:
             sender.sendto(b"?", ("10.20.0.99", 9))
 
@@ -82,7 +82,7 @@ def test_a_client_that_connects_and_roams_is_followed_without_a_dump(lone, monke
 
 
 def test_packets_that_wireguard_has_not_sent_move_nobody(lone, monkeypatch):
-    """One arrives with the index of a real session. The other is forwarded, as that of a tunnel within the tunnel."""
+    """One arrives with the index of a real session. The other is forwarded, like that of a nested tunnel."""
     scene = Scene(lone, monkeypatch)
     scene.client.talk_to(lone.net.inside)
     assert scene.is_known_at(LISTENS)

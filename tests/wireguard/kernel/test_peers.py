@@ -1,4 +1,4 @@
-"""Clients with a preshared key, a keepalive or an endpoint that the gateway dials, and what is told about them."""
+"""Clients with a preshared key, a keepalive or an endpoint that the gateway dials, and what is reported about them."""
 
 import asyncio
 import logging
@@ -93,7 +93,7 @@ def test_a_damaged_entry_concerns_only_its_own_client(lone):
     assert outcome is None and gateway.peers().keys() == {whole.key}
 
 
-# --- dialling --------------------------------------------------------------------------------------------------------
+# --- dialing ---------------------------------------------------------------------------------------------------------
 
 
 def poll_until(gateway, condition):
@@ -199,7 +199,7 @@ def test_a_client_that_has_answered_meanwhile_is_not_dialled(lone):
     gateway, client = lone.first, Remote(lone.net.near)
     gateway.start()
     client.come_to(gateway)
-    for _ in range(2):  # The first look is from before its handshake, and the second from before its last packets.
+    for _ in range(2):  # The first poll predates its handshake, and the second predates its last packets.
         due = replace(gateway.peers()[client.key], endpoint=f"{NEAR}:9")
         client.talk_to(lone.net.inside)
         gateway.host.inside(lambda due=due: gateway.path._path.dial([due]))
@@ -243,7 +243,7 @@ def test_bytes_and_states_of_clients_are_told(lone, monkeypatch):
 
 
 def test_a_client_that_connects_begins_a_round_at_once_and_one_that_stays_does_not(lone, monkeypatch):
-    """The round tells its endpoint to the cluster. Until then, no successor would know where to call it."""
+    """The round reports its endpoint to the cluster. Until then, no successor would know where to reach it."""
     gateway, client, hurried = lone.first, Remote(lone.net.near), []
     gateway.start()
     monkeypatch.setattr(gateway.path._loops, "hurry", hurried.append)

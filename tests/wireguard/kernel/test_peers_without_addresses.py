@@ -1,4 +1,4 @@
-"""What the mode `balanced` expects of WireGuard itself. No code of a gateway runs here."""
+"""What `balanced` mode expects of WireGuard itself. No gateway code runs here."""
 
 import contextlib
 import os
@@ -75,7 +75,7 @@ def test_it_completes_a_handshake_and_passes_nothing_until_it_gets_addresses(pai
             at_server.sendto(b"early", at_client.getsockname())
         assert not received(at_server) + received(at_client)
 
-    for host in (pair.server, pair.client):  # From here on, only the session that exists can carry a packet.
+    for host in (pair.server, pair.client):  # From here on, only the existing session can carry a packet.
         mute = (
             "table inet mute { chain out { type filter hook output priority 0; meta l4proto udp @th,64,8 1 drop; }; }"
         )
@@ -102,7 +102,7 @@ def test_a_replayed_or_forged_initiation_completes_no_handshake(pair):
         stranger.sendto(forged, server)
 
     def is_newer_one_answered():
-        """Then the server has seen all that came before. It ignores an initiation that follows another too soon."""
+        """If so, the server has seen everything before it. It ignores an initiation that follows another too soon."""
         stranger.sendto(record_initiation(), server)
         return any(message[0] == RESPONSE for message, _ in received(stranger))
 

@@ -1,4 +1,4 @@
-"""Other machines that claim the virtual IP, and cards that get another MAC address."""
+"""Other machines that claim the virtual IP, and interfaces whose MAC address changes."""
 
 import asyncio
 import contextlib
@@ -28,7 +28,7 @@ def hurry(monkeypatch):
 
 
 class Lan:
-    """Two gateways of which only the virtual IP runs. In the mode `floating` the first one holds it."""
+    """Two gateways that run only their virtual IP. In `floating` mode the first one holds it."""
 
     def __init__(self, stack, site, address, mode):
         self.site = site
@@ -52,7 +52,7 @@ class Lan:
         made.socket.close()
 
     def warnings(self):
-        """Let both gateways look, and return what the holder warns of."""
+        """Run both gateways' checks, and return the holder's warnings."""
         for gateway, made in self.ips.items():
             gateway.host.inside(made.watch)
         return [str(finding) for finding in self.ips[self.holder].findings()]
@@ -105,7 +105,7 @@ def test_announcements_count_as_claims_but_not_those_of_other_gateways(make_lan,
     with contextlib.closing(near.inside(lambda: AddressSocket("outer", ip_address(address)))) as other:
 
         def has_answered():
-            """The holder reads in order, so it has then read all that was sent before."""
+            """The holder reads in order, so by then it has read everything sent earlier."""
             with contextlib.suppress(OSError):
                 near.inside(other.ask)
                 while not other.receive().is_answer_to_us:
@@ -116,7 +116,7 @@ def test_announcements_count_as_claims_but_not_those_of_other_gateways(make_lan,
         monkeypatch.setattr("raftstore.wireguard.kernel.virtual_ip.SETTLE_S", 600)
         lan.holder = lan.site.second
         lan.warnings()
-        other.announce(bytes.fromhex(mac_of(lan.site.first.host).replace(":", "")))  # late, from the former holder
+        other.announce(bytes.fromhex(mac_of(lan.site.first.host).replace(":", "")))  # late, from the previous holder
         lan.site.second.host.inside(lan.ips[lan.holder].broadcast)
         wait_until(has_answered)
         assert [made.findings() for made in lan.ips.values()] == [[], []]
@@ -142,7 +142,7 @@ def test_a_gateway_announces_its_clients_with_a_new_mac_address(lone):
     gateway = lone.first
     gateway.start()
     gateway.run(gateway.carry(some_key(), ADDRESSES))
-    gateway.path._path.announce = lambda peers: None  # The repetition would announce the clients too.
+    gateway.path._path.announce = lambda peers: None  # The repeat would announce the clients too.
     for address in ADDRESSES:
         remember(lone.net.inside, "inner", address, mac_of(gateway.host, "inner"))
     gateway.sh(f"ip link set inner address {NEW_MAC}")

@@ -1,4 +1,4 @@
-"""The listener that tells from where packets arrive at WireGuard's port."""
+"""The listener that reports the sources of packets that arrive at WireGuard's port."""
 
 import contextlib
 import socket
@@ -33,7 +33,7 @@ class Scene:
         return self._stack.enter_context(udp(self.site.net.near, NEAR[version]))
 
     def heard(self, version):
-        """Return all senders so far. A last one shows that their packets have arrived."""
+        """Return all senders so far. A final marker sender shows that their packets have arrived."""
         last, found = self.sender(version), set()
 
         def has_arrived():

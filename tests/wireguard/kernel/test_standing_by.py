@@ -1,4 +1,4 @@
-"""A gateway that stands by is an ordinary machine: all reach it, and it claims no address that it does not serve."""
+"""A standby gateway is an ordinary machine: everyone can reach it, and it claims no address that it does not serve."""
 
 import asyncio
 import socket
@@ -35,7 +35,7 @@ def add_second_card(site):
 
 
 def is_claimed(site, address):
-    """Ask by ARP in the outer network. Each card answers in order, so its answer for its own address comes last."""
+    """Send an ARP request on the outer network. Each interface replies in order, so its own address comes last."""
     own = {ip_address(text).packed for text in ("203.0.113.1", SECOND_CARD)}
     macs = {bytes.fromhex(m.replace(":", "")) for m in site.first.sh("ip -brief link | grep -Eo '(..:){5}..'").split()}
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
@@ -71,7 +71,7 @@ def test_no_card_of_a_dead_gateway_claims_the_virtual_ip_or_a_tunnel_address(lon
     gateway = lone.first
     add_second_card(lone)
     gateway.sh("echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter")
-    if mode == "shared":  # This value sounds stricter than 1, takes its place, and lets the card answer.
+    if mode == "shared":  # This value sounds stricter than 1, but overrides it and lets the interface reply.
         gateway.sh("echo 3 > /proc/sys/net/ipv4/conf/wlan/arp_ignore")
     gateway.start(mode=mode, tunnel_addresses=("10.20.128.1",))
     gateway.end_process()
@@ -99,7 +99,7 @@ def test_a_card_with_proxy_arp_claims_clients_only_while_the_gate_is_open(lone):
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_a_dead_gateway_does_not_claim_a_client_of_a_former_range(lone, is_restarted):
-    """Its answer for the address of another program comes later, and so shows that the question was heard."""
+    """Its reply for another program's address comes later, which shows that the request was received."""
     gateway, inside = lone.first, lone.net.inside
     clients, witnesses = ("10.20.128.1", "fd02::8:1"), ("10.20.128.2", "fd02::8:2")
     gateway.has_gate = True
@@ -188,7 +188,7 @@ def test_nat_still_spares_the_gateways_when_the_routes_for_absent_clients_change
 
 
 async def test_gateways_tell_each_other_the_addresses_that_the_cluster_map_lacks(monkeypatch):
-    """The nodes talk by IPv4 in the inner network, and the virtual IP is an IPv6 address of the outer one."""
+    """The nodes use IPv4 on the inner network, and the virtual IP is an IPv6 address on the outer one."""
     if why := why_no_laboratory():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", PATIENCE_S)
@@ -201,7 +201,7 @@ async def test_gateways_tell_each_other_the_addresses_that_the_cluster_map_lacks
         await asyncio.to_thread(wait_until, are_all_spared)
 
 
-# --- the start -------------------------------------------------------------------------------------------------------
+# --- startup ---------------------------------------------------------------------------------------------------------
 
 
 def test_a_failure_of_wg_is_not_taken_for_a_port_in_use(lone, tmp_path, monkeypatch):
@@ -230,7 +230,7 @@ def test_a_route_by_way_of_an_own_address_is_copied_without_its_router(lone, add
 
 
 def test_a_route_that_cannot_be_copied_is_left_out(lone, caplog):
-    """The kernel takes no router in a network that has become local, but keeps the route that had it before."""
+    """The kernel refuses a router in a network that has become local, but keeps an existing route through it."""
     gateway = lone.first
     gateway.sh("ip route add 10.8.0.0/24 via 203.0.113.7; ip route add local 203.0.113.4/30 dev lo")
     gateway.start()
@@ -242,7 +242,7 @@ def test_a_route_that_cannot_be_copied_is_left_out(lone, caplog):
 
 
 def test_a_large_routing_table_is_not_read_for_each_comparison(lone, monkeypatch):
-    """Its routes are wider than the LAN and the route to `networks`, which must count all the same."""
+    """Its routes are wider than the LAN and the route to `networks`, which must still count."""
     gateway = lone.first
     add_second_card(lone)
     many = (f"route add {11 + n // 256}.{n % 256}.0.0/16 via 203.0.113.7 dev outer" for n in range(routes.MANY_ROUTES))

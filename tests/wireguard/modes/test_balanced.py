@@ -1,4 +1,4 @@
-"""WireGuard's side of the mode `balanced`. The tests take the part of its rules, and a route that of the balancer."""
+"""The WireGuard side of `balanced` mode. The tests stand in for the mode's rules, and a route for the balancer."""
 
 import time
 
@@ -29,7 +29,7 @@ NEAR = 201
 
 
 class Station:
-    """A gateway of the rig in this mode. The id of each client's session is its key."""
+    """A rig gateway in this mode. Each client's session id is its key."""
 
     def __init__(self, site, number, version=4, **keys):
         self.site, self.version = site, version
@@ -81,7 +81,7 @@ def client_of(site, version=4, **fields):
 
 
 def send(remote):
-    """Send one packet into the tunnel, which nobody answers."""
+    """Send one packet into the tunnel. It gets no reply."""
     with udp(remote.host, ADDRESSES[0]) as sender:
         sender.sendto(b"?", (INSIDE[0], 9))
 
@@ -91,7 +91,7 @@ def blank(remote):
 
 
 def arrive(station, remote, at):
-    """Let the client connect, and serve it."""
+    """Make the client connect, and serve it."""
     station.attract()
     station.listen_until(lambda: send(remote) or station.proofs)
     remote.come_to(station.gateway, at)
@@ -111,7 +111,7 @@ def test_a_client_proves_itself_and_is_called_where_its_packets_go_next(pair, ve
         assert not first.endpoints() and not received(inside)
     remote.mute()
     remote.come_to(first.gateway, at)
-    assert first.all_peers()[remote.key].last_handshake  # The session of the proof goes on.
+    assert first.all_peers()[remote.key].last_handshake  # The proof's session continues.
     remote.talk_to(pair.net.inside)
     assert first.endpoints() == {remote.key: at}
 
@@ -199,7 +199,7 @@ def test_replayed_and_forged_packets_prove_nothing_and_disturb_nobody(pair, vers
         remote.come_to(owner.gateway, at)
         remote.talk_to(pair.net.inside)
 
-        sh(remote.host, "nft delete table inet mute")  # The stranger is on the same host.
+        sh(remote.host, "nft delete table inet mute")  # The forger is on the same host.
         stranger.sendto(recorded, (other.ip, PORT))
         response = next_message(stranger, RESPONSE)
         for forged in (recorded, response, forged_data(response)):
@@ -222,7 +222,7 @@ def test_a_flood_gets_no_more_than_its_share_of_time(lone, monkeypatch):
 
     def attend_to_thousands(*arguments):
         start_s = time.monotonic()
-        time.sleep(0.05)  # This waits for nothing. It stands for the time that a device with thousands of peers takes.
+        time.sleep(0.05)  # Simulates the time that a device with thousands of peers takes.
         proofs = attend(*arguments)
         spent_s.append(time.monotonic() - start_s)
         return proofs

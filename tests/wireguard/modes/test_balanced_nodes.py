@@ -1,4 +1,4 @@
-"""Three gateways in the mode `balanced`, each a `raftstore run`. The client's own route stands for the balancer."""
+"""Three gateways in `balanced` mode, each a `raftstore run`. The client's own route stands in for the balancer."""
 
 import asyncio
 from http.client import HTTPConnection
@@ -33,7 +33,7 @@ def readyz(site, number):
 
 
 def allowed_ips(site, key):
-    """Return what each gateway that has this peer allows it."""
+    """Return this peer's allowed IPs at each gateway that has it."""
     shown = {node_id: sh(host, "wg show wg0 allowed-ips").splitlines() for node_id, host in site.hosts.items()}
     return {node_id: line for node_id, lines in shown.items() for line in lines if line.startswith(key)}
 
@@ -63,4 +63,4 @@ async def test_a_client_is_fetched_by_the_gateway_to_which_the_network_sends_it(
         await asyncio.to_thread(wait_until, lambda: allowed_ips(site, remote.key).keys() == site.hosts.keys())
         await send_to(first)  # by the client's own handshake
         remote.mute()
-        await send_to(second)  # by a hint and a call
+        await send_to(second)  # by a hint and an initiation

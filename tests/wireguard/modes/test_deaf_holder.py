@@ -1,4 +1,4 @@
-"""Three gateways in the mode `floating`, each a `raftstore run`. The outer port of one has a link and leads nowhere."""
+"""Three gateways in `floating` mode, each a `raftstore run`. One has an outer port that is up but passes nothing."""
 
 import asyncio
 

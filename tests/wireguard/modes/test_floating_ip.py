@@ -1,4 +1,4 @@
-"""The virtual IP of the mode `floating` in a LAN, its announce program, and the example of one."""
+"""The virtual IP of `floating` mode on a LAN, its announce program, and the example program."""
 
 import asyncio
 import json
@@ -112,7 +112,7 @@ async def test_a_program_that_is_cancelled_ends_with_all_that_it_has_started(tmp
         try:
             return os.read(reader, 1)
         except BlockingIOError:
-            return None  # Somebody still has the pipe open.
+            return None  # Some process still has the pipe open.
 
     path = program(tmp_path, f"#!/bin/sh\n(echo; exec sleep 600) > {pipe} &\nwait\n")
     running = asyncio.ensure_future(run_announce_program(path, "192.0.2.1", "vpn-1", 1))
@@ -124,7 +124,7 @@ async def test_a_program_that_is_cancelled_ends_with_all_that_it_has_started(tmp
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def test_so_does_a_program_that_is_cancelled_before_asyncio_has_reported_its_start(tmp_path, monkeypatch, new_loop):
-    """On a busy machine a program gets far before the event loop turns again."""
+    """On a busy machine a program gets far before the next event loop iteration."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
@@ -151,7 +151,7 @@ def test_so_does_a_program_that_is_cancelled_before_asyncio_has_reported_its_sta
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
         runner.run(main())
-    assert next_byte() == b""  # Nobody has the pipe open any more.
+    assert next_byte() == b""  # No process has the pipe open anymore.
     os.close(reader)
 
 
@@ -193,7 +193,7 @@ def test_the_example_moves_all_routes_and_refuses_a_former_holder(tmp_path):
 
         def announce(number, epoch, via="203.0.113.{0} fd01::{0}"):
             settings = {
-                "ON_ROUTER": "env",  # The example itself runs at the router here.
+                "ON_ROUTER": "env",  # Here the example itself runs on the router.
                 "VIA": via.format(number),
                 "RANGES": "10.8.0.0/24 fd08::/64",
                 "EPOCH_DIR": str(tmp_path),

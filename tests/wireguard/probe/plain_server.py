@@ -22,7 +22,7 @@ from tests.wireguard.rig import sh
 OUTER = {4: "203.0.113.1", 6: "fd01::1"}
 TUNNEL = {4: "10.8.0.1", 6: "fd08::1"}
 CLIENTS = ("10.8.0.0/24", "fd08::/64")
-BURST = 2_000  # initiations, which fill more than an eighth of either implementation's queue
+BURST = 2_000  # enough initiations to fill over an eighth of either implementation's queue
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,7 @@ class PlainServer:
         return client
 
     def set_peer(self, client):
-        """Set the client's peer anew, so that it has no session."""
+        """Remove and re-add the client's peer, so that it has no session."""
         peer = ["wg", "set", "wg0", "peer", client.key]
         secret = ["preshared-key", "/dev/stdin"] if client.preshared_key else []
         self.host.run(*peer, "remove")
@@ -99,7 +99,7 @@ class PlainServer:
 
     @contextlib.contextmanager
     def under_load(self):
-        """Keep the server under load. A client that it does not know sends bursts of initiations."""
+        """Keep the server under load. An unknown client sends bursts of initiations."""
         stranger = Initiator(b64decode(new_key()), b64decode(self.key))
         initiation = stranger.initiation(time.time_ns())
         has_begun, is_over = threading.Event(), threading.Event()

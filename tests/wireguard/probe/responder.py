@@ -1,6 +1,6 @@
-"""The gateway's side of WireGuard, so that tests can make authentic messages with any content.
+"""The gateway's side of WireGuard, so that tests can build authentic messages with any content.
 
-It checks nothing. `test_interoperation.py` shows that the initiator agrees with the real implementations.
+It verifies nothing. `test_interoperation.py` shows that the initiator agrees with the real implementations.
 """
 
 import struct

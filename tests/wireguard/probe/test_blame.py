@@ -1,4 +1,4 @@
-"""Whose fault a failed probe is, for all combinations of results and of faults among two and three gateways."""
+"""Which gateway is blamed for a failed probe, for all results and faults among two and three gateways."""
 
 from itertools import combinations, permutations, product
 
@@ -16,7 +16,7 @@ HANDSHAKE, TUNNEL, FORWARDING, VIRTUAL_IP = (
 HOLDER = "a"
 
 # What can be wrong at one gateway. `port` is a filter in front of its WireGuard port on `outer`. With `replies-only` it
-# can begin no flow of its own.
+# cannot start a flow of its own.
 OF_GATEWAY = ("port", "ping", "forward", "virtual-ip", "outer", "inner-in", "inner-out", "replies-only")
 OF_LINK = ("outer-link", "inner-link")
 
@@ -51,7 +51,7 @@ def blamed(survey):
 def test_no_combination_of_up_to_three_faults_blames_a_gateway_that_has_none(nodes):
     for count in range(4):
         for faults in combinations(all_faults(nodes), count):
-            # A gateway whose links to all others are broken cannot be told from one whose interface is.
+            # A gateway whose links to all others are broken is indistinguishable from one whose interface is.
             links = [at for kind, at in faults if kind in OF_LINK]
             cut_off = {node for node in nodes if sum(node in link for link in links) >= 2}
             broken = {at for kind, at in faults if kind in OF_GATEWAY}

@@ -1,4 +1,4 @@
-"""The file of a client is read as people save it, and a probe that it does not allow is refused before it begins."""
+"""A client file is read as people save it, and a probe that it does not allow is refused before it starts."""
 
 import io
 import json
@@ -48,7 +48,7 @@ def test_the_file_means_the_same_after_editors(encoding):
 
 @pytest.fixture
 def refusal(monkeypatch):
-    """Returns a function that runs a probe which must end with 2, and returns what it has printed."""
+    """A function that runs a probe, checks that it exits with status 2, and returns its output."""
     monkeypatch.setattr(probing, "_connect", lambda _endpoint: pytest.fail("the probe has begun"))
 
     def run(text, *arguments):

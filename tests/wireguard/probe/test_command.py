@@ -107,7 +107,7 @@ def test_lost_packets_raise_no_alarm(server):
 
 
 def test_a_session_that_ends_after_the_handshake_is_replaced(server, monkeypatch):
-    """That is what happens when a gateway of the mode `balanced` fetches the client."""
+    """That happens when a gateway in `balanced` mode fetches the client."""
     client = server.add_client()
     ping = probing._ClientProbe.ping
 

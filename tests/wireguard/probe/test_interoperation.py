@@ -94,7 +94,7 @@ def test_a_response_with_another_preshared_key_establishes_nothing(server):
 
 @pytest.mark.parametrize("outside", [4, 6])
 def test_under_load_the_handshake_succeeds_with_a_cookie(server, outside):
-    """A try counts only if initiations without the cookie are turned away both before and after the one with it."""
+    """An attempt counts only if initiations without the cookie are rejected both before and after the one with it."""
 
     def passes_only_with_cookie():
         client = server.add_client()

@@ -1,4 +1,4 @@
-"""How faults and disputes begin, last and end. The judges exchange real notices, without a network or a clock."""
+"""How faults and disputes start, persist and end. The judges exchange real notices, without a network or a clock."""
 
 from dataclasses import replace
 from ipaddress import ip_address
@@ -19,7 +19,7 @@ class Gateways:
     def __init__(self, nodes):
         self.judges = {}
         self.holder = "a"
-        self.faulty = ""  # those at which a check other than the probes fails
+        self.faulty = ""  # gateways at which a check other than the probes fails
         self.earlier = ""
         self.now_s = 0
         for node in nodes:
@@ -29,10 +29,10 @@ class Gateways:
         self.judges[node] = Judge(node, asked=[ProbeCheck.RETURN_PATH])
 
     def see(self, for_s=0, **found):
-        """Return the faults and the disputes of each gateway, after these results have stood for so long.
+        """Return each gateway's faults and disputes after these results have held for this long.
 
-        Each keyword is a live prober. "b++?!" names its target, and has a letter for each check. Besides the letters of
-        a notice there is "c", for a check that fails although its control arrives.
+        Each keyword is a live prober. "b++?!" names its target, and has a letter for each check. In addition to the
+        letters of a notice there is "c", for a check that fails although its control arrives.
         """
         for step in range(int(for_s) + 1):
             self.now_s += bool(step)
@@ -220,7 +220,7 @@ def test_a_prober_of_an_earlier_release_needs_no_control(two):
 
 
 def test_no_steady_results_make_the_verdicts_flap():
-    """Each state follows each other one. The verdicts must settle, and no failure may go unreported."""
+    """Every state is followed by every other. The verdicts must settle, and no failure may go unreported."""
     words = ["", "!", "++?+", "++?!", "++?c"]
     states = [{"a": "b" + of_b, "b": "a" + of_a} for of_a, of_b in product(words, repeat=2)]
     for before, after in product(states, repeat=2):

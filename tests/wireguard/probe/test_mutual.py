@@ -1,4 +1,4 @@
-"""Gateways probe each other: faults that no machine can see in itself show in `status`, and go when they are mended."""
+"""Gateways probe each other: faults that a machine cannot detect locally show in `status`, and clear once fixed."""
 
 import asyncio
 import contextlib
@@ -36,12 +36,12 @@ KEYS = {
 }
 PROBE_ADDRESS = "10.8.0.0"
 LOSSY_S = 1_800 if IS_THOROUGH else 10
-LOSSY_TIMING = {"lease_ttl_ms": 6_000}  # It outlasts what TCP waits after several losses.
+LOSSY_TIMING = {"lease_ttl_ms": 6_000}  # longer than TCP's backoff after several losses
 
 
 @pytest.fixture
 def network(tmp_path):
-    """Returns a function that makes the network with so many gateways."""
+    """A function that builds the network with a given number of gateways."""
     if why := why_no_laboratory():
         pytest.skip(why)
     with contextlib.ExitStack() as stack:
@@ -74,7 +74,7 @@ def wait_for_alarm(net, name, step):
 
 
 def wait_for_dispute(net, prober, target, step):
-    """Both gateways must warn of it."""
+    """Both gateways must warn about it."""
     sentence = f"the probe from {prober} to {target} fails at the step {step}"
     net.wait_for_steps(target, **{step: "disputed"})
     for name in (prober, target):
@@ -82,7 +82,7 @@ def wait_for_dispute(net, prober, target, step):
 
 
 def connect_client(net, holder):
-    """Its keepalives make it heard for the rest of the test."""
+    """Its keepalives keep it active for the rest of the test."""
     assert net.command("wireguard", "add", "alice", "--public-key", net.key).exit_code == 0
     net.wait(lambda: "alice" in net.told(holder)["clients"])
     net.connect()
@@ -126,7 +126,7 @@ def test_a_broken_standby_lowers_no_rank_but_its_own_and_returns_the_virtual_ip(
     net.wait_until_proven()
     holder, standby = net.holder_and_standby()
     net.filter_in_switch(f'oifname "{standby}" ip protocol udp drop')
-    sh(net.router, f"ip route add blackhole {own_address(standby)}")  # So its own pings of health_address fail too.
+    sh(net.router, f"ip route add blackhole {own_address(standby)}")  # Its health_address pings then fail too.
     wait_for_dispute(net, standby, holder, "handshake")
     net.wait(lambda: net.told(standby)["fitness"] == "doubtful")
 
@@ -182,7 +182,7 @@ def test_a_takeover_prefers_a_gateway_that_passes(network):
     net.start(**KEYS)
     net.wait_until_proven()
     holder, _ = net.holder_and_standby()
-    # The placement is the same each time, so a first takeover shows whom it chooses.
+    # The placement is the same each time, so a first takeover shows which gateway it chooses.
     net.nodes.kill(holder)
     chosen, _ = net.holder_and_standby()
     [other] = net.machines.keys() - {holder, chosen}
@@ -210,7 +210,7 @@ def test_a_step_that_fails_everywhere_is_no_alarm_until_it_has_worked(network):
     firewall(net, "vpn-1", "forward")
     wait_for_alarm(net, "vpn-2", "forwarding")
     firewall(net, "vpn-1", "forward", 'meta mark 0 oifname "eth0" drop')
-    wait_for_dispute(net, "vpn-2", "vpn-1", "forwarding")  # A prober with a fault accuses nobody.
+    wait_for_dispute(net, "vpn-2", "vpn-1", "forwarding")  # A prober with a fault accuses no one.
 
 
 def test_a_gateway_without_probes_is_unknown_and_has_no_peer_for_them(net):
@@ -290,9 +290,12 @@ def test_lost_packets_raise_no_alarm(network):
 
 
 def test_the_key_of_a_probe_opens_nothing_else(net):
-    """Whoever has server.key can derive it. The last packet is the allowed one, so the others have had their time."""
+    """Anyone who has server.key can derive it.
+
+    The allowed packet is sent last, so the others have had time to arrive.
+    """
     holder, standby = net.holder_and_standby()
-    net.nodes.freeze(standby)  # Its own probes would take the session.
+    net.nodes.freeze(standby)  # Its own probes would take over the session.
     keys = ProbeKeys(SERVER_KEY)
     initiator = Initiator(b64decode(keys.private_key(holder)), b64decode(keys.gateway_key))
     own, allowed = ip_address(PROBE_ADDRESS), MAGIC + bytes(TOKEN_BYTES)

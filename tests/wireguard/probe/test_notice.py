@@ -1,4 +1,4 @@
-"""The text in which gateways exchange the results of their probes."""
+"""The text format in which gateways exchange their probe results."""
 
 import random
 from dataclasses import replace

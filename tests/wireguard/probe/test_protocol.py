@@ -1,4 +1,4 @@
-"""The initiator believes only authentic answers, each one once, and no reader raises for any bytes."""
+"""The initiator accepts only authentic responses, each of them once, and no parser raises for any input."""
 
 import random
 import struct
@@ -54,7 +54,7 @@ def damaged(message, chance):
 
 
 def icmp(version, kind, code, rest):
-    """Return an ICMP message with right checksums."""
+    """Return an ICMP message with correct checksums."""
     start = struct.pack("!BB", kind, code)
     checksum = packets._icmp_checksum(*ENDS[version], start + bytes(2) + rest)
     message = start + struct.pack("!H", checksum) + rest

@@ -72,7 +72,7 @@ def gateways(tmp_path):
 
 @pytest.fixture
 def plans(monkeypatch):
-    """Gets an item each time that an import plans."""
+    """Gains an item each time an import makes a plan."""
     made = []
     make = Roster.__init__
     monkeypatch.setattr(Roster, "__init__", lambda *arguments: made.append(make(*arguments)))
@@ -157,7 +157,7 @@ def test_everything_is_checked_before_anything_is_changed(gateways, text, status
 
 
 def test_clients_that_exist_stay_as_they_are(gateways):
-    """Above all, importing an old file again does not let in whom the operator has disabled since."""
+    """In particular, importing an old file again does not re-enable clients that the operator has since disabled."""
     server = public_key(PRIVATE)
     before = {
         CLIENTS + "renamed": ClientEntry(key(2), ("192.0.2.2",), server).pack(),
@@ -264,7 +264,7 @@ def test_an_import_outlasts_an_election(gateways, monkeypatch, plans):
 
 @pytest.mark.usefixtures("level_1")
 def test_reports_of_gateways_cost_an_import_no_new_plan(gateways, monkeypatch, plans):
-    """A plan for 16,000 peers takes many seconds, in which a busy gateway may report again."""
+    """A plan for 16,000 peers takes many seconds, during which a busy gateway may report again."""
     change = gateways.node.change_table
     gateways.node.shared_table = Table(1, {GATEWAYS + "vpn-2": b"{}"})
 
@@ -362,7 +362,7 @@ def stored(each):
 
 
 def test_export_and_import_agree(gateways):
-    """A label is any text, and none of it becomes a line of the file."""
+    """A label can be any text, and none of it becomes a line of the file."""
     for seed in range(12):
         chance = random.Random(seed)
         peers = [random_peer(chance, number) for number in range(1, chance.randint(1, 40))]
@@ -387,7 +387,7 @@ SITE = ClientEntry(key(2), ("192.0.2.2",), public_key(PRIVATE), "North", None, (
 
 
 def export_with(gateways, value):
-    """Export a table with a sound client and with this value for the client "odd". Returns its peer, and stderr."""
+    """Export a table with a valid client and with this value for the client "odd". Return its peer, and stderr."""
     sound = ClientEntry(key(3), ("192.0.2.3",), public_key(PRIVATE))
     gateways.node.shared_table = Table(1, {CLIENTS + "odd": value, CLIENTS + "sound": sound.pack()})
     result = gateways.run("wireguard", "export")
@@ -478,7 +478,7 @@ def test_a_label_prints_as_typed_unless_it_could_steer_the_terminal(gateways, la
 
 
 def test_a_dry_run_gives_no_row_to_rich(gateways, monkeypatch):
-    """It takes a millisecond for each."""
+    """It takes a millisecond per row."""
     monkeypatch.setattr("rich.table.Table.add_row", lambda *_: pytest.fail("a row went to rich"))
     heading, first, second, _ = gateways.import_(many(2), "--dry-run").stdout.splitlines()
     assert heading.index("ALLOWED IPS") == first.index("10.8.0.1/32") == second.index("10.8.0.2/32")
@@ -561,7 +561,7 @@ def test_init_says_what_it_still_needs(tmp_path, monkeypatch, sample, options, p
 
 
 def run_post_up(text, settings):
-    """Run the lines of a file that concern /proc/sys/net on a directory, as wg-quick does. Returns what they say."""
+    """Run a file's /proc/sys/net lines against a directory, as wg-quick does. Return their output."""
     lines = [line.removeprefix("PostUp = ") for line in text.splitlines() if "/proc/sys/net" in line]
     script = "\n".join(f"({line})" for line in lines).replace("/proc/sys/net", str(settings))
     return subprocess.run(["bash", "-e", "-o", "pipefail", "-c", script], capture_output=True, text=True, check=True)

@@ -1,6 +1,6 @@
 """The real `wg-quick` reads the largest files that raftstore writes.
 
-Its time for a line grows with the square of the line's length, so bounded lines mean a time that grows linearly.
+Its time per line is quadratic in the line's length, so bounded lines keep the total time linear.
 """
 
 import io
@@ -53,7 +53,10 @@ def allowed_in(text):
 
 
 def stripped(text, directory):
-    """Return what `wg-quick` gives to `wg`. It parses as for `up` and `down`, and would call sudo if it is not root."""
+    """Return what `wg-quick` passes to `wg`.
+
+    It parses as for `up` and `down`, and would call sudo if it were not root.
+    """
     path = directory / "wg0.conf"
     path.touch(0o600)
     path.write_text(text)
@@ -106,7 +109,7 @@ def test_the_warnings_of_an_import_do_not_grow_with_the_export():
 
 
 def test_a_file_that_fits_into_a_qr_code_keeps_its_one_line():
-    """Repeated keys would cost room in the code, and an importer that takes each key once would lose networks."""
+    """Repeated keys would take up space in the code, and an importer that reads each key once would lose networks."""
     text = laptop(sites(165))
     assert len(values_of("AllowedIPs", text)) == 1
     assert qr_code(text)

@@ -51,7 +51,7 @@ def test_a_rule_that_translates_nothing_from_the_tunnel_is_named_and_not_taken_o
         f"{IPTABLES} -d ! 192.0.2.0/24 -j MASQUERADE",
         f"{IPTABLES} -d 192.0.2.2,10.0.0.0/24 -j MASQUERADE",
         f"{IPTABLES} -d 192.0.0.0/16 -j MASQUERADE",
-        f"{IPTABLES} -d 192.0.2.0/24 -o eth0 -j MASQUERADE",  # The clients have addresses of the LAN.
+        f"{IPTABLES} -d 192.0.2.0/24 -o eth0 -j MASQUERADE",  # The clients have LAN addresses.
         f"{IPTABLES} -d $LAN -s $CLIENTS -j MASQUERADE",
         f"{IPTABLES} -s 172.16.0.0/12 -j MASQUERADE",
         f"{IPTABLES} ! -s 10.0.0.0/24 ! -o %i -j MASQUERADE",

@@ -1,6 +1,6 @@
-"""Nothing changes silently when a server moves in, and a file of another program gets the way to a readable one.
+"""Nothing changes silently when a server is migrated, and another program's file gets advice on converting it.
 
-The files in `pitfalls/` and what is expected of them are model-labelled. Their keys protect nothing.
+The files in `pitfalls/` and their expected results are model-labelled. Their keys protect nothing.
 """
 
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The files of WireGuard servers are read as `wg` reads them, and no message shows a secret."""
+"""WireGuard server files are read as `wg` reads them, and no message shows a secret."""
 
 import io
 import json
@@ -138,7 +138,7 @@ def test_names_are_valid_and_do_not_depend_on_other_peers():
 
 
 def test_a_disabled_peer_harms_no_other():
-    """To `wg` it is comments. So it takes no address away, does not end a section, and cannot have an error."""
+    """To `wg` it is just comments, so it takes no address away, does not end a section, and cannot have an error."""
 
     def disabled(text):
         return "".join(f"#[disabled] {line}\n" for line in text.splitlines())

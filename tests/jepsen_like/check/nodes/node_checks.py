@@ -1,4 +1,4 @@
-"""Runs `check --node` on the example VPN, or on a wrong copy of it."""
+"""Runs `check --node` on the example VPN, or on a faulty copy of it."""
 
 import shlex
 import subprocess

@@ -1,4 +1,4 @@
-"""The command `check --node` passes the example VPN, and refuses what it cannot check."""
+"""`check --node` passes the example VPN, and refuses what it cannot check."""
 
 import json
 import re

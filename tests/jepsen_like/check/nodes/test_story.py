@@ -1,4 +1,4 @@
-"""What convicts a node that is no gateway, and what a probe must not do."""
+"""What fails a node that is not a gateway, and what a probe must not do."""
 
 import pytest
 
@@ -14,7 +14,7 @@ ENDED = SessionState.TERMINATED
 
 
 def tell(*steps):
-    """Each step takes a second. A text is a node that has answered a ping, and a tuple is (owner, epoch, state)."""
+    """Each step takes a second. A string is a node that has answered a ping, and a tuple is (owner, epoch, state)."""
     told = Story("alice", LEASE_MS)
     for second, step in enumerate(steps):
         times = (second * 10**9, (second + 1) * 10**9 - 1)

@@ -1,4 +1,4 @@
-"""The command `check --node` convicts wrong copies of the example VPN."""
+"""`check --node` fails faulty copies of the example VPN."""
 
 import itertools
 import shlex
@@ -11,7 +11,7 @@ from tests.jepsen_like.check.nodes.node_checks import PROBE, check, wrong
 
 pytestmark = pytest.mark.slow
 
-# A drain is the shortest fault, and it leaves each resting client to `on_arrival`.
+# A drain is the shortest fault, and it leaves each idle client to `on_arrival`.
 DRAIN_FIRST = str(next(seed for seed in itertools.count() if plan(seed, 0)[0][0] == DRAIN))
 
 

@@ -1,6 +1,6 @@
-"""Wrong copies of the example VPN. `python wrong_nodes.py NAME ...` runs its commands with that server.
+"""Faulty copies of the example VPN. `python wrong_nodes.py NAME ...` runs its commands with that server.
 
-That they are wrong is model-labelled. Each differs from the example in one habit.
+Their classification as faulty is model-labelled. Each differs from the example in one behavior.
 """
 
 import contextlib
@@ -14,7 +14,7 @@ from raftstore import Rejected
 
 
 class NeverAsks(server.Server):
-    """Serves each session that it has once bound."""
+    """Serves every session that it has ever bound."""
 
     def may_pass(self, tunnel):
         return True
