@@ -50,14 +50,14 @@ async def test_a_client_in_the_table_is_served_before_it_has_sent_anything() -> 
         await until_session(owner, "alice", lambda session: session.state is SessionState.TERMINATED)
 
 
-async def test_a_wrong_name_in_the_table_concerns_nobody_else() -> None:
+async def test_an_invalid_name_in_the_table_affects_no_other_client() -> None:
     """One entry has the key "client/", so its client has no name and cannot have a session."""
     async with gateways(1) as (path,):
         await change(path.node, {"client/": b""})
         await serve([path], "alice")
 
 
-async def test_a_client_that_arrives_during_an_election_waits_for_no_comparison(
+async def test_a_client_that_arrives_during_an_election_does_not_wait_for_a_sweep(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """This happens when the leader is drained and then stopped. The next sweep could be a second away."""
@@ -76,7 +76,7 @@ async def test_a_client_that_arrives_during_an_election_waits_for_no_comparison(
         assert resume.await_count > len(refusals)
 
 
-async def test_the_next_owner_begins_only_after_the_former_one_has_ended() -> None:
+async def test_the_next_owner_starts_only_after_the_previous_one_has_stopped() -> None:
     """A client is moved while it is being set up. The setup finishes first, and then the client is released."""
     async with gateways(2 + 1) as paths:
         first, second, _ = paths
@@ -93,7 +93,7 @@ async def test_the_next_owner_begins_only_after_the_former_one_has_ended() -> No
         assert first.calls == [name, name] and not first.kernel
 
 
-async def test_a_release_that_takes_too_long_ends_before_the_client_is_served_again(
+async def test_a_slow_release_finishes_before_the_client_is_served_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The node stops waiting and keeps the session. The data path is still working on the release."""
@@ -113,7 +113,7 @@ async def test_a_release_that_takes_too_long_ends_before_the_client_is_served_ag
 
 
 @pytest.mark.parametrize("ending", ["operator", "new key"])
-async def test_a_client_that_has_ended_begins_anew(ending: str) -> None:
+async def test_a_client_whose_session_has_ended_gets_a_new_one(ending: str) -> None:
     async with gateways(3) as paths:
         (name,) = names_for(paths, "vpn-1")
         await serve(paths, name)
@@ -130,7 +130,7 @@ async def test_a_client_that_has_ended_begins_anew(ending: str) -> None:
         assert ending == "operator" or [path.keys[name] for path in paths if path.kernel] == [b"new"]
 
 
-async def test_a_client_with_another_name_waits_for_its_former_gateway() -> None:
+async def test_a_renamed_client_waits_for_its_previous_gateway() -> None:
     """That gateway is cut off, so it misses the client's removal and serves it until its lease expires."""
     async with gateways(3, timing={**TIMING, "lease_ttl_ms": 2_000}) as paths:
         leader = paths[0].node.status()["leader"]
@@ -161,7 +161,7 @@ async def test_a_gateway_that_its_clients_cannot_reach_hands_them_over(monkeypat
 
 
 @pytest.mark.parametrize("others", ["ill", "not well for long"])
-async def test_a_gateway_keeps_its_clients_if_no_other_one_is_well(
+async def test_a_gateway_keeps_its_clients_if_no_other_one_is_healthy(
     others: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0 if others == "ill" else 10**9)
@@ -193,7 +193,7 @@ async def test_the_silence_of_a_sleeping_client_says_nothing_about_a_gateway() -
         await until_session(second, name, lambda session: session.binding == ("gateway", "udp", "198.51.100.7:2"))
 
 
-async def test_the_status_tells_the_last_move_of_a_few_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_status_reports_the_last_move_of_a_few_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     """There may be thousands. The most recent arrivals are the most useful."""
     monkeypatch.setattr(engine, "SHOWN_MAX", 1)
     async with gateways(3, takeover="auto") as paths:
@@ -230,7 +230,7 @@ async def test_a_client_is_released_even_if_its_node_has_just_lost_it(monkeypatc
         assert carrier(paths) is other
 
 
-async def test_a_client_that_was_set_up_half_way_is_set_up_again() -> None:
+async def test_a_partially_set_up_client_is_set_up_again() -> None:
     """The data path already has the client, so everything appears to be fine."""
     async with gateways(1) as (path,):
         path.fails_after = 1
@@ -273,7 +273,7 @@ async def test_a_device_is_prepared_again_until_it_works(without_gate: str) -> N
         await serve([path], "alice")
 
 
-async def test_a_gateway_without_a_gate_says_no_goodbye_before_its_data_path_is_empty() -> None:
+async def test_a_gateway_without_a_gate_does_not_say_goodbye_until_its_data_path_is_empty() -> None:
     """The node no longer acts for the client, so it cannot request its release."""
     async with gateways(3, without_gate="vpn-3") as paths:
         lost = paths[2]
@@ -288,7 +288,7 @@ async def test_a_gateway_without_a_gate_says_no_goodbye_before_its_data_path_is_
         await stop
 
 
-async def test_a_gateway_that_cannot_start_says_no_goodbye() -> None:
+async def test_a_gateway_that_cannot_start_does_not_say_goodbye() -> None:
     """An earlier process may have left clients in the data path, and without a gate they stay there."""
     async with local_cluster(3, timing=TIMING) as nodes:
         path = DataPath(nodes["vpn-1"], [], has_gate=False)
@@ -315,7 +315,7 @@ async def test_a_gateway_whose_data_path_hangs_gives_its_clients_away(monkeypatc
         await until(lambda: carrier(others))
 
 
-async def test_a_client_that_comes_back_from_a_lost_gateway_is_called() -> None:
+async def test_a_client_that_comes_back_from_a_lost_gateway_gets_a_handshake() -> None:
     """This gateway was cut off, and another one took the client over and died. The old session keys are useless."""
     async with gateways(1) as (path,):
         await serve([path], "alice")
@@ -336,7 +336,7 @@ async def test_a_client_whose_setup_hangs_goes_to_another_gateway(monkeypatch: p
         await until(lambda: carrier(paths[1:], name))
 
 
-async def test_the_order_of_an_operator_also_frees_clients_whose_sessions_have_ended() -> None:
+async def test_an_operator_order_also_frees_clients_whose_sessions_have_ended() -> None:
     """Only the operator can know that the lost gateway, which has no gate, has stopped."""
     async with gateways(3, without_gate="vpn-3") as paths:
         (name,), gone = names_for(paths, "vpn-3"), asyncio.Event()
@@ -350,7 +350,7 @@ async def test_the_order_of_an_operator_also_frees_clients_whose_sessions_have_e
         await until(lambda: carrier(paths[:2], name))
 
 
-async def test_a_gateway_that_is_not_well_gets_no_clients_of_a_lost_one() -> None:
+async def test_an_unhealthy_gateway_gets_no_clients_from_a_lost_one() -> None:
     async with gateways(3, takeover="auto") as paths:
         names = names_for(paths, "vpn-1", 8)
         await serve(paths, *names)

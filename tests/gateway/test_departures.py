@@ -11,7 +11,7 @@ from raftstore.testing.waiting import until
 from tests.support.data_path import change, gateways, serve
 
 
-def test_a_look_is_cleared_exactly_when_all_that_it_and_earlier_ones_found_have_left() -> None:
+def test_a_poll_is_cleared_exactly_when_all_clients_found_by_it_and_earlier_polls_have_left() -> None:
     random = Random(1)
     departures: Departures[int] = Departures()
     found_at: dict[str, int] = {}
@@ -32,7 +32,7 @@ def test_only_the_clients_that_were_found_first_count_as_progress() -> None:
     assert counts == [0, 1, 2, 0, 1, 2, 0, 0]
 
 
-async def test_the_gate_moves_on_although_some_client_is_always_leaving() -> None:
+async def test_the_gate_advances_although_some_client_is_always_leaving() -> None:
     """Each release finishes only after the next has started, so every poll finds a foreign client in the data path."""
     async with gateways(1) as (path,):
         names = [f"c{i}" for i in range(200)]

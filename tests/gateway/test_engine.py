@@ -70,7 +70,7 @@ async def assert_alice_holds_the_gate_back(path, lease):
     assert await follows_a_renewal(path, lease)
 
 
-async def test_the_gate_stays_shut_until_the_data_path_has_been_asked():
+async def test_the_gate_stays_closed_until_the_data_path_has_been_polled():
     """The previous process may have left clients behind that other gateways now serve."""
     async with restarted() as (path, lease, _):
         await path.engine.check_gate()
@@ -105,7 +105,7 @@ async def test_a_client_that_others_have_served_meanwhile_holds_the_gate_back():
         await assert_alice_holds_the_gate_back(path, lease)
 
 
-async def test_a_lease_that_is_renewed_during_a_look_waits_for_the_next_look():
+async def test_a_lease_that_is_renewed_during_a_poll_waits_for_the_next_poll():
     """This poll has not seen the log entries that precede the renewal."""
     async with serving_alice() as (path, lease, _):
         checked_ns = lease.renew()
@@ -120,7 +120,7 @@ async def test_a_lease_that_is_renewed_during_a_look_waits_for_the_next_look():
         assert path.wall.deadline_ns == checked_ns < lease.lease_until_ns
 
 
-async def test_an_old_gate_stays_shut_while_the_node_has_no_lease():
+async def test_an_old_gate_stays_closed_while_the_node_has_no_lease():
     """Without a lease, the node may not know yet that others have taken over its clients."""
     async with restarted(has_gate=False) as (path, lease, _):
         old = path.old_gate = FakeGate()
@@ -137,7 +137,7 @@ async def test_an_old_gate_stays_shut_while_the_node_has_no_lease():
 # --- which clients count as installed ---------------------------------------------------------------------------------
 
 
-async def test_a_release_waits_until_the_data_path_has_been_asked():
+async def test_a_release_waits_until_the_data_path_has_been_polled():
     """Otherwise the session could move while the client of an earlier process is still served here."""
     async with restarted() as (path, _, _):
         release = asyncio.create_task(path.engine.installed.release("alice"))
@@ -173,7 +173,7 @@ async def test_a_client_is_not_installed_if_its_session_has_left_while_it_waited
         await ending
 
 
-async def test_a_client_that_comes_during_a_poll_is_released_although_the_answer_lacks_it():
+async def test_a_client_added_during_a_poll_is_released_although_the_result_lacks_it():
     async with serving_alice() as (path, _, _):
         installed = path.engine.installed
         path.may_release.set()

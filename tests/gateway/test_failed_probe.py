@@ -70,7 +70,7 @@ async def test_a_client_that_is_heard_does_not_excuse_a_failed_forwarding_probe(
         assert first.engine.health.evidence.is_heard()
 
 
-async def test_answers_from_the_time_when_the_probe_began_to_fail_move_no_client_later():
+async def test_answers_from_when_the_probe_started_failing_move_no_client_later():
     async with gateways(3) as paths:
         first, *others = paths
         name = await fail_probe_while_heard(paths)

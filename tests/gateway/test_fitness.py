@@ -64,7 +64,7 @@ async def client_at_first(paths):
     return name, (await paths[0].node.get(name)).epoch
 
 
-async def test_a_healthy_report_from_before_a_trouble_moves_no_client():
+async def test_a_healthy_report_from_before_a_fault_moves_no_client():
     """The others have the same fault, but will not notice it until their next check."""
     async with gateways(3, takeover="auto") as paths:
         first, *others = paths
@@ -119,7 +119,7 @@ async def test_a_takeover_goes_to_the_gateway_that_may_pass_packets():
         assert not paths[1].calls
 
 
-async def test_clients_outlast_programs_that_fail_everywhere_with_an_outage_and_a_newcomer():
+async def test_clients_survive_programs_that_fail_everywhere_with_an_outage_and_a_newcomer():
     async with gateways(3, takeover="auto", sessions={"ttl_default_ms": 8_000, "ttl_max_ms": 8_000}) as paths:
         first = paths[0]
         name, epoch = await client_at_first(paths)
@@ -145,7 +145,7 @@ async def test_clients_outlast_programs_that_fail_everywhere_with_an_outage_and_
         assert first.node.owns(name, epoch)
 
 
-async def test_a_client_that_is_half_installed_does_not_shut_the_gate_of_the_others():
+async def test_a_half_installed_client_does_not_close_the_gate_for_the_others():
     async with gateways(1) as (path,):
         await serve([path], "alice")
         path.fails_after = 1
@@ -226,7 +226,7 @@ async def test_a_gateway_that_cannot_start_keeps_trying_without_a_lease():
             await until(lambda: path.passes(b"alice"))
 
 
-async def test_a_gateway_without_a_gate_stops_even_if_its_vote_is_wanted():
+async def test_a_gateway_without_a_gate_stops_even_if_its_vote_is_needed():
     """Nothing else would stop its clients."""
     async with gateways(1, without_gate="vpn-1") as (path,):
         path.engine.lifecycle.keeps_vote = True

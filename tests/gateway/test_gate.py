@@ -82,7 +82,7 @@ def test_no_packet_passes_after_the_deadline_of_a_stopped_or_killed_process(
             agent.kill()
 
 
-def test_a_time_that_cannot_be_the_end_of_a_lease_is_refused(site: Site) -> None:
+def test_a_time_that_cannot_be_a_lease_expiry_is_refused(site: Site) -> None:
     """The wall clock is decades ahead, and would leave the gate open that long."""
     for wrong in (SystemClock().wall_ms() * 10**6, now() + 2 * OPEN_MAX_NS, -1):
         with pytest.raises(InvalidArgument, match="boottime_ns"):
@@ -90,7 +90,7 @@ def test_a_time_that_cannot_be_the_end_of_a_lease_is_refused(site: Site) -> None
     assert site.gate.deadline_ns == 0
 
 
-def test_a_gate_that_an_earlier_run_has_left_can_open_for_good(site: Site) -> None:
+def test_a_gate_left_by_an_earlier_run_can_be_opened_permanently(site: Site) -> None:
     """This run has no gate of its own. If there was none before, nothing is created."""
     assert Gate.left_behind("other", bpffs=site.bpffs) is None
     site.attach(site.gate.attach_tunnel, "cable")
@@ -205,7 +205,7 @@ def test_a_device_without_link_headers_can_be_gated(site: Site) -> None:
         assert gated.recv(100) == b""
 
 
-def test_a_shut_gate_claims_no_address_of_a_client(site: Site) -> None:
+def test_a_closed_gate_claims_no_client_address(site: Site) -> None:
     """The kernel answers ARP and NDP for the clients, and for other addresses outside the range."""
     clients = ["10.0.0.130", "10.0.0.131", "fd00::8:1", "fd00::8:2"]
     others = ["10.0.0.70", "10.0.0.71", "fd00::7:1", "fd00::7:2"]
@@ -242,7 +242,7 @@ def test_a_shut_gate_claims_no_address_of_a_client(site: Site) -> None:
 # --- devices that come and go ----------------------------------------------------------------------------------------
 
 
-def test_a_device_that_was_made_anew_is_noticed(site: Site) -> None:
+def test_a_recreated_device_is_noticed(site: Site) -> None:
     """It passes everything until the caller reattaches the gate."""
 
     def is_attached() -> bool:
@@ -302,7 +302,7 @@ def test_two_processes_cannot_use_one_gate(site: Site) -> None:
     assert "another process uses the gate" in refusal(bpffs=site.bpffs)
 
 
-def test_the_gate_of_a_former_node_is_noticed(site: Site) -> None:
+def test_the_gate_of_a_previous_node_is_noticed(site: Site) -> None:
     """The node was renamed. Its old gate would keep dropping everything, for no visible reason."""
     site.attach(Gate.open("old", bpffs=site.bpffs, watch=True).attach_tunnel, "cable")
     with pytest.raises(GateError, match=r"the gate of old, .* run `tc qdisc del dev cable clsact`"):
@@ -316,7 +316,7 @@ def test_the_gate_of_a_former_node_is_noticed(site: Site) -> None:
     site.attach(site.gate.attach_tunnel, "cable")  # Its own gate is not a conflict.
 
 
-def test_a_device_that_limits_its_traffic_is_named(site: Site) -> None:
+def test_a_device_with_traffic_shaping_is_named(site: Site) -> None:
     """The kernel reports only that the names of two queues must match."""
     site.near.run("tc", "qdisc", "add", "dev", "cable", "ingress")
     with pytest.raises(GateError, match="cable needs a qdisc `clsact`, which conflicts with its `ingress` qdisc"):

@@ -44,7 +44,7 @@ async def test_a_standby_that_stops_before_it_has_emptied_itself_leaves_no_clien
         assert not second.warm_clients and not second.kernel
 
 
-async def test_a_holder_goes_on_serving_and_nobody_takes_over_from_it_without_an_order():
+async def test_a_holder_keeps_serving_and_is_not_taken_over_without_an_order():
     async with gateways(3, takeover="auto") as paths:
         await serve(paths, "alice")
         holder = carrier(paths)

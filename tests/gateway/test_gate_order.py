@@ -35,7 +35,7 @@ def doctor(site):
     return site.near.inside(lambda: check_order("vpn", ["cable", "missing"]))
 
 
-def test_the_gate_goes_before_a_program_that_was_there(site, add_foreign):
+def test_the_gate_goes_before_an_existing_program(site, add_foreign):
     add_foreign()
     site.attach(site.gate.attach_port, "cable", PORT)
     assert passes(site) == set()
@@ -80,7 +80,7 @@ def test_a_program_that_keeps_going_first_bypasses_the_gate(site, add_foreign):
     assert "before the gate on cable (egress), and keeps moving back to the front" in site.gate.why_bypassed
 
 
-def test_only_frequent_displacements_of_one_hook_count_and_a_quiet_time_ends_that():
+def test_only_frequent_displacements_of_one_hook_count_and_a_quiet_period_resets_them():
     displacements = Displacements()
     for i in range(2 * DISPLACEMENTS_MAX):
         displacements.note(f"eth{i}", "ingress", "an agent starts", 0)
@@ -95,7 +95,7 @@ def test_only_frequent_displacements_of_one_hook_count_and_a_quiet_time_ends_tha
     assert displacements.why_bypassed(now_ns + DISPLACEMENT_WINDOW_NS) is None
 
 
-def test_a_gate_for_which_there_is_no_room_is_bypassed_at_once(site):
+def test_a_gate_for_which_there_is_no_room_is_bypassed_immediately(site):
     for _ in range(bpf.TCX_PROGRAMS_MAX - 1):  # The kernel keeps the last slot empty.
         add_tcx_program(site.near, "cable", directions=["ingress"])
     site.attach(site.gate.attach_port, "cable", PORT)
@@ -160,7 +160,7 @@ def test_a_change_of_tcx_is_noticed_and_a_lost_link_comes_back(site):
     assert passes(site) == set()
 
 
-def test_the_links_of_devices_that_have_gone_do_not_pile_up(site):
+def test_the_links_of_removed_devices_do_not_pile_up(site):
     site.attach(site.gate.attach_tunnel, "cable")
     count = len(os.listdir(site.bpffs))
     site.connect()

@@ -33,7 +33,7 @@ from tests.support.data_path import (
 )
 
 
-async def test_the_gate_stays_as_it_is_while_a_stranger_is_in_the_data_path() -> None:
+async def test_the_gate_does_not_advance_while_a_foreign_client_is_in_the_data_path() -> None:
     """The gateway trusts the data path, not its own memory. If it cannot remove the foreign client, it gives up."""
     async with gateways(1) as (path,):
         await serve([path], "alice")
@@ -48,7 +48,7 @@ async def test_the_gate_stays_as_it_is_while_a_stranger_is_in_the_data_path() ->
         await until(lambda: path.node.lease_until_ns == 0)
 
 
-async def test_an_orderly_stop_shuts_the_gate_before_the_goodbye() -> None:
+async def test_a_graceful_shutdown_closes_the_gate_before_the_goodbye() -> None:
     """That way the others need not wait, even if the data path hangs."""
     async with gateways(3) as paths:
         await serve(paths, "alice")
@@ -77,7 +77,7 @@ async def test_a_release_that_fails_during_a_stop_is_one_line_in_the_log(caplog)
     assert "never retrieved" not in caplog.text
 
 
-async def test_a_repair_that_is_under_way_ends_when_the_gateway_stops() -> None:
+async def test_a_repair_in_progress_ends_when_the_gateway_stops() -> None:
     """No more clients may be set up. A repair that kept retrying would never yield to the event loop."""
     async with gateways(1) as (path,):
         await serve([path], "alice")
@@ -92,7 +92,7 @@ async def test_a_repair_that_is_under_way_ends_when_the_gateway_stops() -> None:
         assert await repair and not path.engine.installed.install.called
 
 
-async def test_a_gateway_that_stops_hands_leadership_over_before_its_gate_shuts() -> None:
+async def test_a_stopping_gateway_hands_over_leadership_before_its_gate_closes() -> None:
     """From then on its clients are unserved until another gateway takes over. An election would prolong that."""
     async with gateways(3) as paths:
         leader = next(path for path in paths if path.node.status()["leader"] == path.node.node_id)
@@ -120,7 +120,7 @@ async def test_only_a_running_node_may_touch_the_data_path() -> None:
 
 
 @pytest.mark.parametrize("what_changed", ["nothing", "gate", "table"])
-async def test_a_new_process_adopts_the_clients_of_the_former_one(what_changed: str) -> None:
+async def test_a_new_process_adopts_the_clients_of_the_previous_one(what_changed: str) -> None:
     """They are never interrupted, although the node has to bind their sessions again.
 
     If the gate is closed, the node may have run elsewhere since. If the table has changed, others may serve the clients
@@ -143,14 +143,14 @@ async def test_a_new_process_adopts_the_clients_of_the_former_one(what_changed: 
         await path.stop()
 
 
-async def test_a_cluster_for_tests_leaves_the_gate_of_a_lost_gateway_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_test_cluster_leaves_the_gate_of_a_lost_gateway_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both clusters may have a node with the same name on this machine. Others serve the lost gateway's clients."""
     monkeypatch.setattr(Gate, "left_behind", lambda name: pytest.fail(f"somebody looks for the gate of {name}"))
     async with gateways(1, without_gate="vpn-1") as (path,):
         await serve([path], "alice")
 
 
-async def test_an_old_gate_opens_only_when_nobody_counts_on_it() -> None:
+async def test_an_old_gate_opens_only_when_no_node_relies_on_it() -> None:
     """This run has no gate. Others may serve what is left in the data path, or may take it over."""
     async with local_cluster(1, timing=TIMING) as nodes:
         path, old = DataPath(nodes["vpn-1"], [], has_gate=False), FakeGate()
@@ -170,7 +170,7 @@ async def test_an_old_gate_opens_only_when_nobody_counts_on_it() -> None:
         await path.stop()
 
 
-async def test_a_gate_that_was_opened_for_good_shuts_when_a_gateway_needs_it() -> None:
+async def test_a_permanently_opened_gate_closes_when_a_gateway_needs_it() -> None:
     async with local_cluster(1, timing=TIMING) as nodes:
         path = DataPath(nodes["vpn-1"], [])
         path.wall.deadline_ns = FOR_GOOD
@@ -190,7 +190,7 @@ async def test_the_status_says_why_a_gateway_cannot_report(monkeypatch: pytest.M
         await path.stop()
 
 
-async def test_a_node_has_one_gateway_only() -> None:
+async def test_a_node_has_only_one_gateway() -> None:
     """Two would share the gate. One could reopen it while the other stops and the node says goodbye."""
     async with local_cluster(1) as nodes:
         DataPath(nodes["vpn-1"], [])
@@ -210,7 +210,7 @@ async def test_without_a_gate_a_gateway_refuses_to_start() -> None:
         assert not path.wall.attached
 
 
-async def test_nobody_follows_a_lost_gateway_that_has_no_gate() -> None:
+async def test_no_gateway_takes_over_from_a_lost_one_that_has_no_gate() -> None:
     """Its data path may keep running forever, so an ended session is not automatically restarted elsewhere."""
     async with gateways(3, without_gate="vpn-3") as paths:
         (name,), (other_name,) = names_for(paths, "vpn-3"), names_for(paths, "vpn-2")
@@ -228,7 +228,7 @@ async def test_nobody_follows_a_lost_gateway_that_has_no_gate() -> None:
 
 @pytest.mark.parametrize("change_of", ["name", "memory", "members"])
 @pytest.mark.usefixtures("forgetful_leader")
-async def test_a_client_that_a_lost_gateway_without_a_gate_may_serve_begins_only_by_order(change_of: str) -> None:
+async def test_a_client_that_a_lost_gateway_without_a_gate_may_serve_starts_only_by_order(change_of: str) -> None:
     """The client is renamed, or the cluster forgets its ended session, so its previous gateway is unknown.
 
     The cluster may even forget that gateway, because an operator has removed it. That does not stop its VPN.
@@ -258,7 +258,7 @@ async def test_a_client_that_a_lost_gateway_without_a_gate_may_serve_begins_only
         await until(lambda: carrier(paths[:2], new_name) and not first.node.status()["waits_for"])
 
 
-async def test_nobody_waits_for_a_gateway_without_a_gate_that_has_stopped_in_good_order() -> None:
+async def test_no_gateway_waits_for_one_without_a_gate_that_has_shut_down_gracefully() -> None:
     """It has emptied its data path, so another gateway restarts a session that ended there."""
     async with gateways(3, without_gate="vpn-3", takeover="manual") as paths:
         (name,) = names_for(paths, "vpn-3")
@@ -286,7 +286,7 @@ async def test_a_served_client_does_not_take_the_place_of_one_that_a_lost_gatewa
         await until(lambda: carrier(paths[:2], other_name))
 
 
-async def test_a_living_gateway_without_a_gate_has_time_to_release_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_live_gateway_without_a_gate_has_time_to_release_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its data path hangs, so it gives up. From then on only an operator can know that it serves no client."""
     monkeypatch.setattr(lifecycle, "RELEASE_MAX_S", 0.1)
     monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 0.1)
@@ -303,7 +303,7 @@ async def test_a_living_gateway_without_a_gate_has_time_to_release_a_client(monk
         await until(lambda: carrier(paths[:2], new_name))
 
 
-async def test_a_gateway_without_a_gate_that_comes_back_tells_that_anew_before_it_serves() -> None:
+async def test_a_returning_gateway_without_a_gate_reports_that_again_before_it_serves() -> None:
     """The others have forgotten it, because an operator has ordered them to take over."""
     async with gateways(3, without_gate="vpn-3") as paths:
         first, _, lost = paths

@@ -22,7 +22,7 @@ async def test_a_warning_is_shown_and_logged_once_and_the_gateway_stays_ready(ca
         assert caplog.messages.count("vpn-1: Add a route.") == 1
 
 
-async def test_a_gateway_tells_that_it_has_given_up() -> None:
+async def test_a_gateway_reports_that_it_has_given_up() -> None:
     async with gateways(1) as (path,):
         assert not path.has_given_up
         path.may_release.clear()
@@ -37,7 +37,7 @@ def why_not_ready(path: DataPath) -> str:
     return told if ("gateway", False, told) in path.node.ready() else ""
 
 
-async def test_a_gateway_whose_gate_is_shut_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_gateway_whose_gate_is_closed_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine.Engine, "_is_stuck", lambda self: False)
     async with gateways(1) as (path,):
         await until(lambda: path.wall.opened)
@@ -75,7 +75,7 @@ async def test_a_drained_gateway_is_not_ready_and_the_cluster_calls_it_draining(
         assert verdict(views) == verdict(as_if_ready)
 
 
-async def test_a_new_gateway_waits_for_the_lease_of_the_cluster_map_and_not_for_that_of_its_file():
+async def test_a_new_gateway_waits_for_the_lease_in_the_cluster_map_and_not_the_one_in_its_file():
     async with local_cluster(1, timing=TIMING) as nodes:
         (node,) = nodes.values()
         node.config = node.config.with_settings({"timing.lease_ttl_ms": 600_000})  # The file was edited.

@@ -62,7 +62,7 @@ class Greedy(Mode):
         raise AssertionError("a client is released by the data path, and the mode is not asked")
 
 
-async def test_modes_that_wish_wrongly_never_serve_a_client_twice():
+async def test_modes_with_wrong_wishes_never_serve_a_client_twice():
     async with gateways(3, mode=Greedy) as paths:
         node = paths[0].node
         await node.change_table(node.table().version, {"client/alice": b"alice"})

@@ -41,14 +41,14 @@ async def test_a_gateway_that_first_starts_on_a_full_table_serves_its_clients(mo
         ({"ttl_default_ms": 30 * DAY_MS, "ttl_max_ms": 90 * DAY_MS}, 30),
     ],
 )
-async def test_a_gateway_gives_its_sessions_a_long_time_to_live(sessions, days):
+async def test_a_gateway_gives_its_sessions_a_long_ttl(sessions, days):
     async with gateways(1, sessions=sessions) as (path,):
         await serve([path], "alice")
         session = await path.node.get("alice")
         assert session.expires_at_ms - session.created_at_ms == days * DAY_MS
 
 
-async def test_a_session_of_an_earlier_release_gets_the_long_time_at_its_next_renewal():
+async def test_a_session_from_an_earlier_release_gets_the_long_ttl_at_its_next_renewal():
     async with gateways(1) as (path,):
         await serve([path], "alice")
         session = await until_session(path, "alice", lambda session: session.binding != NOWHERE)
@@ -74,7 +74,7 @@ async def test_the_session_of_a_client_that_was_removed_while_its_gateway_was_lo
         await until_session(first, name, lambda session: session.state is SessionState.TERMINATED)
 
 
-async def test_an_owner_does_not_begin_to_serve_a_client_whose_date_has_passed():
+async def test_an_owner_does_not_start_serving_an_expired_client():
     async with gateways(1) as (path,):
         expired = {"alice"}
         path.has_expired = expired.__contains__

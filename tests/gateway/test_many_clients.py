@@ -17,7 +17,7 @@ CLIENTS = [f"c{i}" for i in range(10_000)]
 
 
 @pytest.mark.parametrize(("allowed", "rounds"), [(450, SWEEP_ROUNDS_MAX), (2, 2), (0, 1)])
-def test_a_sweep_looks_at_each_client_once_within_its_rounds(allowed, rounds):
+def test_a_sweep_visits_each_client_once_within_its_rounds(allowed, rounds):
     made = Agenda(lambda _: 1)
     seen = []
     for _ in range(rounds):
@@ -27,7 +27,7 @@ def test_a_sweep_looks_at_each_client_once_within_its_rounds(allowed, rounds):
     assert seen == CLIENTS
 
 
-def test_a_sweep_passes_over_unchanged_sessions_but_not_for_long():
+def test_a_sweep_skips_unchanged_sessions_but_not_for_long():
     versions = dict.fromkeys(CLIENTS, 1)
     made = Agenda(versions.get)
 
@@ -50,7 +50,7 @@ def test_a_sweep_passes_over_unchanged_sessions_but_not_for_long():
     assert set(seen_in(40, allowed=40)) == set(CLIENTS)  # Sessions with a short TTL are renewed in time.
 
 
-def test_a_client_stays_in_each_round_until_it_is_at_rest():
+def test_a_client_stays_in_each_round_until_it_has_settled():
     made = Agenda(lambda _: 1)
     made.open(["c9999"])
     first = made.next_round(CLIENTS, 10)  # This round is aborted.
@@ -58,7 +58,7 @@ def test_a_client_stays_in_each_round_until_it_is_at_rest():
     assert set(first) < set(made.next_round(CLIENTS, 10))
 
 
-async def test_many_repairs_leave_the_loop_its_turns_and_none_overlaps_with_its_own():
+async def test_many_repairs_yield_to_the_loop_and_never_overlap_for_one_client():
     begun = []
 
     async def repair(session_id):
@@ -78,7 +78,7 @@ async def test_many_repairs_leave_the_loop_its_turns_and_none_overlaps_with_its_
 
 
 @pytest.mark.parametrize("journal", [0, 1_024])
-async def test_what_happens_to_a_client_is_followed_without_a_sweep(monkeypatch, journal):
+async def test_changes_to_a_client_are_followed_without_a_sweep(monkeypatch, journal):
     monkeypatch.setattr(reconciler.Agenda, "next_round", lambda self, *_: list(self._open))
     monkeypatch.setattr(table_journal, "JOURNAL_CHANGES_MAX", journal)
     async with gateways(1) as (path,):
@@ -96,7 +96,7 @@ async def test_what_happens_to_a_client_is_followed_without_a_sweep(monkeypatch,
         assert path.clients.keys() == path.kernel.keys() and len(before) == 6
 
 
-async def test_the_gate_follows_each_renewal_without_waiting_for_a_look():
+async def test_the_gate_follows_each_renewal_without_waiting_for_a_poll():
     async with gateways(1) as (path,):
         loops = path.engine.loops
         loops.cancel()

@@ -27,7 +27,7 @@ from tests.support.data_path import (
 pytestmark = pytest.mark.slow
 
 
-async def test_clients_leave_a_gateway_that_is_short_of_space_and_no_new_ones_come(
+async def test_clients_leave_a_gateway_that_is_low_on_space_and_no_new_ones_arrive(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
@@ -43,7 +43,7 @@ async def test_clients_leave_a_gateway_that_is_short_of_space_and_no_new_ones_co
         assert not short.has_given_up
 
 
-async def test_gateways_stay_ready_and_fetch_clients_when_all_disks_are_short():
+async def test_gateways_stay_ready_and_fetch_clients_when_all_disks_are_low_on_space():
     async with gateways(3) as paths:
         (name,) = names_for(paths, "vpn-3")
         await serve(paths, name)
@@ -75,7 +75,7 @@ async def test_an_overloaded_gateway_renews_its_sessions_and_can_be_drained(
         await until(lambda: carrier(paths, name) not in (None, owner))
 
 
-async def test_a_program_can_keep_and_end_its_sessions_on_a_short_disk() -> None:
+async def test_a_program_can_keep_and_end_its_sessions_on_a_nearly_full_disk() -> None:
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
         await node.create("alice")
@@ -90,7 +90,7 @@ async def test_a_program_can_keep_and_end_its_sessions_on_a_short_disk() -> None
             await node.change_table(node.table().version, {"name": b"value"})
 
 
-async def test_attach_fetches_no_session_to_a_node_that_is_short_of_space() -> None:
+async def test_attach_fetches_no_session_to_a_node_that_is_low_on_space() -> None:
     async with local_cluster(3) as nodes:
         session = await nodes["vpn-1"].create("alice", binding=NOWHERE)
         await fill_disk(nodes["vpn-2"])
@@ -99,7 +99,7 @@ async def test_attach_fetches_no_session_to_a_node_that_is_short_of_space() -> N
         assert await nodes["vpn-1"].get("alice") == session
 
 
-async def test_gateways_that_are_all_short_of_space_take_over_from_a_lost_one() -> None:
+async def test_gateways_that_are_all_low_on_space_take_over_from_a_lost_one() -> None:
     async with gateways(3) as paths:
         (name,) = names_for(paths, "vpn-3")
         await serve(paths, name)
@@ -122,7 +122,7 @@ async def test_the_reserve_has_a_limit_too() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 100], ids=["few", "bulk"])
-async def test_a_short_disk_refuses_only_those_changes_of_the_table_that_need_room(count):
+async def test_a_nearly_full_disk_refuses_only_table_changes_that_need_space(count):
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
         on, off = ([f"{prefix}/{number}" for number in range(count)] for prefix in ("on", "off"))

@@ -114,7 +114,7 @@ async def test_clients_that_have_gone_move_once_and_then_only_warn(mode, monkeyp
         await until(lambda: not first.node.status()["warnings"])
 
 
-async def test_the_mark_of_the_virtual_ip_outlasts_a_takeover():
+async def test_the_mark_of_the_virtual_ip_survives_a_takeover():
     async with gateways(3, mode=floating, takeover="auto") as paths:
         names, first, second, _ = await known_clients(paths)
         for path in paths:
@@ -128,7 +128,7 @@ async def test_the_mark_of_the_virtual_ip_outlasts_a_takeover():
         assert last.engine.health.find_trouble() is None
 
 
-async def test_the_end_of_another_trouble_ends_the_doubt_that_silence_has_left():
+async def test_recovery_from_another_fault_clears_the_doubt_that_silence_has_left():
     async with pair() as paths:
         names, first, deaf = await known_clients(paths)
         deaf.hears = False
@@ -157,7 +157,7 @@ async def test_clients_that_get_no_response_leave_only_if_there_are_several():
         assert "repeat their handshake initiations" in other.engine.health.warnings[0]
 
 
-async def test_nobody_owes_an_answer_while_initiations_wait_in_the_data_path():
+async def test_no_answer_is_expected_while_initiations_wait_in_the_data_path():
     async with pair() as paths:
         names, first, second = await known_clients(paths)
         second.hears = False

@@ -36,7 +36,7 @@ def test_the_deadline_outlives_the_gate_object_and_each_start_warns(tmp_path, ca
 
 
 @pytest.mark.slow
-def test_the_program_of_the_readme_runs_with_the_stand_in():
+def test_the_readme_program_runs_with_the_stand_in():
     program = (Path(__file__).parents[2] / "examples" / "gateway.py").read_text()
     program = program.replace("gate=None", "gate=stand_in_gate(node)")
     command = [sys.executable, "-c", f"from raftstore.stand_in import stand_in_gate\n{program}"]

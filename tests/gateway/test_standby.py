@@ -17,7 +17,7 @@ def has_endpoints(path):
     return path.has_warm(NAMES) and {client.remote for client in path.warm_clients.values()} == {"198.51.100.7:1"}
 
 
-async def test_a_takeover_is_one_switch_and_the_former_holder_stands_by():
+async def test_a_takeover_is_one_switch_and_the_previous_holder_stands_by():
     async with site() as (cloud, (first, *others)):
         await until(lambda: all(has_endpoints(path) and path.why_not_serving() is None for path in others))
         assert all(path.wall.deadline_ns == 0 < path.probes_until_ns for path in others)
@@ -31,7 +31,7 @@ async def test_a_takeover_is_one_switch_and_the_former_holder_stands_by():
         await until(lambda: first.has_warm(NAMES) and not first.kernel)
 
 
-async def test_a_client_whose_entry_has_not_settled_leaves_before_the_gate_opens_and_holds_nobody_up():
+async def test_a_client_whose_entry_has_not_settled_leaves_before_the_gate_opens_and_delays_no_other():
     async with site() as (_, (first, *others)):
         await until(lambda: all(map(has_endpoints, others)))
         for path in others:
@@ -75,7 +75,7 @@ async def test_there_is_no_warm_standby_without(lacks, monkeypatch):
         assert not third.warm_clients and "warm_clients" not in third.node.status()
 
 
-async def test_a_takeover_leaves_out_a_warm_client_whose_date_has_passed():
+async def test_a_takeover_skips_an_expired_warm_client():
     async with site() as (_, (first, *others)):
         expired, *valid = NAMES
         await until(lambda: all(has_endpoints(path) for path in others))

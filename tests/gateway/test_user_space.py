@@ -68,7 +68,7 @@ async def test_a_renamed_client_stops_under_its_old_name_although_its_release_ha
         assert not first.passes("alice")
 
 
-async def test_a_graceful_shutdown_waits_for_a_packet_that_is_under_way():
+async def test_a_graceful_shutdown_waits_for_a_packet_in_flight():
     async with serving_alice(1) as (_, first):
         first.may_release.clear()
         stopping = asyncio.create_task(first.stop())
@@ -81,7 +81,7 @@ async def test_a_graceful_shutdown_waits_for_a_packet_that_is_under_way():
         assert not first.peers
 
 
-def test_it_begins_shut_and_refuses_a_device():
+def test_it_starts_closed_and_refuses_a_device():
     gate = UserSpaceGate(MagicMock(node_id="vpn-1"))
     assert not gate.allows("alice")
     with pytest.raises(GateError, match="cannot stop the packets of wg0"):

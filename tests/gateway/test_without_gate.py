@@ -77,7 +77,7 @@ async def test_every_way_to_the_clients_of_a_lost_gateway_needs_the_order(tmp_pa
 
 
 @pytest.mark.usefixtures("level")
-async def test_nobody_advises_the_order_without_saying_that_the_vpn_must_stop_first(tmp_path: Path) -> None:
+async def test_no_message_suggests_the_order_without_saying_that_the_vpn_must_stop_first(tmp_path: Path) -> None:
     """The order is taken on trust. An operator who follows a bare hint makes two gateways serve one client."""
     async with ungated(tmp_path) as (vpn, other):
         lost = vpn.node.node_id
@@ -93,7 +93,7 @@ async def test_nobody_advises_the_order_without_saying_that_the_vpn_must_stop_fi
         assert "stop that VPN, then run" in other.explain("alice")["detail"]
 
 
-async def test_an_ended_session_begins_elsewhere_when_its_living_gateway_has_released_it(tmp_path: Path) -> None:
+async def test_an_ended_session_restarts_elsewhere_once_its_live_gateway_has_released_it(tmp_path: Path) -> None:
     async with ungated(tmp_path) as (vpn, other):
         with vpn.when("release-waits"):
             await end(other, "alice")
@@ -103,7 +103,7 @@ async def test_an_ended_session_begins_elsewhere_when_its_living_gateway_has_rel
         assert "release alice" in vpn.calls() and vpn.node.owns("bob")
 
 
-async def test_no_client_comes_in_before_the_others_know_that_there_is_no_gate(
+async def test_no_client_is_admitted_before_the_others_know_that_there_is_no_gate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the gateway were lost in that window, the others would take over its clients automatically."""

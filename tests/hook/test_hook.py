@@ -45,7 +45,7 @@ async def test_a_release_that_fails_keeps_the_session(tmp_path: Path) -> None:
         assert first.node.owns("alice") and second.calls() == ["reset"]
 
 
-async def test_a_program_that_always_fails_is_not_called_without_a_pause(
+async def test_a_program_that_always_fails_is_not_called_in_a_tight_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a session that can be neither served nor released would keep the whole machine busy."""
@@ -117,7 +117,7 @@ def test_a_node_does_not_start_if_the_reset_fails() -> None:
         runner.run(main())
 
 
-async def test_the_gate_shuts_while_a_lost_session_is_not_released(tmp_path: Path) -> None:
+async def test_the_gate_closes_while_a_lost_session_is_not_released(tmp_path: Path) -> None:
     async with gateways(tmp_path) as (first, second, _):
         await first.node.create("alice", binding=PHONE)
         await until(lambda: now() < first.wall.deadline_ns)
@@ -128,7 +128,7 @@ async def test_the_gate_shuts_while_a_lost_session_is_not_released(tmp_path: Pat
         assert "release alice" in first.calls()
 
 
-async def test_the_status_tells_that_the_gate_was_shut_in_an_outage(tmp_path: Path) -> None:
+async def test_the_status_reports_that_the_gate_was_closed_in_an_outage(tmp_path: Path) -> None:
     async with gateways(tmp_path) as (first, second, _):
         await first.node.create("alice", binding=PHONE)
         opened_until_ns = first.node.lease_until_ns
@@ -173,7 +173,7 @@ async def test_a_failing_check_warns_and_costs_no_client(tmp_path: Path, monkeyp
         await asyncio.gather(new.hook.stop(), released.hook.stop())
 
 
-async def test_a_node_whose_reset_fails_votes_behind_a_shut_gate_until_it_succeeds(tmp_path: Path) -> None:
+async def test_a_node_whose_reset_fails_votes_behind_a_closed_gate_until_it_succeeds(tmp_path: Path) -> None:
     async with local_cluster(3, timing=TIMING) as nodes:
         vpn = Vpn(nodes["vpn-1"], tmp_path)
         vpn.hook._lifecycle.keeps_vote = True
@@ -203,7 +203,7 @@ async def test_a_node_that_cannot_release_a_lost_session_votes_until_it_can(tmp_
         assert "release alice" in first.calls()
 
 
-async def test_a_stop_waits_for_no_release_because_the_gate_is_shut(tmp_path: Path) -> None:
+async def test_a_stop_waits_for_no_release_because_the_gate_is_closed(tmp_path: Path) -> None:
     """That way the others can take over immediately, however many clients there are."""
     async with gateways(tmp_path) as (first, second, _):
         await first.node.create("alice", binding=PHONE)

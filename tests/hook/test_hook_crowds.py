@@ -101,7 +101,7 @@ async def lose_lease(vpns: list[Vpn], vpn: Vpn) -> None:
     await until(lambda: not vpn.node.lease_until_ns)
 
 
-async def test_the_gate_moves_on_although_some_session_is_always_being_released() -> None:
+async def test_the_gate_advances_although_some_session_is_always_being_released() -> None:
     async with gateways() as (first, second, _):
         names = await first.connect(200)
         first.holds_releases, opened = True, first.wall.opened
@@ -182,7 +182,7 @@ async def test_a_drain_serves_each_client_until_its_release_has_its_turn() -> No
         await until(lambda: len(second.clients | third.clients) >= len(names) - 1)
 
 
-async def test_a_drain_that_is_taken_back_releases_none_of_the_clients_that_wait_for_their_turn() -> None:
+async def test_a_canceled_drain_releases_none_of_the_clients_that_wait_for_their_turn() -> None:
     async with gateways(lease_ms=10_000) as (first, _, _):
         names = await first.connect(3 * PROGRAMS_AT_ONCE)
         first.holds_releases = True
@@ -207,7 +207,7 @@ async def test_a_stop_without_a_gate_needs_no_release_for_each_client() -> None:
         assert row["left"] and set(first.calls) == {"reset"} and not first.clients
 
 
-async def test_a_session_that_is_bound_shortly_before_its_end_is_renewed() -> None:
+async def test_a_session_that_is_bound_shortly_before_it_expires_is_renewed() -> None:
     async with gateways(1, sessions={"ttl_default_ms": 3_600_000}) as (vpn,):
         await vpn.node.create("alice", ttl_ms=20_000)
         bound = await vpn.node.attach("alice", binding=PHONE)
@@ -215,7 +215,7 @@ async def test_a_session_that_is_bound_shortly_before_its_end_is_renewed() -> No
         assert (await vpn.node.get("alice")).state is SessionState.ATTACHED
 
 
-async def test_clients_leave_a_gateway_that_is_short_of_space(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clients_leave_a_gateway_that_is_low_on_space(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
     async with gateways(lease_ms=10_000) as (first, second, third):
         names = await first.connect(50)

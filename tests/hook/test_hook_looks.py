@@ -35,7 +35,7 @@ def post_loss(node, epoch, reason):
     node._call(lambda runtime: runtime.dispatcher.fenced([("alice", epoch)], reason))
 
 
-async def test_a_lease_that_is_renewed_during_a_look_waits_for_the_next_look(tmp_path):
+async def test_a_lease_that_is_renewed_during_a_poll_waits_for_the_next_poll(tmp_path):
     """This poll has not seen the log entries that precede the renewal."""
     async with one_gateway(tmp_path) as (vpn, lease):
         checked_ns = lease.renew()
@@ -44,7 +44,7 @@ async def test_a_lease_that_is_renewed_during_a_look_waits_for_the_next_look(tmp
         assert vpn.wall.deadline_ns == checked_ns < lease.lease_until_ns
 
 
-async def test_a_loss_whose_news_is_still_on_its_way_holds_the_gate_back(tmp_path):
+async def test_a_loss_whose_notification_is_still_pending_holds_the_gate_back(tmp_path):
     async with one_gateway(tmp_path) as (vpn, lease):
         post_loss(vpn.node, 1, "TERMINATED")
         assert not await follows_a_renewal(vpn, lease)

@@ -20,7 +20,7 @@ def event(kind: str, process: Any = 1, f: str = "renew", **more: Any) -> dict[st
     return {"index": 0, "time": 0, "type": kind, "process": process, "f": f, "key": "s", "node": "n1", **more}
 
 
-def test_a_history_comes_back_from_its_file_as_it_was(tmp_path: Path) -> None:
+def test_a_history_round_trips_through_its_file(tmp_path: Path) -> None:
     """Every event is read as it was written."""
     history = reference.run(1).history
     path = tmp_path / "history.jsonl"
@@ -30,7 +30,7 @@ def test_a_history_comes_back_from_its_file_as_it_was(tmp_path: Path) -> None:
     assert loaded.torn == ""
 
 
-def test_a_torn_last_line_is_told_and_left_out(tmp_path: Path) -> None:
+def test_a_torn_last_line_is_reported_and_skipped(tmp_path: Path) -> None:
     """If the last line is incomplete, all events before it are read, and the reader reports what is missing."""
     path = tmp_path / "history.jsonl"
     history = reference.run(2, ops=3).history
@@ -128,7 +128,7 @@ def test_bindings_are_compared_by_transport_id_in_any_form() -> None:
     assert binding_of([]) is None
 
 
-def test_last_states_come_from_the_history_or_from_beside_it() -> None:
+def test_final_states_come_from_the_history_or_from_separate_files() -> None:
     """They can be `final` events or files. If both exist, the file wins."""
     history = [event("info", "observer", "final", node="n2", value={"index": 3})]
     assert finals_of(history, {"n1": {"index": 4}}) == {"n1": {"index": 4}, "n2": {"index": 3}}
@@ -292,7 +292,7 @@ def test_a_model_of_knossos_sees_all_that_decides_an_op() -> None:
     assert checked > 20
 
 
-def test_what_a_caller_was_told_of_a_failure_stands_beside_the_value() -> None:
+def test_the_details_of_a_failure_are_exported_next_to_the_value() -> None:
     """The reason and the session are exported, too. An operation with an unknown outcome keeps its arguments."""
     asked = event("invoke", value={"expected_version": 2})
     refused = event("fail", value={"reason": "VERSION_MISMATCH", "session": {"state_version": 3}})

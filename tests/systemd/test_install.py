@@ -140,7 +140,7 @@ def test_uninstall_leaves_only_the_data_and_the_node_serves_after_another_instal
     site.move_to(machine)
 
 
-def test_install_typed_again_changes_nothing(site):
+def test_a_repeated_install_changes_nothing(site):
     machine = site.serving()
     pid, files = machine.of_unit("MainPID"), machine.type(INSTALLED_FILES)
     assert "is already installed" in site.install(machine)
@@ -173,7 +173,7 @@ def test_new_settings_wait_for_the_operators_restart(site):
 
 
 @pytest.mark.parametrize("status", [1, 75], ids=["for good", "until its restart"])
-def test_a_service_that_ends_at_once_is_noticed(site, status):
+def test_a_service_that_exits_immediately_is_noticed(site, status):
     """`install` checks the machine first, so this needs a fault that no check can see."""
     machine = site.gateways[0]
     drop_in = "/etc/systemd/system/raftstore@.service.d"

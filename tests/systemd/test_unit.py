@@ -75,7 +75,7 @@ def journal(machine):
     return Journal(machine)
 
 
-def test_the_hardened_unit_makes_a_device_and_loads_the_gate(machine):
+def test_the_hardened_unit_creates_a_device_and_loads_the_gate(machine):
     [device] = json.loads(machine.type("ip -json -details link show wg0"))
     assert device["linkinfo"]["info_kind"] == ("wireguard" if uses_kernel() else "tun")
     assert "raftstore-vpn-1" in machine.type("tc filter show dev wg0 ingress")
@@ -152,7 +152,7 @@ def test_what_networkd_resets_is_restored(site, machine, command, tmp_path):
     assert machine.of_unit("MainPID") == pid
 
 
-def test_devices_and_an_address_that_come_late_are_waited_for(site, machine, journal):
+def test_devices_and_an_address_that_appear_late_are_waited_for(site, machine, journal):
     """As after a boot, there is no device at first. Then eth1 exists, but does not have the node's address yet."""
     machine.type(f"systemctl stop {UNIT}; test ! -e /sys/class/net/wg0 || ip link delete wg0")
     machine.unplug()

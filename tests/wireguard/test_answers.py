@@ -58,7 +58,7 @@ def test_a_connection_attempt_asks_through_the_pauses_of_its_retransmissions():
     assert watch(growths) == ([], list(range(9, 68)))
 
 
-def test_the_last_acknowledgement_of_a_connection_is_no_question():
+def test_the_last_ack_of_a_connection_is_not_a_request():
     assert watch([(PING, FULL), (SYN, 0), *[NOTHING] * 9, (0, KEEPALIVE), *[NOTHING] * 60]) == ([1], [])
 
 
@@ -77,7 +77,7 @@ def test_an_idle_client_that_answers_no_handshake_does_not_ask():
     assert watch([(KEEPALIVE, 0), *calls]) == ([], [])
 
 
-def test_data_for_a_client_that_completes_no_handshake_is_no_answer():
+def test_data_for_a_client_that_completes_no_handshake_is_not_an_answer():
     stuck = [(PING + INITIATION, PING + RESPONSE), *[(PING, PING)] * 4] * 4
     answered, asking = watch([(PING, PING)] * 15 + stuck)
     assert answered == list(range(1, 16))

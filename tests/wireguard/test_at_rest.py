@@ -88,7 +88,7 @@ def bench(lone, monkeypatch):
     return Bench(lone.first, monkeypatch)
 
 
-def test_what_the_kernel_notifies_is_restored_without_a_sweep_and_then_the_gateway_rests(bench):
+def test_what_the_kernel_reports_is_restored_without_a_sweep_and_then_the_gateway_is_idle(bench):
     gateway = bench.gateway
     bench.start(masquerade=True)
     state = f"{STATE}; nft list ruleset".replace("\n;", "\n")
@@ -105,7 +105,7 @@ def test_what_the_kernel_notifies_is_restored_without_a_sweep_and_then_the_gatew
     bench.settle()
 
 
-def test_a_tcx_program_before_the_gate_is_noticed_although_the_kernel_notifies_nothing(bench):
+def test_a_tcx_program_before_the_gate_is_noticed_although_the_kernel_reports_nothing(bench):
     host = bench.gateway.host
     bench.start()
     add_tcx_program(host, "wg0")
@@ -115,7 +115,7 @@ def test_a_tcx_program_before_the_gate_is_noticed_although_the_kernel_notifies_n
     bench.settle()
 
 
-def test_clients_that_come_cause_no_look_and_foreign_changes_read_no_client(bench):
+def test_arriving_clients_cause_no_check_and_foreign_changes_read_no_client(bench):
     gateway = bench.gateway
     bench.start(mode="floating")
     gateway.run(gateway.carry(some_key(), ("10.20.128.2", "fd02::8:2")))
@@ -128,7 +128,7 @@ def test_clients_that_come_cause_no_look_and_foreign_changes_read_no_client(benc
     bench.settle()
 
 
-def test_a_firewall_and_a_router_that_come_later_are_noticed_without_a_sweep(bench):
+def test_a_firewall_and_a_router_that_appear_later_are_noticed_without_a_sweep(bench):
     gateway = bench.gateway
     bench.start()
     gateway.sh("nft 'table inet closed { chain in { type filter hook input priority 0; policy drop; }; }'")
@@ -154,7 +154,7 @@ def test_a_large_firewall_is_parsed_in_a_child_process_and_read_less_often(bench
     assert gateway.problem() is None
 
 
-def test_what_sends_no_notification_is_restored_by_the_clock(bench):
+def test_what_sends_no_notification_is_restored_on_a_timer(bench):
     gateway = bench.gateway
     bench.start(sweeps=("QUICK_CHECK_EVERY_S", "CLIENTS_EVERY_S"))
     bench.round()
@@ -183,7 +183,7 @@ def test_a_program_that_fails_is_noticed_although_nothing_has_changed(bench, pro
     assert gateway.problem() is None
 
 
-def test_a_table_that_nft_prints_in_other_words_does_not_cause_endless_comparisons(bench, monkeypatch):
+def test_a_table_that_nft_prints_differently_does_not_cause_endless_comparisons(bench, monkeypatch):
     listing = masquerade._listing
     monkeypatch.setattr(masquerade, "_listing", lambda table: listing(table).replace("srcnat", "100"))
     bench.start(masquerade=True)

@@ -51,7 +51,7 @@ async def test_a_new_key_reaches_holder_and_standbys_and_a_label_leaves_the_clie
         assert (await served(cluster)).problem is None
 
 
-async def test_a_client_expires_also_while_the_cluster_is_down_and_the_audit_trail_says_so(monkeypatch):
+async def test_a_client_expires_even_while_the_cluster_is_down_and_the_audit_trail_records_it(monkeypatch):
     if why := why_no_laboratory():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", WAIT_S)

@@ -49,7 +49,7 @@ def report(**keys):
     return compared(**keys)[1]
 
 
-def test_each_key_of_the_table_is_a_term_or_local():
+def test_each_key_of_the_table_is_shared_or_local():
     assert {field.name for field in fields(WireguardTable)} - LOCAL_KEYS == TERMS.keys()
 
 
@@ -64,7 +64,7 @@ def test_both_gateways_name_a_difference_and_stay_fit(name):
         assert comparison.fault is None
 
 
-def test_local_keys_the_order_of_lists_and_other_releases_are_no_difference():
+def test_local_keys_the_order_of_lists_and_other_releases_do_not_count_as_differences():
     local = {"key": "/k", "device": "wg7", "outer": "a", "inner": "b", "endpoint": "x:1", "health_address": "10.0.0.9"}
     later = report()._replace(terms=f"{report().terms} unknown=1 what")
     comparison, _ = compared(report(**local, clients=SETTINGS.clients[::-1]), GatewayReport("earlier"), later)
@@ -89,7 +89,7 @@ def test_the_clients_decide_which_key_is_right():
     assert "2 clients of 3" in problem(KEY, OTHER_KEY, OTHER_KEY).why
 
 
-def test_the_terms_leave_room_in_a_report():
+def test_the_shared_settings_leave_room_in_a_report():
     networks = [ip_network(f"10.{number}.0.0/16") for number in range(200)]
     lans = [SimpleNamespace(network=network, is_forwarded=lambda: True) for network in networks]
     assert len(report(lans=lans, networks=tuple(map(str, networks))).terms) <= 250

@@ -39,17 +39,17 @@ def test_a_client_is_stuck_from_its_third_initiation_until_it_completes_a_handsh
     assert looks == [(True, [])] * 25 + [(False, ["alice"])] * 5 + [(True, [])]
 
 
-def test_nobody_counts_as_stuck_while_another_client_has_sent_lately():
+def test_no_client_counts_as_stuck_while_another_has_sent_recently():
     looks = watch(alice=UNANSWERED * 2, idle=[KEEPALIVE] + [0] * 59)
     assert [bool(look.stuck) for look in looks] == [False] * 30 + [True] * 30
 
 
 @pytest.mark.parametrize("growths", [[3 * FULL] * 30, [3 * FULL, 0, 0, FULL, 0] * 6, [116, 0, 0, 0, 0] * 6])
-def test_packets_without_padding_are_no_initiations(growths):
+def test_packets_without_padding_are_not_initiations(growths):
     assert not any(look.stuck for look in watch(alice=growths))
 
 
-def test_a_look_each_second_is_needed_only_while_all_senders_may_be_stuck():
+def test_polling_each_second_is_needed_only_while_all_senders_may_be_stuck():
     """Between two slow polls a client sends up to three initiations."""
     counters = CounterWatch()
     peers = {name: Peer(name, frozenset(), last_handshake=1) for name in ("alice", "bob", "carol")}

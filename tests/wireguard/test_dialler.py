@@ -133,7 +133,7 @@ def test_a_site_is_back_within_half_a_minute_whenever_it_moves(world, is_pinged,
 
 
 @pytest.mark.parametrize("late_s", [1, 17, 40, 200])
-def test_a_late_record_is_dialled_as_soon_as_it_is_known(world, late_s):
+def test_a_late_record_is_dialed_as_soon_as_it_is_known(world, late_s):
     site = Site(world)
     site.is_pinged = True
     site.run(5)
@@ -143,7 +143,7 @@ def test_a_late_record_is_dialled_as_soon_as_it_is_known(world, late_s):
     assert site.seconds_until_reached() <= resolver.LOOKUP_EVERY_S + 2
 
 
-def test_a_site_that_has_roamed_and_falls_silent_is_dialled_at_its_name(world):
+def test_a_site_that_has_roamed_and_falls_silent_is_dialed_at_its_name(world):
     site = Site(world)
     site.is_pinged = True
     site.address = OTHER
@@ -179,7 +179,7 @@ def test_a_wrong_record_moves_no_site_that_is_heard_and_an_idle_one_comes_back(w
     assert len(site.dialled) == 2 and not site.dialler.redirected({"key": site.peer})
 
 
-def test_a_failing_name_server_is_told_of_only_when_the_site_is_missing(world):
+def test_a_failing_name_server_is_reported_only_when_the_site_is_missing(world):
     site = Site(world)
     world.records.clear()
     site.run(300)

@@ -38,7 +38,7 @@ def enabled(node):
 
 
 @pytest.mark.parametrize("entry_bytes_max", [4_096, 262_144])
-async def test_all_whose_time_has_come_are_disabled_and_nobody_else(entry_bytes_max):
+async def test_exactly_the_expired_clients_are_disabled(entry_bytes_max):
     due = [f"{number:048}" for number in range(70)]
     async with local_cluster(1, limits={"entry_bytes_max": entry_bytes_max}) as nodes:
         node = nodes["vpn-1"]

@@ -27,7 +27,7 @@ async def until_all_say(site, node_ids, condition):
         await until(says_so, poll_s=0.1, forgiven=(RaftstoreError,))
 
 
-async def test_a_client_goes_on_while_wg_fails_everywhere_and_the_standbys_restart(tmp_path, monkeypatch):
+async def test_a_client_keeps_working_while_wg_fails_everywhere_and_the_standbys_restart(tmp_path, monkeypatch):
     """The holder needs a standby's vote, and must keep answering ARP for the virtual IP."""
     if why := why_no_laboratory():
         pytest.skip(why)

@@ -66,7 +66,7 @@ def node_with(*results):
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
-def test_it_tells_whether_the_gateway_is_ready_and_no_more(machine, address):
+def test_it_reports_whether_the_gateway_is_ready_and_nothing_more(machine, address):
     port = machine.open()
     assert machine.ask(READYZ, address=address) == (503, b"not ok\n")
     port.node = node_with(True, False)
@@ -91,7 +91,7 @@ def test_liveness_does_not_depend_on_readiness(machine):
 @pytest.mark.parametrize(
     ("node_id", "port", "own_port"), [("witness", 0, PORT), ("vpn-1", PORT, PORT), ("vpn-1", PORT, PORT + 1)]
 )
-def test_any_node_can_have_a_port_and_that_of_wireguard_stays(machine, node_id, port, own_port):
+def test_any_node_can_have_a_port_and_the_wireguard_one_stays(machine, node_id, port, own_port):
     machine.open(node_id, port, own_port)
     assert machine.ask(READYZ)[0] == 503
 
@@ -123,14 +123,14 @@ def test_a_port_in_use_is_named_with_its_key(machine):
         machine.open()
 
 
-def test_there_is_none_without_the_key_or_at_a_witness(machine):
+def test_there_is_no_port_without_the_key_or_at_a_witness(machine):
     machine.open(port=0)
     machine.open("witness")
     with pytest.raises(ConnectionRefusedError):
         machine.connect()
 
 
-def test_doctor_tells_a_gateway_from_another_program(machine):
+def test_doctor_distinguishes_a_gateway_from_another_program(machine):
     def checked():
         [check] = machine.host.inside(lambda: list(check_health_port(PORT)))
         return check.verdict, check.detail.split()[-1]

@@ -145,7 +145,7 @@ WAYS = {
 }
 
 
-def test_the_table_has_the_ways_that_are_tested_here():
+def test_the_table_lists_the_return_paths_that_are_tested_here():
     assert {way for way, _ in promises()} == WAYS.keys()
 
 

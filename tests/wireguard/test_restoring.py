@@ -32,7 +32,7 @@ DAMAGE = [
 ]
 
 
-def test_all_that_a_gateway_has_set_up_comes_back(lone, caplog):
+def test_everything_that_a_gateway_has_set_up_is_restored(lone, caplog):
     """The client never initiates a handshake, so after a lost session it resumes only if the gateway does."""
     gateway = lone.first
     gateway.start()
@@ -63,7 +63,7 @@ def test_clients_get_a_handshake_when_the_device_was_down_for_a_moment(lone):
     assert (initiation[0], sender) == (1, (SHARED[0], PORT))
 
 
-def test_a_client_that_was_called_while_the_rule_was_missing_is_called_again(lone, monkeypatch):
+def test_an_initiation_sent_while_the_rule_was_missing_is_repeated(lone, monkeypatch):
     """Behind NAT, the client has received nothing."""
     monkeypatch.setattr("raftstore.wireguard.kernel.handshake_queue.AGAIN_AFTER_S", (0.25,))
     gateway = lone.first
@@ -79,7 +79,7 @@ def test_a_client_that_was_called_while_the_rule_was_missing_is_called_again(lon
     user.talk()
 
 
-def test_a_set_up_that_cannot_be_restored_makes_the_gateway_unhealthy(lone):
+def test_a_setup_that_cannot_be_restored_makes_the_gateway_unhealthy(lone):
     gateway = lone.first
     gateway.start()
     gateway.sh("wg set wg0 listen-port 7")
@@ -158,7 +158,7 @@ def test_handshakes_leave_from_the_virtual_ip(lone, routing):
     assert gateway.host.inside(gateway.path._path._source_routes.restore) == []
 
 
-def test_a_wrong_source_that_cannot_be_mended_is_told(lone):
+def test_a_wrong_source_that_cannot_be_fixed_is_reported(lone):
     gateway = lone.first
     gateway.sh("ip rule add priority 0 lookup main")
     gateway.start()
@@ -179,7 +179,7 @@ def test_a_gateway_needs_no_list_of_protocols(lone):
 # --- the return path -------------------------------------------------------------------------------------------------
 
 
-def test_a_range_that_inside_hosts_cannot_reach_is_told_with_its_route(lone):
+def test_a_range_that_inside_hosts_cannot_reach_is_reported_with_its_route(lone):
     gateway, inside = lone.first, lone.net.inside
     for host in (gateway.host, inside):  # The clients' range is no longer part of the inner network.
         number = 100 if host is inside else 1

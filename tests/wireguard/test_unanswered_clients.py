@@ -41,7 +41,7 @@ def forwarding(health):
     return {status.get("probed", {}).get("forwarding") for status in answers(health.views).values()}
 
 
-def test_two_unanswered_clients_are_an_outage_and_one_with_passing_probes_is_none(monkeypatch):
+def test_two_unanswered_clients_are_an_outage_and_one_with_passing_probes_is_not(monkeypatch):
     if why := why_no_laboratory():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", WAIT_S)

@@ -38,7 +38,7 @@ def holders(health):
     return list(told(health, "address"))
 
 
-async def test_another_key_a_refused_client_and_a_lost_file_show_until_they_are_mended(monkeypatch):
+async def test_a_different_key_a_refused_client_and_a_lost_file_show_until_they_are_fixed(monkeypatch):
     if why := why_no_laboratory():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", WAIT_S)

@@ -136,7 +136,7 @@ def leaks(site, version):
 
 
 @pytest.mark.parametrize("version", [4, 6])
-def test_the_shut_gate_passes_only_the_ports_of_probers_and_the_addresses_of_probes(lone, version):
+def test_the_closed_gate_passes_only_the_ports_of_probers_and_the_addresses_of_probes(lone, version):
     assert leaks(lone, version) == set()
 
 
@@ -165,7 +165,7 @@ def test_probes_pass_only_until_their_deadline(lone):
 
 
 @pytest.mark.parametrize("are_many", [False, True])
-def test_the_switch_serves_a_client_that_waits_to_be_called(lone, monkeypatch, are_many):
+def test_the_switch_serves_a_client_that_waits_for_an_initiation(lone, monkeypatch, are_many):
     """With many clients, a rule activates the warm routes first, and they move into the main table later."""
     monkeypatch.setattr(floating_path, "AT_ONCE", 0 if are_many else 500)
     gateway, near = lone.first, lone.net.near
@@ -197,7 +197,7 @@ def test_the_switch_serves_a_client_that_waits_to_be_called(lone, monkeypatch, a
     assert standby.remains() == []
 
 
-def test_a_warm_client_follows_its_endpoint_is_mended_and_leaves_whole(lone):
+def test_a_warm_client_follows_its_endpoint_is_repaired_and_is_fully_removed(lone):
     gateway, standby = lone.first, Standby(lone.first)
     client = ClientEntry(public_key(new_key()), tuple(ADDRESS.values()), SERVER)
     assert standby.warm(client._replace(key=public_key(new_key()), server_key=public_key(new_key()))) == []

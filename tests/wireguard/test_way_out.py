@@ -38,7 +38,7 @@ def checker(gateway, bindings):
 
 
 @pytest.mark.parametrize("version", ROUTERS)
-def test_a_missing_route_and_a_dead_router_show_until_they_are_mended(lone, version):
+def test_a_missing_route_and_a_dead_router_show_until_they_are_fixed(lone, version):
     gateway, router = lone.first, ROUTERS[version]
     bindings = {"alice": NOWHERE._replace(remote=FAR[version])}
     problem = checker(gateway, bindings)
@@ -63,7 +63,7 @@ def test_a_node_that_has_not_caught_up_has_nothing_to_check(lone):
     assert made.check.fault is None
 
 
-def test_one_client_without_a_route_is_no_trouble_of_the_gateway(lone):
+def test_one_client_without_a_route_is_not_a_gateway_fault(lone):
     bindings = {"alice": NOWHERE._replace(remote=FAR[4]), "bob": NOWHERE._replace(remote="203.0.113.77:1")}
     bindings["asleep"] = NOWHERE._replace(transport_id=ASLEEP, remote="198.51.100.8:1")
     problem = checker(lone.first, bindings)
@@ -72,7 +72,7 @@ def test_one_client_without_a_route_is_no_trouble_of_the_gateway(lone):
     assert "there is no route to" in problem()
 
 
-def test_a_failure_of_ip_is_no_missing_route(lone, monkeypatch):
+def test_an_ip_failure_is_not_a_missing_route(lone, monkeypatch):
     monkeypatch.setattr(next_hops, "run", lambda *words, **more: "")
     with pytest.raises(CommandError, match="cannot be checked"):
         checker(lone.first, {"alice": NOWHERE._replace(remote=FAR[4])})()

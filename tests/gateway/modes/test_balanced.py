@@ -63,7 +63,7 @@ async def site():
         yield sorted(paths, key=lambda path: path is not carrier(paths))
 
 
-async def test_a_proof_moves_a_client_at_once_and_is_used_once():
+async def test_a_proof_moves_a_client_immediately_and_is_used_once():
     async with site() as paths:
         first, second, _ = paths
         for taker in (second, first):  # The second move happens seconds after the first.
@@ -75,7 +75,7 @@ async def test_a_proof_moves_a_client_at_once_and_is_used_once():
         assert second.next_step("alice", await second.node.get("alice")) is None
 
 
-async def test_hints_move_nobody_and_cause_one_round_of_calls_for_each_epoch():
+async def test_hints_move_no_client_and_cause_one_round_of_handshakes_per_epoch():
     async with site() as paths:
         first, second, third = paths
         for path in (first, second):
@@ -89,7 +89,7 @@ async def test_hints_move_nobody_and_cause_one_round_of_calls_for_each_epoch():
         assert len(second.listener.calls) == 2
 
 
-async def test_an_unhealthy_gateway_neither_calls_nor_fetches_and_forgets_the_proof(monkeypatch):
+async def test_an_unhealthy_gateway_neither_initiates_nor_fetches_and_forgets_the_proof(monkeypatch):
     monkeypatch.setattr(balanced, "PROOF_NS", 0)
     async with site() as (first, second, third):
         second.trouble = "inner has no link"
@@ -123,7 +123,7 @@ async def test_gateways_whose_checks_all_fail_pass_the_balancers_check_and_fetch
             await until(has_fetched)
 
 
-async def test_a_gateway_whose_probe_fails_is_ready_again_when_a_client_shakes_hands_there():
+async def test_a_gateway_whose_probe_fails_is_ready_again_after_a_client_handshake():
     async with site() as paths:
         second = paths[1]
         second.failed_probe = Fault("its probe fails", is_way_in=True)
@@ -132,7 +132,7 @@ async def test_a_gateway_whose_probe_fails_is_ready_again_when_a_client_shakes_h
         await until(lambda: carrier(paths) is second and second.node.status()["ready"])
 
 
-async def test_a_client_that_shakes_hands_before_it_has_a_session_ends_up_there():
+async def test_a_client_that_completes_a_handshake_before_it_has_a_session_ends_up_at_that_gateway():
     async with balanced_gateways() as paths:
         first, second, _ = paths
         [name] = names_for(paths, first.node.node_id)
@@ -161,7 +161,7 @@ async def test_a_drain_serves_a_client_until_it_is_fetched_and_waits_for_none_th
         await until(lambda: carrier(paths) is second)
 
 
-async def test_a_drain_pushes_the_clients_that_nobody_has_fetched(monkeypatch):
+async def test_a_drain_pushes_the_clients_that_no_gateway_has_fetched(monkeypatch):
     monkeypatch.setattr(balanced, "NETWORK_LEAVES_S", 0.3)
     async with site() as paths:
         assert (await drain(paths[0].node))["moved"] == 1

@@ -150,7 +150,7 @@ def test_no_fault_that_a_check_can_see_leaves_clients_worse_off_than_with_a_plai
     assert [run for run in seen if run.lost > max(run.lost_plain, LOST_MAX_S)] == []
 
 
-def test_a_fault_that_nothing_shows_is_worse_than_a_plain_server_only_if_the_standby_seems_to_answer(single_faults):
+def test_an_undetectable_fault_is_worse_than_a_plain_server_only_if_the_standby_seems_to_answer(single_faults):
     worse = [run for run in single_faults if run.lost > max(run.lost_plain, LOST_MAX_S)]
     assert all(run.pauses and run.has_resolver and not run.defects[run.holder].forwards for run in worse)
 
@@ -172,13 +172,13 @@ def test_several_clients_leave_a_broken_holder_unless_it_seems_to_answer(single_
     assert [run for run in runs if run.lost > LOST_MAX_S] == []
 
 
-def test_a_holder_with_a_failed_check_loses_its_clients_at_once_even_if_it_hears_and_answers_them():
+def test_a_holder_with_a_failed_check_loses_its_clients_immediately_even_if_it_hears_and_answers_them():
     run = Run("ab", {"a": Defect(forwards=False, shown_by="own")}, CLIENTS["one"], has_resolver=True).play()
     assert run.moves == [(FAULT_AT + NOTICED_S, "b")]
 
 
 @pytest.mark.parametrize("names", ["ab", pytest.param("abc", marks=pytest.mark.slow)])
-def test_the_address_comes_to_rest_whatever_two_gateways_have(names):
+def test_the_address_settles_for_any_faults_of_two_gateways(names):
     for run in cases(names, 2):
         assert len(run.moves) <= 2 * len(names) + 1, run
         assert all(at < END - 90 for at, _ in run.moves), run
@@ -195,7 +195,7 @@ def test_one_client_that_talks_to_a_dead_host_moves_nothing():
     assert Run("ab", {}, CLIENTS["one"], servers_answer=lambda now: False).play().moves == []
 
 
-def test_one_way_traffic_with_an_answer_now_and_then_causes_fewer_and_fewer_trials():
+def test_one_way_traffic_with_occasional_answers_causes_fewer_and_fewer_trials():
     run = Run("ab", {}, CLIENTS["several"], servers_answer=lambda now: now % 30 == 0, end=3_600).play()
     assert 0 < len([at for at, to in run.moves if to == "b"]) <= 8
 
@@ -262,5 +262,5 @@ def test_the_largest_memory_fits_into_a_session():
 @pytest.mark.parametrize(
     "value", [None, b"", b"\xff", b"{}", b"[]", b'["a","a",[1],true,0,0,0,0,0,0]', b'["a","a",[],true,0,0,-5,0,0,"0"]']
 )
-def test_a_foreign_value_is_an_empty_memory(value):
+def test_an_unrecognized_value_is_read_as_an_empty_memory(value):
     assert Memory.decode(value) == Memory()

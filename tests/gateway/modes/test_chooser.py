@@ -90,7 +90,7 @@ async def test_the_address_rests_at_home_when_no_gateway_answers():
         assert first.node.status()["traffic"] == {"is_answering": False, "unanswered_clients": len(NAMES)}
 
 
-async def test_the_address_returns_from_a_successor_that_has_served_nobody():
+async def test_the_address_returns_from_a_successor_that_has_served_no_client():
     async with site() as (cloud, paths):
         await lose_and_regain(cloud, paths, paths[0])
         await until(lambda: paths[0].node.owns(ADDRESS) and holder(cloud, paths) is paths[0])
@@ -110,7 +110,7 @@ async def test_a_successor_that_answers_becomes_the_home_unless_a_probe_is_dispu
 
 
 @pytest.mark.parametrize("order", ["move", "drain"])
-async def test_an_operator_makes_a_new_home(order):
+async def test_an_operator_sets_a_new_home(order):
     async with site() as (cloud, paths):
         first, second, _ = paths
         await (move_address(first, second) if order == "move" else drain(first.node))
@@ -118,7 +118,7 @@ async def test_an_operator_makes_a_new_home(order):
         await until_memory(second, lambda memory: memory.home == cloud.at != first.node.node_id)
 
 
-async def test_a_shutdown_makes_no_new_home():
+async def test_a_shutdown_does_not_change_the_home():
     async with site() as (_cloud, paths):
         first, second, _ = paths
         await first.stop(drain=True)

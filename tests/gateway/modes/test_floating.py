@@ -95,7 +95,7 @@ async def test_a_drain_moves_the_address_and_serves_the_clients_until_they_are_f
         await until(lambda: holder(cloud, paths) in others)
 
 
-async def test_an_address_that_nobody_can_announce_goes_round_and_no_client_leaves_its_gateway(monkeypatch):
+async def test_an_address_that_no_gateway_can_announce_rotates_and_no_client_leaves_its_gateway(monkeypatch):
     monkeypatch.setattr(floating, "NETWORK_LEAVES_S", 1.0)
     async with site() as (cloud, paths):
         first, *others = paths
@@ -143,7 +143,7 @@ async def test_the_last_announcer_serves_its_clients_again_although_no_announcem
         await until(lambda: "cannot be announced again" in str(first.node.status()["warnings"]))
 
 
-async def test_a_holder_that_nobody_can_relieve_serves_in_case_its_failed_request_took_effect():
+async def test_a_holder_without_a_replacement_serves_in_case_its_failed_request_took_effect():
     async with site() as (cloud, paths):
         lost, *others = paths
         await until_session(lost, ADDRESS, lambda session: Memory.decode(session.value).announcer)
@@ -165,7 +165,7 @@ async def test_an_announcement_that_hangs_is_cancelled_and_the_address_is_passed
         assert "cannot announce the virtual IP: it did not finish within 0.2 s" in caplog.text
 
 
-async def test_an_address_that_was_stolen_comes_back_and_a_failed_repetition_only_warns(monkeypatch):
+async def test_a_stolen_address_comes_back_and_a_failed_repeat_only_warns(monkeypatch):
     monkeypatch.setattr(announcement, "USUAL_SCHEDULE", announcement.AnnounceSchedule(every_s=0.05))
     async with site() as (cloud, paths):
         first = paths[0]
@@ -181,11 +181,11 @@ async def test_an_address_that_was_stolen_comes_back_and_a_failed_repetition_onl
 
 
 @pytest.mark.parametrize(("every_s", "pauses_s"), [(600, [5, 10, 15, 600, 600]), (8, [5, 8, 8, 8, 8]), (0, [])])
-def test_the_first_repetitions_come_soon_unless_there_are_none(every_s, pauses_s):
+def test_the_first_repeats_come_early_unless_repeats_are_disabled(every_s, pauses_s):
     assert list(islice(announcement.AnnounceSchedule(every_s=every_s).pauses_s(), 5)) == pauses_s
 
 
-async def test_no_attempt_begins_between_the_loss_of_the_address_and_the_cancellation(monkeypatch):
+async def test_no_attempt_starts_between_the_loss_of_the_address_and_the_cancellation(monkeypatch):
     monkeypatch.setattr(announcement, "GUARD_S", 0)
     attempts, looks = [], []
 
@@ -225,7 +225,7 @@ async def test_the_mode_waits_for_protocol_level_2(monkeypatch):
         assert cloud.asked == []
 
 
-async def test_gateways_that_differ_in_their_modes_are_no_cluster_that_serves():
+async def test_a_cluster_whose_gateways_differ_in_mode_does_not_count_as_serving():
     async with gateways(3) as paths:
         await until(lambda: verdict(views(paths)).condition is Condition.OK)
         told = views(paths)

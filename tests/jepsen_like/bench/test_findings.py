@@ -36,7 +36,7 @@ def row(**changes: Any) -> dict[str, Any]:
     return findings.rows([finding])[0]
 
 
-def test_a_target_is_met_up_to_its_bound_and_at_it() -> None:
+def test_a_target_is_met_up_to_and_including_its_bound() -> None:
     """A value that is equal to the bound meets the target, for upper and for lower bounds."""
     assert row(measured=1_000.0)["met"] is True
     assert row(measured=1_000.1)["met"] is False
@@ -44,7 +44,7 @@ def test_a_target_is_met_up_to_its_bound_and_at_it() -> None:
     assert row(measured=999.9, at_least=True)["met"] is False
 
 
-def test_people_see_figures_without_bounds() -> None:
+def test_figures_without_bounds_are_shown() -> None:
     """A figure without a bound is shown too, and stays out of `targets`."""
     found = [Figure("4", "leader killed", 2_000.0, "ms", 1_234.0), Figure("7", "leader", 8.5, "%")]
     text = told(found)
@@ -53,7 +53,7 @@ def test_people_see_figures_without_bounds() -> None:
     assert [one["what"] for one in findings.rows(found)] == ["leader killed"]
 
 
-def test_what_could_not_be_measured_has_a_row_unless_nobody_asked_for_it() -> None:
+def test_what_could_not_be_measured_has_a_row_unless_it_was_not_requested() -> None:
     """Such a target counts as neither met nor missed."""
     assert row(measured=None)["met"] is None
     text = told([Figure("4", "outage", None, "ms", 1.0, note="nobody led")])
@@ -61,7 +61,7 @@ def test_what_could_not_be_measured_has_a_row_unless_nobody_asked_for_it() -> No
     assert told([parts.missing(MadeUp(), f"{findings.NOT_ASKED}: --parts outage")]).strip() == ""
 
 
-def test_ratios_of_the_comparison_stand_beside_the_targets() -> None:
+def test_comparison_ratios_appear_next_to_the_targets() -> None:
     """For throughput, latency and reads, bench.json has the measured ratio next to the bound."""
     summary = [
         entry("transition/256/all", "raftstore", per_second=50_000.0),
@@ -121,7 +121,7 @@ async def test_a_trial_that_fails_is_named_and_its_target_is_not_measured(monkey
     ]
 
 
-async def test_a_trial_that_nobody_asked_for_has_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_trial_that_was_not_requested_has_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
     """`targets` shows what is missing, and a trial that ran adds its own rows."""
     monkeypatch.setattr(parts.limits, "measure", no_limits)
     monkeypatch.setattr(parts, "TRIALS", {"outage": MadeUp(), "other": MadeUp("other", target="5")})

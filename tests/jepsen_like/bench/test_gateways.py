@@ -55,7 +55,7 @@ def test_the_cost_of_probes_is_the_difference_of_two_sites(tmp_path):
     assert found.measured == pytest.approx((sum(with_probes) - sum(without)) / 3)
 
 
-async def test_the_last_route_tells_the_time_although_each_dump_misses_a_peer(monkeypatch):
+async def test_the_last_route_gives_the_time_although_each_dump_misses_a_peer(monkeypatch):
     """A peer briefly leaves its device whenever its handshake initiation is retried."""
     clock = SimpleNamespace(now_s=0.0)
     routes = iter([0, 1, 2, 2, 2, 2])

@@ -23,7 +23,7 @@ def test_a_bucket_is_never_wider_than_the_stated_precision() -> None:
         assert value <= highest(bucket(value)) <= value * 1.01
 
 
-def test_buckets_follow_one_another_without_gap() -> None:
+def test_buckets_are_contiguous() -> None:
     """The value after a bucket's highest is in the next bucket."""
     assert all(bucket(highest(index) + 1) == index + 1 for index in range(3_000))
 
@@ -52,7 +52,7 @@ def test_a_negative_latency_is_a_bug() -> None:
         HdrHistogram([-1])
 
 
-def test_histograms_of_processes_add_up_after_a_journey_as_json() -> None:
+def test_histograms_of_processes_add_up_after_a_json_round_trip() -> None:
     """Two halves that were sent as JSON have the same quantiles together as the whole."""
     values = [3, 500, 70_000, 70_001, 9_000_000, 12]
     halves = [json.loads(json.dumps(HdrHistogram(values[at::2]).as_json())) for at in (0, 1)]

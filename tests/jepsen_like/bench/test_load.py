@@ -122,7 +122,7 @@ def test_a_mix_is_a_mix() -> None:
     assert abs(target.asked["read-local"] * 10 - told["ops"]) <= 10 * len(MIXED)
 
 
-def test_failures_are_counted_by_name_and_the_callers_go_on() -> None:
+def test_failures_are_counted_by_name_and_the_callers_continue() -> None:
     """A lost answer is neither a success nor a refusal."""
     target = Dictionary(fails_every=50)
     told = run(target, "transition", 2)
@@ -143,13 +143,13 @@ async def test_too_many_failures_end_the_measurement(monkeypatch: pytest.MonkeyP
     assert target.asked["change"] == FAILURES_MAX + 1
 
 
-def test_owns_is_asked_without_any_waiting() -> None:
+def test_owns_is_called_without_any_waiting() -> None:
     """Many calls are made between two reads of the clock."""
     assert run(Dictionary(), "owns", 1)["ops"] >= 1_000
 
 
 @pytest.mark.parametrize("target", [Wire, Http, Redis, Stock])
-async def test_who_answers_over_the_network_has_no_owns(target: type) -> None:
+async def test_a_network_peer_has_no_owns(target: type) -> None:
     """`owns` is answered from memory, so a peer across the network cannot offer it, and the load reports that."""
     peer: Any = object.__new__(target)
     with pytest.raises(ValueError, match=r"no owns\(\)"):

@@ -20,7 +20,7 @@ def test_one_caller_is_measured_on_the_leader_and_on_a_follower_and_many_on_one_
     assert names == ["transition/1/leader", "transition/1/follower", "transition/64/leader", "transition/64/all"]
 
 
-def test_every_kind_is_measured_unless_few_are_asked_for() -> None:
+def test_every_kind_is_measured_unless_the_short_form_is_requested() -> None:
     """The short form leaves out races, mixes and local reads only."""
     kinds = {case.kind for case in cases_of((1, 64, 256))}
     assert kinds - {case.kind for case in cases_of((1, 64, 256), few=True)} == {"race", "mixed", "read-local"}

@@ -17,7 +17,7 @@ def test_cpu_time_is_finer_than_a_clock_tick():
         assert before <= cpu_seconds(os.getpid()) <= time.process_time()
 
 
-def test_children_count_when_they_have_ended():
+def test_children_count_once_they_have_exited():
     child = subprocess.Popen(["sh", "-c", "i=0; while [ $i -lt 50000 ]; do i=$((i + 1)); done"])
     child.wait()
     used = resource.getrusage(resource.RUSAGE_CHILDREN)

@@ -56,14 +56,14 @@ def test_figures_are_medians_over_rounds() -> None:
     assert ours["p50_us"] == pytest.approx(400, rel=0.01)
 
 
-def test_what_one_round_does_not_know_has_no_median() -> None:
+def test_a_figure_that_one_round_lacks_has_no_median() -> None:
     """A median of the other rounds would look complete although it is not."""
     assert results.median([1.0, None, 3.0]) is None
     assert results.median([1.0, 2.0, 9.0]) == 2.0
     assert results.median([]) is None
 
 
-def test_every_peer_stands_beside_ours_and_beside_the_floor() -> None:
+def test_every_peer_is_compared_with_ours_and_with_the_floor() -> None:
     """The rates are 1000 and 300, and the p50s 400 and 800.
 
     800 us is four times a sync plus a round trip, at 100 us each.
@@ -74,7 +74,7 @@ def test_every_peer_stands_beside_ours_and_beside_the_floor() -> None:
     assert other["floors"] == pytest.approx(4.0, rel=0.02)
 
 
-def test_the_floor_is_the_least_that_a_sync_took() -> None:
+def test_the_floor_is_the_fastest_sync() -> None:
     """Longer times may come from an idle CPU that woke up late. They are shown, but not used for comparisons."""
     limits = made_up()["limits"]
     assert (limits["sync_floor_ms"], limits["sync_op_ms"], limits["sync_op_idle_ms"]) == (0.1, pytest.approx(0.2), 4.0)
@@ -82,7 +82,7 @@ def test_the_floor_is_the_least_that_a_sync_took() -> None:
 
 
 @pytest.mark.usefixtures("no_pictures")
-def test_a_run_is_told_as_table_and_as_json(tmp_path: Path) -> None:
+def test_a_run_is_reported_as_a_table_and_as_json(tmp_path: Path) -> None:
     """The table names cases, peers and missing peers, and shows unknown values as a question mark.
 
     The JSON can be read back.
@@ -110,7 +110,7 @@ def test_without_matplotlib_the_report_says_how_to_get_it(tmp_path: Path, monkey
     assert (tmp_path / "bench.json").exists()
 
 
-def test_an_absent_program_is_named_with_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_program_is_named_with_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
     """If etcd and Redis are not installed, the other peers are still measured."""
     monkeypatch.setenv("PATH", "")
     measured, absent = command.present(("raftstore", "etcd-wire", "redis", "pysyncobj"))
@@ -140,7 +140,7 @@ def test_an_older_etcd_is_not_measured(version: str, tmp_path: Path, monkeypatch
     assert f"is etcd {version}; put 3.5 or later first in PATH" in absent["etcd-wire"]
 
 
-def test_an_absent_client_is_named_with_its_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_client_is_named_with_its_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If only the Python client for etcd is missing, only that row is left out."""
     install_etcd("3.5.16", tmp_path, monkeypatch)
     monkeypatch.setattr(etcd.importlib.util, "find_spec", lambda _name: None)
@@ -148,7 +148,7 @@ def test_an_absent_client_is_named_with_its_package(tmp_path: Path, monkeypatch:
     assert (list(measured), absent) == (["etcd-wire"], {"etcd-aetcd": "pip install aetcd"})
 
 
-def test_use_per_op_is_that_of_all_processes_between_two_moments() -> None:
+def test_usage_per_op_covers_all_processes_between_two_samples() -> None:
     """Usage before the measurement does not count.
 
     If one process does not report a value, the sum is unknown.
@@ -163,7 +163,7 @@ def test_use_per_op_is_that_of_all_processes_between_two_moments() -> None:
     assert told["node_cpu_us_per_op"] is None  # The callers run inside the nodes' processes.
 
 
-def test_the_cpu_time_of_the_nodes_leaves_out_that_of_their_callers() -> None:
+def test_the_cpu_time_of_the_nodes_excludes_their_callers() -> None:
     answer = {"ops": 10, "refused": 0, "failures": {}, "seconds": 0.5, "latency": HdrHistogram([7]).as_json()}
     before = Usage({"n1": 1.0, "n1 callers": 2.0}, {}, None, None)
     after = Usage({"n1": 1.5, "n1 callers": 4.0}, {}, None, None)

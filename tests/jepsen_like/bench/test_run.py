@@ -89,7 +89,7 @@ def test_raftstore_is_measured_and_everything_is_counted(tmp_path: Path) -> None
 
 @pytest.mark.usefixtures("no_limits")
 @pytest.mark.parametrize("name", [name for name in PEERS if name not in ("raftstore", "raftstore-same-loop")])
-def test_every_peer_that_is_here_does_transitions_races_and_reads(name: str) -> None:
+def test_every_installed_peer_does_transitions_races_and_reads(name: str) -> None:
     """Every kind of operation succeeds on each peer that is installed."""
     peer = PEERS[name]
     if peer.presence().version is None:
@@ -184,7 +184,7 @@ def test_an_interrupt_leaves_nothing_behind(short_directory: Path, tmp_path: Pat
     ended_by(signal.SIGINT, options, lambda said: "transition/1/leader" in said, short_directory, tmp_path / "store")
 
 
-def test_a_trial_that_is_ended_leaves_no_stopped_node(short_directory: Path, tmp_path: Path) -> None:
+def test_a_terminated_trial_leaves_no_stopped_node(short_directory: Path, tmp_path: Path) -> None:
     """The trial is terminated while two nodes are stopped, so only SIGKILL can end them."""
 
     def is_cut(said: str) -> bool:

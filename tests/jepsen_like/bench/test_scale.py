@@ -74,13 +74,13 @@ def test_every_promise_about_many_sessions_has_a_row_and_the_worst_node_counts()
     assert "150/s" in rows[5].note and "before 200/s" in rows[5].note
 
 
-def test_memory_that_a_machine_does_not_tell_is_said_to_be_unknown() -> None:
+def test_memory_that_a_machine_does_not_report_is_shown_as_unknown() -> None:
     """The row is still there, and does not count as met."""
     row = findings({**figures(), "memory": {"per_session": {}}})[0]
     assert row.measured is None and row.is_met is None and row.note == "not told here"
 
 
-def test_measurements_of_several_nodes_add_up_and_those_after_each_other_are_averaged() -> None:
+def test_measurements_of_several_nodes_add_up_and_consecutive_ones_are_averaged() -> None:
     """Rates of different nodes are added. Rates of the same callers at different times are averaged."""
     one = {**load(), "ops": 50, "seconds": 0.5, "told": {"NO_QUORUM": 2}}
     both = summed([one, {**one, "told": {"NO_QUORUM": 1, "SESSION_FROZEN": 4}}])
@@ -90,7 +90,7 @@ def test_measurements_of_several_nodes_add_up_and_those_after_each_other_are_ave
     assert HdrHistogram.from_json(later["latency"]["quiet"]).total == 4
 
 
-def test_what_was_done_beside_a_snapshot_is_told_as_a_share_of_all() -> None:
+def test_work_done_during_a_snapshot_is_reported_as_a_share_of_the_total() -> None:
     """Writing a snapshot takes CPU time, so anyone who compares rates needs this share."""
     found = load()
     assert share_beside_snapshots(found) == 0.5
@@ -99,7 +99,7 @@ def test_what_was_done_beside_a_snapshot_is_told_as_a_share_of_all() -> None:
     assert "being written: 25%" in findings(figures())[1].note
 
 
-def test_the_worst_stall_of_all_nodes_counts_for_each_of_both_times() -> None:
+def test_the_worst_stall_of_all_nodes_counts_with_and_without_snapshots() -> None:
     """There is one figure for the time during snapshots, and one for the rest."""
     seen = [
         {"worst_ms": {"quiet": 3.0, "snapshot": 9.0}, "idle_ms": 1.0, "snapshot_ms": [5.0]},
@@ -108,7 +108,7 @@ def test_the_worst_stall_of_all_nodes_counts_for_each_of_both_times() -> None:
     assert stalls(seen) == {"worst_ms": {"quiet": 4.0, "snapshot": 9.0}, "idle_ms": 2.0, "snapshot_ms": [5.0]}
 
 
-async def test_a_pause_counts_for_the_snapshot_that_it_touches() -> None:
+async def test_a_pause_counts_for_the_snapshot_that_it_overlaps() -> None:
     """A pause counts if it began before, during or at the end of the snapshot, but not if it began afterwards."""
     pulse = LoopMonitor()
     pulse.begin()

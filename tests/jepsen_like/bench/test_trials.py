@@ -54,14 +54,14 @@ def test_growth_is_judged_on_the_second_half_alone() -> None:
     assert numbers.growth([0.0] * 50 + [9.0] * 25 + [8.0] * 25) == 0
 
 
-def test_a_queue_that_swings_has_not_grown() -> None:
+def test_a_queue_that_fluctuates_has_not_grown() -> None:
     """A queue has grown only if its usual length is now greater than all earlier lengths."""
     assert not numbers.outgrows([0.0, 90.0, 10.0, 40.0] * 10)
     assert numbers.outgrows([0.0] * 30 + [float(value) for value in range(30)])
     assert not numbers.outgrows([0.0] * 60)
 
 
-def test_a_failover_is_late_by_the_earlier_reckoning_and_the_later_acceptance() -> None:
+def test_failover_delay_runs_from_the_earlier_estimate_to_the_later_acceptance() -> None:
     """Killed at 0, allowed at 3000 or 3001 ms, accepted at 3004 and 3009 ms: nine milliseconds late."""
     answers = [
         {"accepted_ns": 3_004_000_000, "allowed_ns": 3_001_000_000, "refused": {}},
@@ -71,7 +71,7 @@ def test_a_failover_is_late_by_the_earlier_reckoning_and_the_later_acceptance() 
     assert (found["late_ms"], found["first_late_ms"], found["allowed_after_ms"]) == (9.0, 4.0, 3_000.0)
 
 
-def test_an_outage_that_was_not_asked_for_is_not_measured() -> None:
+def test_an_outage_that_was_not_requested_is_not_measured() -> None:
     """The two other outages have rows with the worst value that was seen."""
     figures: dict[str, Any] = {"killed": [{"first_ms": 300.0}, {"first_ms": 1_200.0}]}
     killed, paused, owner = outage.findings(figures)
@@ -79,7 +79,7 @@ def test_an_outage_that_was_not_asked_for_is_not_measured() -> None:
     assert (paused.is_met, owner.is_met) == (None, None)
 
 
-def test_a_commit_in_the_minority_is_no_refusal() -> None:
+def test_a_commit_in_the_minority_is_not_a_refusal() -> None:
     """Such a commit must not vanish in an average, and missing answers must not look like fast ones."""
     taken = {"seconds": 2.0, "refused": HdrHistogram([1_000_000] * 4).as_json(), "committed": {}}
     found = minority.refusals({**taken, "outcomes": {"NO_QUORUM": 4}})
@@ -128,7 +128,7 @@ def test_one_node_that_grows_is_enough(row: int, name: str, values: list[float])
     assert met == [number != row for number in range(4)]
 
 
-def test_a_lease_that_ended_under_load_misses_the_target() -> None:
+def test_a_lease_that_expired_under_load_misses_the_target() -> None:
     """The note reports how close the others came."""
     found = soak.lease_finding([{"least_ms": 812.4, "lost": 0}, {"least_ms": 1_700.0, "lost": 3}])
     assert found.is_met is False and "812 ms" in found.note
@@ -181,7 +181,7 @@ def test_idle_nodes_are_measured(short_directory: Path) -> None:
     assert all(count is None or count > 0 for count in result.figures["wakes_per_second"].values())
 
 
-def test_a_soak_samples_every_node_all_along(short_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_soak_samples_every_node_throughout(short_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All nodes have the same number of samples of memory, descriptors, threads and queues, and of their leases."""
     monkeypatch.setattr(soak, "SAMPLES", 24)
     result = done(soak.Soak(soak_seconds=0.5, callers=4, timing={"lease_ttl_ms": 20_000}), short_directory)

@@ -138,7 +138,7 @@ def test_a_transaction_names_key_version_and_value_as_etcd_numbers_them() -> Non
 
 
 @pytest.mark.parametrize("value", [0, 1, 127, 128, 300, 1 << 40, (1 << 64) - 1])
-def test_numbers_of_any_size_come_back(value: int) -> None:
+def test_numbers_of_any_size_round_trip(value: int) -> None:
     """Numbers are encoded with seven bits per byte."""
     assert list(etcd_wire.fields(etcd_wire.number_field(15, value) + etcd_wire.bytes_field(16, b""))) == [
         (15, value),
@@ -163,7 +163,7 @@ def redis() -> tuple[redis_wire.RedisConnection, Pipe]:
     return connection, pipe
 
 
-def test_changes_of_one_turn_share_a_wait_and_none_is_answered_before_it() -> None:
+def test_changes_of_one_iteration_share_a_wait_and_none_is_answered_before_it() -> None:
     """A read among these changes is answered immediately."""
 
     async def work() -> None:

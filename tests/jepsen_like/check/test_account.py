@@ -59,7 +59,7 @@ def test_an_answer_that_arrives_late_proves_nothing_about_its_arrival(witness):
     assert kinds(first, serving(60, 1_000)) == set()
 
 
-def test_an_answer_from_after_the_release_convicts():
+def test_an_answer_from_after_the_release_is_a_violation():
     first = Told("vpn-1")
     first.call("carry", 10, 11)
     first.call("release", 40, 50)
@@ -90,7 +90,7 @@ def test_packets_count_only_until_the_deadline_of_the_gate(deadline, found):
     assert kinds(first, serving(100, 1_000)) == found
 
 
-def test_a_gate_that_was_shut_early_stays_shut_until_it_opens_again():
+def test_a_gate_that_was_closed_early_stays_closed_until_it_reopens():
     first = Told("vpn-1", gate=True)
     first.gate(5, 400)
     first.call("carry", 10, 11)
@@ -101,7 +101,7 @@ def test_a_gate_that_was_shut_early_stays_shut_until_it_opens_again():
     assert kinds(first, serving(100, 310)) == {TWO}
 
 
-def test_a_data_path_may_lose_a_client_if_it_says_so():
+def test_a_data_path_may_lose_a_client_if_it_reports_that():
     first = Told("vpn-1")
     first.call("carry", 10, 11)
     first.listed(20, 21)
@@ -128,7 +128,7 @@ def test_a_client_that_has_stayed_during_a_restart_is_served_without_another_car
     assert first.account.serves("alice", 400 * MS)
 
 
-def test_in_the_end_a_carry_is_no_proof_against_endpoints():
+def test_at_the_end_a_carry_is_not_evidence_against_endpoints():
     first = Told("vpn-1")
     first.call("carry", 10, 11)
     first.listed(20, 21, [])
@@ -173,7 +173,7 @@ def test_a_removed_client_may_stay_for_two_leases_behind_a_gate(gate, seen, back
 
 
 @pytest.mark.parametrize("kind", [{"in_user_space": True}, {"is_attached": False}])
-def test_a_data_path_that_asks_by_itself_serves_nobody_during_a_pause(kind):
+def test_a_data_path_that_checks_its_own_gate_serves_no_client_during_a_pause(kind):
     first = Told("vpn-1", gate=True, has_probe=True, **kind)
     first.gate(5, 100)
     first.call("carry", 10, 11)
@@ -187,7 +187,7 @@ def test_a_data_path_that_asks_by_itself_serves_nobody_during_a_pause(kind):
 
 
 @pytest.mark.parametrize("kind", [{"in_user_space": True}, {"is_attached": False}])
-def test_a_packet_that_passes_such_a_gate_while_it_is_shut_convicts(kind):
+def test_a_packet_that_passes_such_a_gate_while_it_is_closed_is_a_violation(kind):
     first = Told("vpn-1", gate=True, has_probe=True, **kind)
     first.gate(5, 100)
     first.call("carry", 10, 11)
@@ -219,7 +219,7 @@ def test_a_release_is_suspected_of_needing_an_entry_that_has_changed():
 
 
 @pytest.mark.parametrize(("released", "found"), [(25, [("alice", "bob")]), (15, [])])
-def test_a_client_counts_as_thrown_out_only_if_it_is_lost_during_a_release(released, found):
+def test_a_client_counts_as_evicted_only_if_it_is_lost_during_a_release(released, found):
     first = Told("vpn-1")
     first.call("carry", 10, 11)
     release = [(f, released, {"what": "release", "client": "bob"}) for f in ("call", "done")]
@@ -232,7 +232,7 @@ def test_a_client_counts_as_thrown_out_only_if_it_is_lost_during_a_release(relea
     assert first.account.thrown_out == found
 
 
-def test_the_former_gateway_is_blamed_if_the_probe_was_asked_before_the_carry_of_the_next_one():
+def test_the_previous_gateway_is_blamed_if_the_probe_started_before_the_carry_of_the_next_one():
     later = Told("vpn-1", has_probe=True)
     later.call("carry", 200, 201)
     later.probed(199, 205)
@@ -249,7 +249,7 @@ def test_a_gate_that_stays_open_for_a_lost_client_is_suspected():
     assert "Only the library may move its deadline" in finding.hint
 
 
-def test_a_torn_note_hides_none_of_the_next_process(tmp_path):
+def test_a_torn_record_hides_none_from_the_next_process(tmp_path):
     path = tmp_path / "journal"
     reader = JournalReader(path)
     path.write_text('{"f": "ti')

@@ -116,7 +116,7 @@ def test_an_exception_in_the_gateway_shows_only_the_users_lines(name, expected):
     assert all("mine.py" in line for line in said.splitlines() if line.startswith("  File"))
 
 
-def test_the_program_of_the_readme_passes():
+def test_the_readme_program_passes():
     status, said = run(f"{EXAMPLE}:MyGateway", "--time-limit", "3", "--seed", "1")
     assert status == 0, said
     assert "Gate: none" in said
@@ -125,7 +125,7 @@ def test_the_program_of_the_readme_passes():
 
 
 @pytest.mark.slow
-def test_a_release_that_returns_too_early_is_convicted_with_the_command_to_repeat_it():
+def test_a_release_that_returns_too_early_is_caught_with_the_command_to_reproduce_it():
     status, said = run(f"{USERS}:ReleasesTooEarly", "--seed", "7", "--entry", "{name} x")
     assert status == 1, said
     assert re.search(r"`release` at vpn-\d returned while client-\d was still served", " ".join(said.split()))

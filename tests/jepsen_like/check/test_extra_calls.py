@@ -28,11 +28,11 @@ def test_every_other_carry_is_repeated_while_the_node_owns_the_session(owns, cal
 
 
 @pytest.mark.parametrize(("failures", "notes"), [(EXTRA_TRIES - 1, []), (EXTRA_TRIES, ["refused"])])
-def test_a_call_is_refused_only_if_each_try_fails(failures, notes):
+def test_a_call_is_refused_only_if_every_attempt_fails(failures, notes):
     assert repeat(AsyncMock(side_effect=[*[FileExistsError()] * failures, None])) == notes
 
 
-def test_a_data_path_that_is_out_of_order_refuses_nothing():
+def test_a_broken_data_path_refuses_nothing():
     assert repeat(AsyncMock(side_effect=OSError), endpoints=AsyncMock(side_effect=OSError)) == []
 
 

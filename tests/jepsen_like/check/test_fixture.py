@@ -54,7 +54,7 @@ def test_endpoints_that_forget_their_peers(start, monkeypatch):
     assert "`endpoints` omits clients" in said
 
 
-def test_endpoints_that_ask_the_memory_of_the_process(start):
+def test_endpoints_that_rely_on_process_memory(start):
     check, first, _ = start(users.AsksItsMemory, probe=users.passes)
     second = lose(check, check.crash, first)
     said = conviction(check, check.heal)
@@ -86,7 +86,7 @@ def test_a_release_that_needs_the_entry(start):
     assert "`self.clients` no longer had its entry" in said
 
 
-def test_a_client_that_nobody_serves_in_the_end(start, monkeypatch):
+def test_a_client_that_is_unserved_at_the_end(start, monkeypatch):
     check, first, other = start(users.CarriesOnlyOnce, probe=users.passes)
     check.move("alice", other)
     monkeypatch.setattr("jepsen_like.check.overdue.GRACE_S", 0.0)
@@ -115,7 +115,7 @@ def test_a_release_that_fails_for_an_absent_client(check_gateway):  # noqa: F811
     assert "FileNotFoundError" in said
 
 
-def test_a_blocked_loop_and_clients_that_are_thrown_out_are_warnings(start):
+def test_a_blocked_loop_and_evicted_clients_are_warnings(start):
     check, first, _ = start(users.Careless, timing={"lease_ttl_ms": 2_000})
     check.add("bob", b"slow")
     check.move("bob", first)
@@ -127,7 +127,7 @@ def test_a_blocked_loop_and_clients_that_are_thrown_out_are_warnings(start):
     assert re.search(r"Warning: `release` seems to drop other clients.* lost (alice|bob) during", said)
 
 
-def test_a_data_path_in_user_space_passes_only_if_it_asks_its_gate(start):
+def test_a_data_path_in_user_space_passes_only_if_it_checks_its_gate(start):
     check, first, _ = start(users.InUserSpace, probe=users.answers)
     second = lose(check, check.pause, first)
     check.heal()

@@ -48,7 +48,7 @@ def acknowledged_place(run: Run, f: str = "renew") -> tuple[Event, int]:
     return answer, place_of(run, is_its)
 
 
-def test_an_acknowledged_op_that_is_nowhere_is_found(either: Run) -> None:
+def test_an_acknowledged_op_that_is_in_no_log_is_found(either: Run) -> None:
     """All replicas agree that the operation never happened, although its caller was told that it did."""
     answer, place = acknowledged_place(either)
     everywhere(either, lambda lines: lines.pop(place))
@@ -57,7 +57,7 @@ def test_an_acknowledged_op_that_is_nowhere_is_found(either: Run) -> None:
 
 
 @pytest.mark.parametrize("outcome", ["committed", "rejected", "unavailable", "unknown"])
-def test_what_a_node_says_of_an_op_later_must_be_so(outcome: str) -> None:
+def test_an_outcome_that_a_node_reports_later_must_be_true(outcome: str) -> None:
     """A node is asked for the outcome of an operation that is in the log, and of one that is not."""
     run = reference.run(23, ops=300, know_ids=True)
     _, place = acknowledged_place(run)
@@ -86,7 +86,7 @@ def test_an_acknowledged_op_that_one_node_lacks_is_found(either: Run) -> None:
     assert any("is missing on n2" in error for error in of_acknowledged(either).errors)
 
 
-def test_an_acknowledged_op_that_somebody_else_made_is_found(either: Run) -> None:
+def test_an_acknowledged_op_that_another_node_made_is_found(either: Run) -> None:
     """The log has another node's transition under the version that was acknowledged."""
     answer, place = acknowledged_place(either)
     other = next(node for node in NODES if node != answer["node"])
@@ -125,7 +125,7 @@ def test_an_unknown_op_that_happened_twice_is_found() -> None:
     assert any("2 transitions under" in error for error in of_acknowledged(run).errors)
 
 
-def test_what_nodes_do_by_themselves_is_nobodys_op(either: Run) -> None:
+def test_automatic_transitions_are_attributed_to_no_op(either: Run) -> None:
     """If a node resumes a session or undoes a late commit, that does not mean that a refused operation happened."""
     history = [e for e in either.history if not isinstance(e["process"], int)]
     event = either.finals["n1"]["events"][0]
@@ -206,7 +206,7 @@ def passing_run(seed: int) -> Run:
 
 
 @pytest.mark.parametrize("name", SPOILERS)
-def test_one_thing_spoiled_is_found_by_the_checker_for_it(name: str) -> None:
+def test_each_single_corruption_is_found_by_its_checker(name: str) -> None:
     """Each kind of damage to a random valid run is found by the checker that is responsible for it."""
     spoil, finders = SPOILERS[name]
     tried = 0
@@ -221,7 +221,7 @@ def test_one_thing_spoiled_is_found_by_the_checker_for_it(name: str) -> None:
 
 
 @pytest.mark.parametrize(("reason", "valid"), [("MIGRATION", False), ("DRAIN", True)])
-def test_a_move_that_the_node_made_by_itself_is_not_that_of_a_refused_migration(reason: str, valid: bool) -> None:
+def test_an_automatic_move_is_not_attributed_to_a_refused_migration(reason: str, valid: bool) -> None:
     """The node refused the migration because it was stopping.
 
     Then its drain moved the session from the same version to the same target.

@@ -14,7 +14,7 @@ def fault(ms: int, f: str = "fault", kind: str | None = "partition", **more: Any
     return at(ms, "info", f, process="nemesis", value={"kind": kind, "nodes": ["n1"], **more})
 
 
-def test_gaps_and_recovery_are_told_fault_by_fault() -> None:
+def test_gaps_and_recovery_are_reported_per_fault() -> None:
     """The checker measures from the start of a fault to its end, and from there to the next success."""
     history = numbered(
         *op(0, 100, "ok", 1),
@@ -41,7 +41,7 @@ def test_gaps_and_recovery_are_told_fault_by_fault() -> None:
     assert (verdict.stats["longest_gap_ms"], verdict.stats["recovery_max_ms"]) == (900.0, 300.0)
 
 
-def test_a_heal_ends_the_faults_of_its_kind_and_one_without_a_kind_all() -> None:
+def test_a_heal_ends_the_faults_of_its_kind_or_all_if_it_has_no_kind() -> None:
     """Several faults may be active at the same time."""
     history = numbered(
         fault(1), fault(2, kind="kill"), fault(3, "heal"), fault(4, kind="pause"), fault(5, "heal", None)
@@ -53,7 +53,7 @@ def test_a_heal_ends_the_faults_of_its_kind_and_one_without_a_kind_all() -> None
     ]
 
 
-def test_a_recovery_that_took_too_long_is_a_failure_where_the_test_says_so() -> None:
+def test_a_slow_recovery_is_a_failure_if_the_test_sets_a_limit() -> None:
     """It is not a failure if the test has no limit, or if the run ended before the limit."""
     slow = numbered(fault(1), fault(10, "heal"), *op(20, 2_000, "ok", 1))
     assert availability.check(slow, TEST).valid == "not checked"

@@ -62,7 +62,7 @@ def test_a_run_names_the_questions_it_can_answer() -> None:
     assert passed(history, TEST | {"checkers": names}, run.finals) is True
 
 
-def test_a_history_that_is_none_is_unknown() -> None:
+def test_an_unreadable_history_is_unknown() -> None:
     """A history that cannot be read proves nothing."""
     history = numbered(at(1, "ok", "get", process=1, key="s"))
     assert passed(history, TEST, {}) == "unknown"

@@ -36,7 +36,7 @@ def verdict(*events: Event, **test: Any) -> Any:
     return dual_owner.check([event | {"index": i} for i, event in enumerate(history)], TEST | test)
 
 
-def test_owners_one_after_the_other_are_fine() -> None:
+def test_consecutive_owners_are_fine() -> None:
     """Intervals may touch, a new owner has a new epoch, and an owner may pause and resume in the same epoch."""
     assert verdict(owns("n1", 0, 5), owns("n1", 6, 9), owns("n2", 9, 12, 2), owns("n1", 12, 13, 3)).valid is True
 
@@ -54,7 +54,7 @@ def test_owners_one_after_the_other_are_fine() -> None:
         (owns("n1", 0, 9), seen("n2", 4, 2, asked=3 * MS)),
     ],
 )
-def test_two_owners_at_once_are_found(events: tuple[Event, ...]) -> None:
+def test_two_simultaneous_owners_are_found(events: tuple[Event, ...]) -> None:
     """Intervals overlap partly, one is within the other, or a single observation is within an interval."""
     result = verdict(*events)
     assert result.valid is False
@@ -76,14 +76,14 @@ def test_sessions_do_not_mix() -> None:
 
 
 @pytest.mark.parametrize("f", ["owns", "packet"])
-def test_an_epoch_that_goes_back_is_found(f: str) -> None:
+def test_a_decreasing_epoch_is_found(f: str) -> None:
     """An owner still acts after its successor has started."""
     result = verdict(seen("n1", 1, 1, f), seen("n2", 2, 2, f), seen("n1", 3, 1, f))
     assert result.valid is False
     assert "an epoch went back: n1 (epoch 1, event 2" in result.errors[0]
 
 
-def test_the_same_epoch_at_two_nodes_is_found_whenever_it_was() -> None:
+def test_the_same_epoch_at_two_nodes_is_found_at_any_time() -> None:
     """A fencing token that two nodes hold protects nothing, even if they hold it at different times."""
     result = verdict(seen("n1", 1, 1, "packet"), seen("n2", 900_000, 1, "packet"))
     assert result.valid is False
@@ -96,7 +96,7 @@ def test_a_successor_that_began_within_the_old_owners_interval_is_found_by_epoch
     assert verdict(owns("n2", 3, 4, 2), seen("n1", 5, 1)).valid is False
 
 
-def test_what_may_have_been_in_order_is_no_error() -> None:
+def test_what_may_have_been_correct_is_not_an_error() -> None:
     """A response was true at some moment between request and response, so only definite overlaps are errors."""
     late = (seen("n2", 10, 2, "packet"), seen("n1", 12, 1, "packet", asked=9 * MS))
     assert verdict(*late).valid is True
@@ -105,19 +105,19 @@ def test_what_may_have_been_in_order_is_no_error() -> None:
     assert verdict(*certain, clock_uncertainty_ms=2).valid is True
 
 
-def test_a_look_that_found_no_owner_says_nothing() -> None:
+def test_an_observation_without_an_owner_proves_nothing() -> None:
     """A fenced node answers `owns` with false."""
     no = seen("n2", 4, 2) | {"value": {"owns": False, "epoch": 2}}
     result = verdict(owns("n1", 0, 9), no)
     assert (result.valid, result.stats["sights"]) == (True, 1)
 
 
-def test_nobody_looked_is_unknown() -> None:
+def test_no_observations_is_unknown() -> None:
     """Without observations of the data path nothing is proved."""
     assert verdict().valid == "unknown"
 
 
-def test_many_sights_are_judged_in_seconds() -> None:
+def test_many_observations_are_checked_in_seconds() -> None:
     """The history has a hundred thousand packets of one session."""
     packets = [seen(f"n{i // 1_000 % 3}", i, i // 1_000, "packet") for i in range(100_000)]
     assert verdict(*packets).valid is True
@@ -138,7 +138,7 @@ def judged(*events: Event, **test: Any) -> bool | str:
     return unconfirmed.check([event | {"index": i} for i, event in enumerate(history)], TEST | test).valid
 
 
-def test_a_node_acts_on_what_was_acknowledged_or_still_waits() -> None:
+def test_a_node_acts_on_what_was_acknowledged_or_is_still_pending() -> None:
     """A node may act from the moment of the commit, which is before the caller gets the answer."""
     assert judged(*bind("ok", 1, 5), seen("n1", 4), seen("n1", 9)) is True
     assert judged(*bind("info", 1, 5), seen("n1", 4)) is True
@@ -157,7 +157,7 @@ def test_a_late_commit_that_is_owned_is_found() -> None:
     assert judged(*late, said | {"time": 10 * MS}) is False
 
 
-def test_a_binding_that_was_refused_or_given_up_founds_nothing() -> None:
+def test_a_refused_or_abandoned_binding_justifies_nothing() -> None:
     """After a detach, the node must act neither on the previous binding nor on one that commits late."""
     assert judged(*bind("fail", 1, 5), seen("n1", 9)) is False
     ended = bind("ok", 6, 7, version=2, f="detach")
@@ -168,7 +168,7 @@ def test_a_binding_that_was_refused_or_given_up_founds_nothing() -> None:
     assert judged(*bind("ok", 1, 5), *ended, *bind("ok", 8, 9, version=3), seen("n1", 9)) is True
 
 
-def test_an_epoch_that_nobody_was_given_is_found() -> None:
+def test_an_epoch_that_was_never_granted_is_found() -> None:
     """The node acts under a different epoch than that of the acknowledged binding."""
     assert judged(*bind("ok", 1, 5), seen("n1", 9, 2)) is False
 

@@ -24,7 +24,7 @@ def restored(seed: int = 1) -> reference.Run:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_each_cluster_is_judged_by_itself(seed: int) -> None:
+def test_each_cluster_is_judged_separately(seed: int) -> None:
     """The first one has left no audit trail, and the versions of the second one have nothing to do with it."""
     run = restored(seed)
     verdicts = check_all(run.history, TEST, run.finals)
@@ -32,7 +32,7 @@ def test_each_cluster_is_judged_by_itself(seed: int) -> None:
     assert verdicts["eras"].stats["eras"] == 2 and verdicts["acknowledged"].stats["ok"] > 0
 
 
-def test_a_node_of_the_former_cluster_belongs_to_it_until_its_directory_is_emptied() -> None:
+def test_a_node_of_the_old_cluster_belongs_to_it_until_its_directory_is_emptied() -> None:
     """What it reports in the meantime is stale, which is not an error."""
     run = restored()
     place = next(place for place, event in enumerate(run.history) if event["f"] == "restore")

@@ -154,7 +154,7 @@ def test_a_life_that_cannot_have_begun_is_found() -> None:
     assert told.valid is False
 
 
-def test_a_birth_that_nobody_saw_may_have_any_version() -> None:
+def test_an_unobserved_creation_may_have_any_version() -> None:
     """A session was created and then taken over. Neither its caller nor any audit trail has a record of the creation.
 
     With a complete trail, the first life must start with the version that the trail shows.
@@ -203,7 +203,7 @@ def test_a_stale_read_is_found_only_if_it_began_after_the_change_was_answered() 
     assert told.valid is False
 
 
-def test_two_reads_beside_a_change_may_not_see_it_go_back() -> None:
+def test_two_reads_concurrent_with_a_change_may_not_see_it_go_back() -> None:
     """Once a reader has seen the new version, later readers must see it, too."""
     told = begun()
     told.invoke("renew", expected_version=1)
@@ -212,7 +212,7 @@ def test_two_reads_beside_a_change_may_not_see_it_go_back() -> None:
     assert told.valid is False
 
 
-def test_a_local_read_may_be_old() -> None:
+def test_a_local_read_may_be_stale() -> None:
     """A local read does not promise the newest state."""
     told = begun()
     told.do("renew", session(2, binding="t1"), expected_version=1)
@@ -263,7 +263,7 @@ def test_not_found_after_an_acknowledged_create_is_a_lost_session() -> None:
     assert told.valid is False
 
 
-def test_a_migration_is_seen_in_between() -> None:
+def test_the_intermediate_state_of_a_migration_is_visible() -> None:
     """Others may see the frozen session before the transfer, but not in the other order."""
     told = begun()
     move = told.invoke("migrate", expected_version=1, to="n2")
@@ -295,7 +295,7 @@ def test_a_refused_migration_may_have_frozen_but_never_moved() -> None:
     assert told.valid is False
 
 
-def test_windows_close_by_themselves_but_bind_nothing() -> None:
+def test_windows_close_automatically_but_bind_nothing() -> None:
     """Without any operation, a session may lose its binding or end, but it never gets a binding or another owner."""
     for state, binding, owner, epoch, valid in (
         ("RECOVERING", None, "n1", 1, True),
@@ -310,7 +310,7 @@ def test_windows_close_by_themselves_but_bind_nothing() -> None:
 
 
 @pytest.mark.parametrize("successor", ["n2", "n9"])
-def test_a_drained_node_hands_sessions_over_by_itself(successor: str) -> None:
+def test_a_drained_node_hands_sessions_over_automatically(successor: str) -> None:
     """In runs that drain nodes, sessions are frozen and transferred although no client asks for it.
 
     The successor may have joined the cluster during the run, as n9 has.
@@ -336,7 +336,7 @@ def test_one_broken_session_among_many_is_named() -> None:
     assert f"to {gets[0]['index']}, ok)" in verdict.errors[0]
 
 
-def test_an_op_that_the_model_does_not_know_is_not_passed_over() -> None:
+def test_an_op_that_the_model_does_not_know_is_not_skipped() -> None:
     """An unknown operation makes the checker fail, so that the run does not pass."""
     told = begun()
     told.do("merge", session(2), expected_version=1)
@@ -347,7 +347,7 @@ def test_an_op_that_the_model_does_not_know_is_not_passed_over() -> None:
 # -- budget and speed --------------------------------------------------------------------------------------------------
 
 
-def test_out_of_budget_is_unknown_and_no_pass() -> None:
+def test_out_of_budget_is_unknown_and_not_a_pass() -> None:
     """An abandoned search proves nothing."""
     run = reference.run(6, ops=60)
     verdict = linearizable.check(run.history, TEST | {"linearizable_steps_max": 5})
@@ -363,7 +363,7 @@ def test_the_clock_ends_a_search_too() -> None:
             budget.spend(1)
 
 
-def test_the_time_of_a_judgement_grows_with_the_number_of_ops() -> None:
+def test_checking_time_grows_with_the_number_of_ops() -> None:
     """With 100 sessions and 60 clients, the search needs at most one step for each operation."""
     run = reference.run(7, ops=10_000, processes=60, sessions=100)
     verdict = linearizable.check(run.history, TEST)
@@ -372,7 +372,7 @@ def test_the_time_of_a_judgement_grows_with_the_number_of_ops() -> None:
     assert verdict.stats["turns"] <= 10_000
 
 
-def test_callers_who_have_asked_for_the_same_in_vain_cost_little() -> None:
+def test_identical_requests_with_unknown_outcomes_cost_little() -> None:
     """Ten renewals with unknown outcomes can each lead to seven versions.
 
     The search must not try all 10^7 combinations.
@@ -385,7 +385,7 @@ def test_callers_who_have_asked_for_the_same_in_vain_cost_little() -> None:
     assert linearizable.check(told.history, TEST | {"linearizable_steps_max": 10_000}).valid is False
 
 
-def test_many_reads_at_once_cost_nothing() -> None:
+def test_many_concurrent_reads_cost_nothing() -> None:
     """One of forty concurrent reads is wrong. The search must not try all 2^40 orders."""
     told = begun()
     reads = [told.invoke("get", "n2") for _ in range(40)]

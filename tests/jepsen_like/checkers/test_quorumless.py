@@ -45,7 +45,7 @@ LIMIT = 3_600  # election timeout + lease
         ([at(6_000, "ok", "owns", node="n1", key="s", value={"from": 0, "to": 4_000 * MS, "epoch": 1})], True),
     ],
 )
-def test_a_node_without_majority_serves_nothing_beyond_its_lease(events: list[Event], valid: bool | str) -> None:
+def test_a_node_without_a_majority_serves_nothing_beyond_its_lease(events: list[Event], valid: bool | str) -> None:
     """n1 loses the majority after one second. Operations are not checked while its lease may still run."""
     assert quorumless.check(numbered(lost(1_000), *events), TEST).valid == valid
 
@@ -59,7 +59,9 @@ def test_a_node_without_majority_serves_nothing_beyond_its_lease(events: list[Ev
         (2_000, "info", {"error": "DEADLINE_PASSED"}, "not checked"),  # it could not know yet
     ],
 )
-def test_a_deaf_node_leaves_nobody_in_doubt(asked_ms: int, kind: str, more: dict[str, Any], valid: bool | str) -> None:
+def test_a_node_that_receives_nothing_leaves_no_caller_in_doubt(
+    asked_ms: int, kind: str, more: dict[str, Any], valid: bool | str
+) -> None:
     """The node receives nothing after the first second.
 
     It knows that after two election timeouts, and must then refuse new operations.
@@ -71,7 +73,7 @@ def test_a_deaf_node_leaves_nobody_in_doubt(asked_ms: int, kind: str, more: dict
     assert quorumless.check(numbered(healed, *history), TEST).valid == "not checked"
 
 
-def test_how_fast_the_minority_refuses_is_told() -> None:
+def test_how_fast_the_minority_refuses_is_reported() -> None:
     """The checker always reports the time, but judges it only if the test has a limit."""
     history = numbered(lost(0), *op(5_000, 5_002, "fail", 1), *op(6_000, 6_040, "fail", 2), *op(1, 900, "fail", 3))
     verdict = quorumless.check(history, TEST)

@@ -218,7 +218,7 @@ def without_wit(model: Model, steps: Sequence[Step], state: Any, done: frozenset
     return any(without_wit(model, steps, new, done, by_itself - 1) for new in follow)
 
 
-def test_short_cuts_lose_nothing() -> None:
+def test_shortcuts_lose_nothing() -> None:
     """The search gives the same verdicts as trying every order, even for sessions that time out."""
     verdicts = []
     for seed in range(1_500):

@@ -31,7 +31,7 @@ def one_by_one(*ops: tuple[str, str, Any, Any]) -> list[Event]:
 SOUND = (read(0), change(0, a="1"), change(0, "fail", b="1"), read(1, a="1"), change(1, a=None, b="1"), read(2, b="1"))
 
 
-def test_changes_one_after_the_other_are_fine() -> None:
+def test_consecutive_changes_are_fine() -> None:
     verdict = shared_table.check(one_by_one(*SOUND), {}, {"n1": {"table": {"version": 2, "entries": {"b": "1"}}}})
     assert verdict.valid is True and verdict.stats == {"ops": 6, "versions": 2}
     assert shared_table.check([], {}).valid == "not checked"

@@ -37,26 +37,26 @@ CREATED = event(1_000, "SessionCreated", "create", 1)
 EXPIRED = event(5_010, "Expired", "sweep", 9, reason="TTL_EXPIRED")
 
 
-def test_a_session_that_lives_until_its_end_is_fine() -> None:
+def test_a_session_that_lives_until_its_expiry_is_fine() -> None:
     """Operations are allowed until the last millisecond, and the sweep may be late."""
     assert judge(CREATED, event(4_999, "Reattached", "reattach", 2), EXPIRED) == []
 
 
 @pytest.mark.parametrize("at_ms", [5_000, 5_001])
-def test_an_op_at_or_after_the_end_is_found(at_ms: int) -> None:
+def test_an_op_at_or_after_the_expiry_is_found(at_ms: int) -> None:
     """That is an error even if the sweep has not ended the session yet."""
     (error,) = judge(CREATED, event(at_ms, "Reattached", "reattach", 2))
     assert f"at {at_ms} ms, but its TTL expired at 5000 ms" in error
 
 
-def test_a_ttl_that_is_called_over_too_early_is_found() -> None:
+def test_a_ttl_that_expires_too_early_is_found() -> None:
     """The sweep's reason names the TTL. A different timeout may well have expired."""
     (error,) = judge(CREATED, event(4_999, "Expired", "sweep", 9, reason="TTL_EXPIRED"))
     assert "was expired, but its TTL runs until 5000 ms" in error
     assert judge(CREATED, event(4_000, "Expired", "sweep", 9, reason="REATTACH_WINDOW")) == []
 
 
-def test_a_renewal_moves_the_end() -> None:
+def test_a_renewal_moves_the_expiry() -> None:
     """A renewal without a TTL uses the default. If the requested TTL is unknown, so is the expiry."""
     renewed, late = event(3_000, "Renewed", "renew", 2), event(5_500, "Detached", "detach", 3)
     created = asked("create", 1, 4_000)
@@ -66,7 +66,7 @@ def test_a_renewal_moves_the_end() -> None:
     assert len(judge(CREATED, renewed, late, history=created + asked("renew", 2, 2_000))) == 1
 
 
-def test_of_a_trail_with_gaps_no_end_is_known() -> None:
+def test_no_expiry_is_known_in_a_trail_with_gaps() -> None:
     """One of the missing events may be a renewal."""
     late = event(5_500, "Detached", "detach", 3)
     assert len(judge(CREATED, late)) == 1

@@ -42,7 +42,7 @@ def test_the_second_copy_of_the_format_agrees_with_the_first() -> None:
     assert {name: code for code, name in enumerate(records.STATE_NAMES)} == trail.STATES
 
 
-def test_the_second_spelling_of_an_event_agrees_with_the_first(made: Run) -> None:
+def test_the_second_encoding_of_an_event_agrees_with_the_first(made: Run) -> None:
     """Both give the same bytes, so the heads of the chains are equal."""
     for event in made.finals["n1"]["events"]:
         assert trail.fields(event) == LEVEL_1.event_of(event)
@@ -57,7 +57,7 @@ def chain(run: Run, **test: Any) -> Any:
     return audit_chain.check(run.history, TEST | test, run.finals)
 
 
-def test_equal_whole_trails_pass(run: Run) -> None:
+def test_equal_complete_trails_pass(run: Run) -> None:
     """They pass with and without a reported head, with file headers, and with an explained gap."""
     assert chain(run).valid is True
     for event in run.finals["n1"]["events"]:
@@ -69,7 +69,7 @@ def test_equal_whole_trails_pass(run: Run) -> None:
     assert chain(run).valid is True
 
 
-def test_a_trail_that_begins_later_is_checked_from_its_header(run: Run) -> None:
+def test_a_trail_that_starts_later_is_checked_from_its_header(run: Run) -> None:
     """Old files may have been deleted. Then the header has the head of the chain at that point."""
     lines = run.finals["n2"]["events"]
     end = next(place for place, event in enumerate(lines) if "head" in event and place > 20)
@@ -141,7 +141,7 @@ def test_no_trail_is_unknown() -> None:
     assert acknowledged.check([], TEST, {}).valid == "unknown"
 
 
-def test_an_event_without_its_fields_is_no_event(run: Run) -> None:
+def test_an_event_without_its_fields_is_rejected(run: Run) -> None:
     """The checker raises an error, and `compose` turns that into "unknown"."""
     del run.finals["n1"]["events"][4]["epoch"]
     with pytest.raises(ValueError, match="n1: audit event 5 without epoch"):
@@ -155,7 +155,7 @@ def of_versions(run: Run, **test: Any) -> Any:
     return versions.check(run.history, TEST | test, run.finals)
 
 
-def test_versions_of_a_valid_run_make_one_line(run: Run) -> None:
+def test_versions_of_a_valid_run_form_one_sequence(run: Run) -> None:
     """Answers, audit events and final states agree, even if one node's trail has a gap."""
     assert of_versions(run).valid is True
     gapped(run, "n1")
@@ -186,7 +186,7 @@ def test_a_transition_that_does_not_follow_is_found(run: Run, change: Event, fou
     assert any(found in error for error in verdict.errors), verdict.errors
 
 
-def test_a_transition_that_is_missing_or_twice_is_found(run: Run) -> None:
+def test_a_missing_or_duplicated_transition_is_found(run: Run) -> None:
     """Each transition must have exactly one event. Here the hash chain was made to fit."""
     place = place_of(run, is_change, nth=30)
     for change in (lambda lines: lines.pop(place), lambda lines: lines.insert(place, dict(lines[place]))):
@@ -196,7 +196,7 @@ def test_a_transition_that_is_missing_or_twice_is_found(run: Run) -> None:
         assert any("after version" in error for error in of_versions(broken).errors)
 
 
-def test_a_session_does_not_go_on_after_its_end(run: Run) -> None:
+def test_a_session_does_not_continue_after_its_end(run: Run) -> None:
     """A TERMINATED session must never change again."""
 
     def spoil(lines: list[Event]) -> None:
@@ -251,7 +251,7 @@ def test_a_refusal_without_a_reason_is_found(run: Run) -> None:
     assert any("although the expected version 3 is current" in error for error in of_versions(run).errors)
 
 
-def test_a_node_that_ends_with_less_than_was_told_is_found(run: Run) -> None:
+def test_a_node_that_ends_with_less_than_was_acknowledged_is_found(run: Run) -> None:
     """In its final state, a session is missing or has an older version than a caller was told."""
     told = max((e for e in answers(run, "ok", "get")), key=lambda e: e["value"]["state_version"])
     for keep in (True, False):
@@ -294,7 +294,7 @@ def told_of(lives: list[tuple[Any, ...]]) -> Any:
     return versions.check([], TEST, {"n1": {"events": lines}})
 
 
-def test_an_id_may_live_again_above_everything_that_was_before() -> None:
+def test_an_id_may_live_again_above_all_earlier_versions() -> None:
     assert told_of(LIVES).valid is True
 
 

@@ -70,7 +70,7 @@ def test_an_error_of_a_kind_that_the_checker_did_not_name_is_a_mistake() -> None
         Errors("bad").add("worse", "text")
 
 
-def test_an_error_of_linearizable_is_in_words() -> None:
+def test_a_linearizability_error_is_described_in_words() -> None:
     """The error describes the answer and the last state that can be explained, without Python objects."""
     run = reference.run(5, ops=200, sessions=10)
     get = next(event for event in answers(run, "ok", "get") if event["value"]["state_version"] > 2)
@@ -126,7 +126,7 @@ def test_unknown_outcomes_that_happened_after_all_are_counted(know_ids: bool) ->
 
 
 @pytest.mark.usefixtures("no_pictures")
-def test_the_verdict_on_the_stock_library_says_that_its_reads_may_be_old(
+def test_the_verdict_on_the_stock_library_says_that_its_reads_may_be_stale(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The console and the page both say so next to the verdict."""
@@ -140,7 +140,7 @@ def test_the_verdict_on_the_stock_library_says_that_its_reads_may_be_old(
     assert sorted("own copy" in row for row in rows) == [False, True, True]
 
 
-def test_a_torn_history_is_said_and_never_passes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_torn_history_is_reported_and_never_passes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """There is no way to know what the missing end would have shown."""
     run = write_run(tmp_path / "run", history(1, ops=20, sessions=2))
     store.write_json(run / "test.json", {"checkers": ["availability", "leaders"]})

@@ -45,7 +45,7 @@ print(json.dumps({"refused": refused, "kept": kept}))
 """
 
 
-def test_a_power_cut_takes_what_was_not_synced(tmp_path: Path) -> None:
+def test_a_power_cut_loses_what_was_not_synced(tmp_path: Path) -> None:
     """After the cut the disk accepts no more writes. After the next mount it holds exactly what was synced."""
     done = subprocess.run([sys.executable, "-c", SCRIPT, str(tmp_path)], capture_output=True, text=True, check=True)
     told = json.loads(done.stdout)

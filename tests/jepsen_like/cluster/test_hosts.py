@@ -94,7 +94,7 @@ def test_a_cut_loses_packets_in_one_direction_and_no_others(shaped: bool, has_mo
     asyncio.run(main(hosts))
 
 
-def test_what_a_machine_cannot_do_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_a_machine_cannot_do_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without namespaces, "auto" chooses loopback and reports its limitations. Requesting namespaces is an error."""
     monkeypatch.setattr(host_kinds, "why_no_namespaces", lambda: "the kernel said no")
     chosen = host_kinds.choose("auto", NODES, tmp_path, 1, shaped=True)

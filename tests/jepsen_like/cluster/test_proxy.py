@@ -85,7 +85,7 @@ async def test_delay_is_added() -> None:
         assert time.monotonic() - began > 0.07
 
 
-async def test_an_end_that_closes_closes_the_other() -> None:
+async def test_closing_one_end_closes_the_other() -> None:
     """If one side closes the connection, the other side does not stay open."""
     async with pair() as found:
         found.near[1].close()

@@ -46,14 +46,14 @@ def lacking(cluster: Cluster) -> list[str]:
         ("ring", []),
     ],
 )
-def test_a_partition_takes_the_majority_from_whom_it_should(form: str, without: list[str], tmp_path: Path) -> None:
+def test_a_partition_takes_the_majority_from_the_right_nodes(form: str, without: list[str], tmp_path: Path) -> None:
     """A node lacks a majority if neither it nor any node that it reaches in both directions reaches one."""
     cluster = Paper(tmp_path)
     cluster.cuts = frozenset(pairs_of(form, NODES))
     assert lacking(cluster) == without
 
 
-def test_nodes_that_do_not_run_count_for_nobody(tmp_path: Path) -> None:
+def test_nodes_that_are_not_running_count_toward_no_majority(tmp_path: Path) -> None:
     """Two of five nodes may be down or paused. If three are, no node has a majority."""
     cluster = Paper(tmp_path)
     cluster.down, cluster.paused = {"n1"}, {"n2"}
@@ -62,7 +62,7 @@ def test_nodes_that_do_not_run_count_for_nobody(tmp_path: Path) -> None:
     assert lacking(cluster) == NODES
 
 
-async def test_who_gains_is_told_before_and_who_loses_after(tmp_path: Path) -> None:
+async def test_gains_are_recorded_before_a_change_and_losses_after_it(tmp_path: Path) -> None:
     """While a cut changes, no node that may have a majority is reported to lack one."""
     cluster = Paper(tmp_path)
     told: list[list[str]] = []

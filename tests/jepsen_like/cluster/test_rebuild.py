@@ -74,7 +74,7 @@ async def shells(directory: Path) -> AsyncIterator[Shells]:
         await cluster.close()
 
 
-def test_what_nodes_say_is_understood() -> None:
+def test_node_messages_are_understood() -> None:
     """The runner recognizes a refusal by the remedy that the node's message names."""
     assert REFUSAL in REMEDY
 
@@ -116,7 +116,7 @@ async def test_a_node_that_refuses_only_at_a_later_start_is_rebuilt_then(tmp_pat
         assert cluster.nemeses.rebuilt == ["n1", "n3"] and cluster.surprises == []
 
 
-async def test_a_node_that_ends_for_another_reason_is_not_rebuilt(tmp_path: Path) -> None:
+async def test_a_node_that_exits_for_another_reason_is_not_rebuilt(tmp_path: Path) -> None:
     """If the message does not name the remedy, the node keeps its disk, and its exit counts as a problem of the run."""
     async with shells(tmp_path) as cluster:
         cluster.kill("n2")
@@ -128,7 +128,7 @@ async def test_a_node_that_ends_for_another_reason_is_not_rebuilt(tmp_path: Path
         assert len(cluster.surprises) == 1 and "no such luck" in cluster.surprises[0]
 
 
-async def test_a_node_that_ends_while_it_is_stopped_is_judged_at_once(tmp_path: Path) -> None:
+async def test_a_node_that_exits_while_it_is_being_stopped_is_judged_immediately(tmp_path: Path) -> None:
     """A removed node may exit on its own just before the signal.
 
     Once it is a member again, that would be unexpected.

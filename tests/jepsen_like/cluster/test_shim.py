@@ -119,7 +119,7 @@ def test_syncs_fail_and_are_slow(shim: Shim, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("ppm", [400_000, -400_000])
-def test_monotonic_clocks_run_at_another_rate(shim: Shim, ppm: int) -> None:
+def test_monotonic_clocks_run_at_a_different_rate(shim: Shim, ppm: int) -> None:
     """All monotonic clocks are equally fast or slow, and a sleep takes as long as these clocks say."""
     shim.run_at(ppm)
     told = clocks(shim)
@@ -128,7 +128,7 @@ def test_monotonic_clocks_run_at_another_rate(shim: Shim, ppm: int) -> None:
     assert 0.5 <= told["mono"] < 5
 
 
-def test_the_wall_clock_jumps_alone(shim: Shim) -> None:
+def test_only_the_wall_clock_jumps(shim: Shim) -> None:
     """If the wall clock jumps back by an hour, the monotonic clocks do not."""
     shim.jump_wall(-3_600_000)
     told = clocks(shim)
@@ -137,13 +137,13 @@ def test_the_wall_clock_jumps_alone(shim: Shim) -> None:
     assert told["boot"] / told["true"] == pytest.approx(1, rel=0.1)
 
 
-def test_a_rate_beyond_reason_is_refused(shim: Shim) -> None:
+def test_an_unreasonable_rate_is_refused(shim: Shim) -> None:
     """A clock cannot stand still or run backwards."""
     with pytest.raises(ValueError, match="rate"):
         shim.run_at(-1_000_000)
 
 
-def test_threads_take_turns_as_soon_as_ever(library: Path, tmp_path: Path) -> None:
+def test_threads_switch_as_promptly_as_usual(library: Path, tmp_path: Path) -> None:
     """Threads wait for the GIL on a clock that the shim changes.
 
     They must not wait longer because of that, whether the clock is fast or slow.

@@ -28,7 +28,7 @@ def drained(found: Forwarding, now_ns: int = 10**12) -> list[tuple[str, str]]:
     return [(node, data[14:].decode()) for node, data in found.due(now_ns)]
 
 
-def test_a_frame_goes_to_its_station_alone() -> None:
+def test_a_frame_goes_only_to_its_station() -> None:
     """A broadcast goes to all other nodes, and a frame for an unknown address to none."""
     found = forwarding()
     found.accept(0, "n1", frame("n2", "a"))
@@ -50,7 +50,7 @@ def test_a_cut_is_directed() -> None:
     assert found.counts["cut"] == 1
 
 
-def test_a_cut_takes_what_is_under_way() -> None:
+def test_a_cut_drops_frames_in_flight() -> None:
     """A delayed frame does not arrive if its link is cut meanwhile."""
     found = forwarding()
     found.shape(Shape(delay_ms=50))
@@ -71,7 +71,7 @@ def test_delay_holds_frames_back_and_keeps_their_order() -> None:
     assert drained(found) == [("n2", f"{i:02}") for i in range(50)]
 
 
-def test_reordering_lets_frames_pass() -> None:
+def test_reordering_lets_frames_overtake() -> None:
     """All frames arrive, but not in the order in which they were sent."""
     found = forwarding()
     found.shape(Shape(reorder=0.3))
@@ -82,7 +82,7 @@ def test_reordering_lets_frames_pass() -> None:
     assert sorted(arrived) == sent and arrived != sent
 
 
-def test_loss_and_duplication_have_their_share() -> None:
+def test_loss_and_duplication_match_their_rates() -> None:
     """The shares of lost and duplicated frames are close to the requested rates."""
     found = forwarding()
     found.shape(Shape(loss=0.2, duplicate=0.25))

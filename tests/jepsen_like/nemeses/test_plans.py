@@ -48,7 +48,7 @@ def test_faults_end_before_the_run_does(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_each_family_comes_before_any_comes_again(seed: int) -> None:
+def test_each_family_occurs_before_any_repeats(seed: int) -> None:
     """That way a short run tries every requested family."""
     names = ["partition", "kill", "pause"]
     lanes = plan(names, NODES, seed, 25)
@@ -69,7 +69,7 @@ def test_each_family_comes_before_any_comes_again(seed: int) -> None:
         ("ring", "n1 | n3 n4; n2 | n4 n5; n3 | n5"),
     ],
 )
-def test_a_partition_is_told_by_its_sides(form: str, sides: str) -> None:
+def test_a_partition_is_described_by_its_sides(form: str, sides: str) -> None:
     assert sides_of({"pairs": pairs_of(form, NODES)}) == sides
 
 

@@ -70,7 +70,7 @@ def carried_out(monkeypatch: pytest.MonkeyPatch, fakes: Sequence[Fake], *, heals
     return told
 
 
-def test_a_fault_stands_in_the_history_when_ordered_and_when_in_effect(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_fault_is_recorded_when_ordered_and_when_in_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     """The start and the stop are each recorded twice, with the nodes that the fault actually hit."""
     told = carried_out(monkeypatch, [Fake("kill")])
     assert [(f, value["effective"], value["nodes"]) for f, value in told] == [
@@ -87,7 +87,7 @@ def test_a_nemesis_may_name_another_kind(monkeypatch: pytest.MonkeyPatch) -> Non
     assert [value["kind"] for _, value in told] == ["leader", "drain", "drain", "drain"]
 
 
-def test_a_fault_that_cannot_be_is_left_out_and_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_impossible_fault_is_skipped_and_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is neither stopped nor counted as done, and the history says why."""
     fake = Fake("wipe", NotNow("too much is lost already"))
     told = carried_out(monkeypatch, [fake])

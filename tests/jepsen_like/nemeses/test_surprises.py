@@ -92,7 +92,7 @@ def test_a_level_that_rises_too_early_is_a_surprise(tmp_path: Path, monkeypatch:
     assert surprises(tmp_path, raise_too_early) == []
 
 
-def test_an_old_release_that_says_nothing_is_a_surprise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_old_release_that_logs_nothing_is_a_surprise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """What the node logged before this start does not count."""
     monkeypatch.setattr(fault, "REFUSED_WAIT_S", 0.2)
     (found,) = surprises(tmp_path, lambda cluster: start_outdated(cluster, "n2"))
@@ -105,7 +105,9 @@ def test_an_old_release_that_serves_is_a_surprise(tmp_path: Path) -> None:
     assert found == f"n2 serves with the old release at protocol level {NEW}"
 
 
-def test_a_disk_of_a_former_cluster_that_serves_is_a_surprise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_disk_of_a_previous_cluster_that_serves_is_a_surprise(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Here the node with that disk reports that it is ready, and no other node refuses it."""
     monkeypatch.setattr(fault, "REFUSED_WAIT_S", 0.2)
     silent, serves = surprises(tmp_path, lambda cluster: return_with_old_disk(cluster, "n2"))

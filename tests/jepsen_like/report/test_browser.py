@@ -115,7 +115,7 @@ def test_lanes_are_drawn_wherever_the_reader_scrolls(page: Browser, big: Path) -
     assert str(page.ask("document.getElementById('tip').textContent")).startswith(f"{name} at ")
 
 
-def test_pointing_at_a_lane_tells_what_was_there(page: Browser, big: Path) -> None:
+def test_hovering_over_a_lane_shows_what_was_there(page: Browser, big: Path) -> None:
     """A tooltip shows the session, its owner with epoch and version, and the time."""
     opened(page, big)
     x, y = page.ask(
@@ -130,7 +130,7 @@ def test_pointing_at_a_lane_tells_what_was_there(page: Browser, big: Path) -> No
     assert page.ask("getComputedStyle(document.getElementById('tip')).display") == "block"
 
 
-def test_every_mark_can_be_pointed_at(page: Browser, big: Path) -> None:
+def test_every_mark_can_be_hovered_over(page: Browser, big: Path) -> None:
     """Hovering over a refusal shows its reason."""
     opened(page, big)
     x, y = page.ask(
@@ -143,7 +143,7 @@ def test_every_mark_can_be_pointed_at(page: Browser, big: Path) -> None:
     assert "VERSION_MISMATCH" in str(page.ask("document.getElementById('tip').textContent"))
 
 
-def test_keys_go_through_sessions_and_their_events(page: Browser, big: Path) -> None:
+def test_keys_navigate_sessions_and_their_events(page: Browser, big: Path) -> None:
     """There is a single tab stop. Arrow keys select a session and an event, and screen readers announce them."""
     opened(page, big)
     assert page.ask("document.querySelectorAll('button.lane[tabindex=\"0\"]').length") == 1
@@ -182,7 +182,7 @@ def test_zoom_and_pan_by_keys_buttons_wheel_and_dragging(page: Browser, big: Pat
     assert page.ask("[view.from, view.to]") == [0, whole]
 
 
-def test_filters_leave_what_was_asked_for(page: Browser, big: Path) -> None:
+def test_filters_keep_only_what_matches(page: Browser, big: Path) -> None:
     """Filters use a part of the session's id, the node or the outcome. The page says how many sessions are left."""
     opened(page, big)
     shown = "document.querySelectorAll('button.lane:not([hidden])').length"
@@ -202,7 +202,7 @@ def test_filters_leave_what_was_asked_for(page: Browser, big: Path) -> None:
     assert page.problems == []
 
 
-def test_sessions_of_another_time_can_be_left_out(page: Browser, big: Path) -> None:
+def test_sessions_outside_the_visible_time_can_be_hidden(page: Browser, big: Path) -> None:
     """After zooming in, only the few sessions with activity in that range are of interest."""
     opened(page, big)
     shown = "document.querySelectorAll('button.lane:not([hidden])').length"
@@ -213,7 +213,7 @@ def test_sessions_of_another_time_can_be_left_out(page: Browser, big: Path) -> N
     assert page.ask(shown) == 200
 
 
-def test_two_owners_glare(page: Browser, failed: Path) -> None:
+def test_two_owners_are_highlighted(page: Browser, failed: Path) -> None:
     """They are shown at the top of the page, next to the session and on its lane. A key jumps to them."""
     opened(page, failed)
     assert "two owners: 1 anomaly" in str(page.ask("document.getElementById('count').textContent"))
@@ -287,7 +287,7 @@ def test_a_link_to_one_of_many_sessions_shows_its_lane(page: Browser, big: Path)
 
 
 @pytest.mark.parametrize("is_dark", [False, True])
-def test_colours_follow_the_readers_choice(page: Browser, failed: Path, is_dark: bool) -> None:
+def test_colors_follow_the_readers_choice(page: Browser, failed: Path, is_dark: bool) -> None:
     """Both pages and the canvas can be dark on light or light on dark."""
     page.dark(is_dark)
     for name in ("ownership.html", "index.html"):
@@ -298,7 +298,7 @@ def test_colours_follow_the_readers_choice(page: Browser, failed: Path, is_dark:
     page.dark(False)
 
 
-def test_a_run_without_anything_still_draws(page: Browser, tmp_path: Path) -> None:
+def test_an_empty_run_still_draws(page: Browser, tmp_path: Path) -> None:
     """The page has no lanes and no error, and says what is missing."""
     write_report(tmp_path)
     opened(page, tmp_path)

@@ -87,7 +87,7 @@ def test_without_results_nothing_is_claimed(tmp_path: Path) -> None:
     assert 'id="verdict">UNKNOWN' in text and "results.json is missing" in text
 
 
-def test_a_verdict_that_is_none_counts_as_unknown(tmp_path: Path) -> None:
+def test_an_invalid_verdict_counts_as_unknown(tmp_path: Path) -> None:
     """Only true and false are verdicts. Any other value is not a pass."""
     for place, valid in enumerate(("yes", None, [], 1, 0)):
         verdict = {"valid": valid, "kinds": [], "stats": {}}
@@ -183,7 +183,7 @@ def test_without_matplotlib_the_page_says_how_to_get_it(tmp_path: Path, monkeypa
     assert "<img" not in text and not list(run.glob("*.png"))
 
 
-def test_a_picture_that_fails_costs_only_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_plot_that_fails_affects_nothing_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The page says that the picture could not be drawn."""
     monkeypatch.setitem(plots.PLOTS, "rate.png", lambda axes, material: [][0])
     run = write_run(tmp_path / "run", history(1, ops=10, sessions=2))
@@ -208,7 +208,7 @@ def test_rates_count_every_answer_once(tmp_path: Path) -> None:
     assert len(plots.points(found.ops)) == 300
 
 
-def test_latencies_fall_into_the_window_of_their_question(tmp_path: Path) -> None:
+def test_latencies_fall_into_the_window_of_their_request(tmp_path: Path) -> None:
     """A window has one value for each quantile, or none if there was no request in that time."""
     slow = [
         plots.Point(0.1, 5.0, "get", "ok"),
@@ -230,7 +230,7 @@ def test_ops_are_paired_where_a_checker_would_refuse() -> None:
     assert [(op.f, op.ret) for op in pair_leniently(events)] == [("get", None), ("renew", 3)]
 
 
-def test_an_error_has_its_place_where_its_events_are() -> None:
+def test_an_error_is_located_at_its_events() -> None:
     """The link leads to the session of the first event that has one, and to the time of all events."""
     told = ((1, None), (4, "s2"), (6, "s3"), (9, "s2"))
     places = Places({"index": n, "f": "get", "key": key, "time": n * 10} for n, key in told)
@@ -239,7 +239,7 @@ def test_an_error_has_its_place_where_its_events_are() -> None:
     assert places.find("nobody left a trail") is None and places.find("event 77") is None
 
 
-def test_what_a_simulation_saw_has_its_place_too() -> None:
+def test_a_simulation_error_is_located_too() -> None:
     """A simulation stops immediately and names no events.
 
     The history gives the time, and the error message names the session.
@@ -253,13 +253,13 @@ def test_what_a_simulation_saw_has_its_place_too() -> None:
     assert Places(events[:2]).find(said) is None
 
 
-def test_sessions_are_counted_as_people_do() -> None:
+def test_sessions_are_sorted_naturally() -> None:
     """The session s9 comes before s10."""
     assert sorted(["s10", "s9", "a", "s9b"], key=natural) == ["a", "s9", "s9b", "s10"]
 
 
 @pytest.mark.usefixtures("no_pictures")
-def test_the_figures_of_a_checker_are_told_in_words(tmp_path: Path) -> None:
+def test_the_figures_of_a_checker_are_described_in_words(tmp_path: Path) -> None:
     """A zero figure is left out, and a figure from a new checker is shown under its name."""
     stats = {"answers_without_quorum": 1_200, "deaf": 0, "refusal_max_ms": 2.5, "new_thing": 3, "seconds": 0.1}
     results = {"valid": True, "checkers": {"quorumless": Verdict(True, "quorumless", stats=stats).as_dict()}}

@@ -86,7 +86,7 @@ def test_runs_are_listed_newest_first_with_their_verdicts(store: Path) -> None:
     assert text.index("FAIL") < text.index("PASS") < text.index("no verdict") and text.count('class="run"') == 3
 
 
-def test_a_damaged_run_is_listed_all_the_same(store: Path) -> None:
+def test_a_damaged_run_is_still_listed(store: Path) -> None:
     """That holds whatever its files contain."""
     run = store / "ownership-all" / "20260103T030405.000"
     for text in ("", "[]", '{"valid": {"a": 1}, "checkers": 3}', "\x00"):
@@ -106,7 +106,7 @@ def test_simulated_runs_are_listed_too(store: Path) -> None:
     assert find(store, "sim-7/data/note.txt") is None and find(store, "sim-7/n1.log") is not None
 
 
-def test_runs_of_the_benchmark_are_listed_beside_those_of_tests(store: Path) -> None:
+def test_benchmark_runs_are_listed_next_to_test_runs(store: Path) -> None:
     """They have no verdict. The list links to their table and picture."""
     run = store / "bench" / "20260104T030405.000"
     run.mkdir(parents=True)
@@ -127,7 +127,7 @@ def test_an_empty_store_says_so(tmp_path: Path) -> None:
     assert "No runs yet" in catalogue.render(tmp_path / "gone")
 
 
-def test_pages_and_files_are_served_as_they_lie_there(store: Path) -> None:
+def test_pages_and_files_are_served_unchanged(store: Path) -> None:
     """The list, pages, pictures and logs have the right types. A run without pages is shown as a list of files."""
 
     async def work(session: ClientSession, url: URL) -> None:
@@ -238,7 +238,7 @@ def test_the_command_serves_until_it_is_told_to_stop(store: Path) -> None:
             it.kill()
 
 
-def test_a_store_that_is_not_there_is_a_bad_argument(tmp_path: Path) -> None:
+def test_a_missing_store_is_a_bad_argument(tmp_path: Path) -> None:
     """The exit status is 254, as for all bad arguments."""
     found = CliRunner().invoke(main, ["serve", "--store", str(tmp_path / "none")])
     assert found.exit_code == BAD_ARGUMENTS and json.dumps(found.output)

@@ -32,7 +32,7 @@ def seen(owner: str, epoch: int, version: int, state: str = "ATTACHED") -> dict[
     return {**told, "binding": None}
 
 
-def test_an_owner_is_known_from_the_first_answer_to_the_last_question(tmp_path: Path) -> None:
+def test_an_owner_is_known_from_the_first_response_to_the_last_request(tmp_path: Path) -> None:
     """The owner is unknown from the last request that showed one owner to the first response that shows the next."""
     events = [
         *answer(1, 10, 20, seen("n1", 1, 1)),
@@ -46,7 +46,7 @@ def test_an_owner_is_known_from_the_first_answer_to_the_last_question(tmp_path: 
     assert [row[6:] for row in lane["own"]] == [[1, 2], [3, 3]]
 
 
-def test_old_news_do_not_move_an_owner_back(tmp_path: Path) -> None:
+def test_stale_reads_do_not_move_an_owner_back(tmp_path: Path) -> None:
     """A stale state in a local read does not change the lane if a newer answer is known."""
     events = [
         *answer(1, 10, 20, seen("n1", 1, 1)),
@@ -75,7 +75,7 @@ def test_every_session_has_a_lane_and_every_op_a_mark(tmp_path: Path) -> None:
         assert [op[0] for op in lane["ops"]] == sorted(op[0] for op in lane["ops"])
 
 
-def test_outcomes_and_reasons_are_told_op_by_op(tmp_path: Path) -> None:
+def test_outcomes_and_reasons_are_shown_per_op(tmp_path: Path) -> None:
     """An operation succeeded, was refused for a reason, has an unknown outcome, or was never answered."""
     base = {"f": "renew", "key": "s1", "node": "n2"}
     events: list[dict[str, Any]] = [{**base, "time": n * MS, "type": "invoke", "process": n} for n in range(4)]
@@ -91,7 +91,7 @@ def test_outcomes_and_reasons_are_told_op_by_op(tmp_path: Path) -> None:
     assert [data["reasons"][op[5]] if op[5] >= 0 else None for op in ops] == [None, "NOT_OWNER", "TIMEOUT", None]
 
 
-def test_sights_are_joined_only_where_they_are_close() -> None:
+def test_observations_are_joined_only_if_they_are_close() -> None:
     """A bar joins observations of one owner. A long gap or a different epoch starts a new bar."""
     second = 1_000_000_000
     moments = [
@@ -152,7 +152,7 @@ def test_faults_are_bands_with_their_detail(tmp_path: Path) -> None:
     assert data["faults"][1] == [kill, killed // 1000, killed // 1000, "n2", '{"form": "halves"}', 1]
 
 
-def test_leaders_are_told_by_term(tmp_path: Path) -> None:
+def test_leaders_are_shown_by_term(tmp_path: Path) -> None:
     """A node leads from when it reports so until it reports otherwise."""
     maker = Maker(1)
     for node, role in (("n1", "leader"), ("n2", "follower"), ("n1", "follower"), ("n2", "leader")):
@@ -191,7 +191,7 @@ def test_a_page_loads_nothing_and_markup_in_a_history_stays_text(tmp_path: Path)
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_world_that_keeps_the_promise_has_nobody_marked(tmp_path: Path, seed: int) -> None:
+def test_a_valid_history_has_no_error_marks(tmp_path: Path, seed: int) -> None:
     """In a valid history, the lanes follow the versions, epochs never go back, and segments never overlap."""
     run = reference.run(seed, 200)
     data = build(tmp_path, run.history)

@@ -61,7 +61,7 @@ def test_an_unknown_command_is_refused() -> None:
     assert CliRunner().invoke(main, ["--tets"]).exit_code == BAD_ARGUMENTS
 
 
-def test_a_directory_that_is_no_run_is_not_analyzed(tmp_path: Path) -> None:
+def test_a_directory_that_is_not_a_run_is_not_analyzed(tmp_path: Path) -> None:
     """`analyze` says which files are missing."""
     found = CliRunner().invoke(main, ["analyze", str(tmp_path)])
     assert found.exit_code == BAD_ARGUMENTS and "is not a run directory" in found.output
@@ -88,7 +88,7 @@ def test_the_verdict_is_the_exit_status(
 
 
 @pytest.mark.usefixtures("light")
-def test_a_nemesis_that_cannot_be_had_is_told_and_is_no_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unavailable_nemesis_is_reported_and_is_not_a_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With `member` alone, nothing is run and the verdict is unknown. `test-all` lists it as unavailable."""
     with tempfile.TemporaryDirectory(prefix="jl", dir="/tmp") as short:
         monkeypatch.setattr(tempfile, "tempdir", short)

@@ -28,7 +28,7 @@ def ops(name: str, seed: int) -> list[object]:
 
 
 @pytest.mark.parametrize("name", sorted(WORKLOADS))
-def test_one_seed_asks_the_same(name: str) -> None:
+def test_one_seed_gives_the_same_ops(name: str) -> None:
     """The same seed gives the same operations, and another seed gives others."""
     assert ops(name, 1) == ops(name, 1) != ops(name, 2)
 

@@ -48,7 +48,7 @@ def sound(seed):
 
 @pytest.mark.plain
 @pytest.mark.parametrize("mutant", [name for name in ATTACH_MUTANTS if name not in SCHEDULES])
-def test_races_fail_with_a_defect_alone(mutant):
+def test_races_fail_only_with_a_defect(mutant):
     for seed in SEEDS:
         found = run_plan(races(seed), Options(mutant=mutant)).found
         if any(check == "attach_rules" and WORDS[mutant] in error for check, error in found):

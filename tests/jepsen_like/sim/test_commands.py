@@ -127,7 +127,7 @@ def test_a_mutant_leaves_nothing_behind(original: object) -> None:
     assert vars(Dispatcher)["fenced"] is original
 
 
-def test_an_inherited_attribute_is_taken_out_again() -> None:
+def test_an_inherited_attribute_is_removed_again() -> None:
     """If a class only inherits an attribute, the class has none of its own afterwards."""
 
     class Base:

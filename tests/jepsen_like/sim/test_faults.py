@@ -45,7 +45,7 @@ def test_the_others_serve_without_a_minority(monkeypatch: pytest.MonkeyPatch, wa
     assert len(world.finals()) == 3
 
 
-def test_a_minority_that_was_never_well_is_noticed() -> None:
+def test_a_majority_that_cannot_serve_alone_is_noticed() -> None:
     """If the majority cannot serve alone, that is an error, even if the repaired cluster serves later."""
     world = World(replace(plan_with(2), leaves_broken=True))
     serving = world.serving
@@ -69,7 +69,7 @@ def test_an_event_that_never_ends_is_noticed(monkeypatch: pytest.MonkeyPatch) ->
     assert any(kind == "spins" and "endless" in detail for kind, detail in world.violations)
 
 
-def test_a_node_stops_when_a_session_has_changed_in_memory_that_nobody_touches() -> None:
+def test_a_node_stops_when_an_untouched_session_has_changed_in_memory() -> None:
     """It detects this itself, at its next snapshot."""
     small = {"raftstore.store.ownership.sessions.UNPACKED_KEPT": 0, "raftstore.store.ownership.sessions.PACK_MIN": 1}
     plan = replace(quiet_plan(), snapshot_every_entries=20, bounds=small)
@@ -92,7 +92,7 @@ def test_a_node_stops_when_a_session_has_changed_in_memory_that_nobody_touches()
     assert failures[0] == "STATE_DIVERGENCE" and "changed in this node's memory" in failures[1]
 
 
-def test_a_former_process_reaches_neither_its_disk_nor_its_peers() -> None:
+def test_a_previous_process_reaches_neither_its_disk_nor_its_peers() -> None:
     """It runs alongside the next process with its own clock, and adds nothing to the log or the audit files."""
     world = World(plan_with(3))
     machine = world.machine_list[0]

@@ -51,7 +51,7 @@ def plans_with(feature):
 
 @pytest.mark.plain
 @pytest.mark.parametrize("mutant", DEFECTS)
-def test_a_seed_reaches_the_feature_and_fails_with_its_defect_alone(mutant):
+def test_a_seed_reaches_the_feature_and_fails_only_with_its_defect(mutant):
     feature, check = DEFECTS[mutant]
     for plan in plans_with(feature):
         if check in dict(run_plan(plan, Options(mutant=mutant)).found):

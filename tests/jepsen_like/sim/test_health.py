@@ -54,7 +54,7 @@ def scene_plan(mode, names, seed):
 
 @pytest.mark.plain
 @pytest.mark.parametrize("mutant", HEALTH_MUTANTS)
-def test_a_scene_fails_with_its_defect_alone(mutant):
+def test_a_scene_fails_only_with_its_defect(mutant):
     """One of a few seeds shows the defect, and the same run passes without it."""
     names, check, words = SCENES[mutant]
     for seed in SEEDS:

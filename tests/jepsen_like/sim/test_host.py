@@ -46,7 +46,7 @@ def sound(seed):
 @pytest.mark.slow
 @pytest.mark.plain
 @pytest.mark.parametrize("mutant", HOST_MUTANTS)
-def test_servers_fail_with_a_defect_alone(mutant):
+def test_servers_fail_only_with_a_defect(mutant):
     for seed in SEEDS:
         found = run_plan(busy_servers(seed), Options(mutant=mutant)).found
         if any(check == HOST_MUTANTS[mutant].noticed_by and WORDS[mutant] in error for check, error in found):

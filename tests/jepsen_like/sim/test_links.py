@@ -57,7 +57,7 @@ class Nodes:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_nodes_that_dial_each_other_at_once_keep_one_connection(seed: int) -> None:
+def test_nodes_that_dial_each_other_simultaneously_keep_one_connection(seed: int) -> None:
     """Both ends belong to the same connection, and it stays."""
     nodes = Nodes(seed, dial_delay_ms=0)
     nodes.start()
@@ -71,7 +71,7 @@ def test_nodes_that_dial_each_other_at_once_keep_one_connection(seed: int) -> No
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_what_the_accepting_node_says_at_once_arrives(seed: int) -> None:
+def test_what_the_accepting_node_sends_immediately_arrives(seed: int) -> None:
     """It never overtakes the hello, because the node that has dialed would drop it."""
     nodes = Nodes(seed)
     nodes.heard["b"].peer_connected = lambda *_: nodes.send("b", "a", b"first")  # type: ignore[method-assign]
@@ -98,7 +98,7 @@ def test_links_follow_the_members() -> None:
 
 
 @pytest.mark.parametrize("superseded_deliver", [False, True])
-def test_after_greeting_again_nothing_of_the_former_connections_arrives(superseded_deliver: bool) -> None:
+def test_after_a_new_hello_nothing_from_the_previous_connections_arrives(superseded_deliver: bool) -> None:
     """Not even data that arrived together with the message that gave the cluster id."""
     nodes = Nodes(2)
     nodes.network.superseded_deliver = superseded_deliver
@@ -121,7 +121,7 @@ def test_after_greeting_again_nothing_of_the_former_connections_arrives(supersed
 
 
 @pytest.mark.parametrize("removed", "ab")
-def test_a_removed_node_hears_by_which_map(removed: str) -> None:
+def test_a_removed_node_learns_which_map_removed_it(removed: str) -> None:
     """Whichever of the two has dialed."""
     (kept,) = set("ab") - {removed}
     nodes = Nodes(3)

@@ -64,7 +64,7 @@ def test_a_member_without_a_seat_counts_as_lost() -> None:
     assert not has_majority(FIRST, [("n1", 1), ("n2", 9)])
 
 
-def test_every_map_in_a_log_may_come_into_force() -> None:
+def test_every_map_in_a_log_may_take_effect() -> None:
     """It is forgotten once a newer one is in effect."""
     maps, second, other = Maps(), FIRST.without_member("n3"), FIRST.without_member("n2")
     maps.took_effect(FIRST)

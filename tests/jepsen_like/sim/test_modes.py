@@ -79,7 +79,7 @@ def sound_run(mode: str, names: str, seconds: int, seed: int) -> Result:
 
 @pytest.mark.plain
 @pytest.mark.parametrize("mutant", MODE_MUTANTS)
-def test_a_scene_fails_with_its_defect_alone(mutant: str) -> None:
+def test_a_scene_fails_only_with_its_defect(mutant: str) -> None:
     """One of a few seeds shows the defect, and the same run passes without it."""
     names, check, seconds = SCENES[mutant]
     for seed in SEEDS:

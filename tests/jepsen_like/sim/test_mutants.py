@@ -77,7 +77,7 @@ def test_a_lost_audit_event_is_noticed() -> None:
     assert "audit" in found_after_power_failures("audit-never-synced")
 
 
-def test_a_program_that_hears_of_no_loss_is_noticed() -> None:
+def test_a_program_that_is_not_notified_of_losses_is_noticed() -> None:
     """It has no `on_release`, and keeps serving sessions that others have taken over."""
     plan = replace(draw(0, time_limit_s=60), releases=False, follows_recipe=False)
     assert run_plan(plan, Options()).valid is True
@@ -101,7 +101,7 @@ def test_a_client_with_two_names_is_noticed() -> None:
 
 @pytest.mark.plain
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_a_schedule_fails_with_its_defect_alone(name: str) -> None:
+def test_a_schedule_fails_only_with_its_defect(name: str) -> None:
     """The same schedule passes without the defect."""
     sound = run_schedule(name)
     assert sound.valid is True, sound.line()

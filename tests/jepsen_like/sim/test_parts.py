@@ -61,7 +61,7 @@ def test_each_task_has_its_own_context_variables() -> None:
     assert (seen, errors) == (["first", "second"], [])
 
 
-def test_who_never_waits_is_stopped() -> None:
+def test_a_process_that_never_waits_is_stopped() -> None:
     """Otherwise a process that never waits would stop virtual time."""
     scheduler, loop, _ = make_loop()
 
@@ -112,7 +112,7 @@ def test_a_thread_takes_the_time_of_its_disk() -> None:
     assert len(told) == 3
 
 
-def test_nothing_of_a_dead_process_happens() -> None:
+def test_a_dead_process_has_no_effects() -> None:
     """Whatever a process has scheduled or is waiting for ends with the process."""
     scheduler, loop, errors = make_loop()
     seen: list[str] = []
@@ -131,7 +131,7 @@ def test_nothing_of_a_dead_process_happens() -> None:
     assert errors == []
 
 
-def test_a_paused_process_goes_on_in_order() -> None:
+def test_a_paused_process_resumes_in_order() -> None:
     """A pause delays all events but keeps their order. If only the loop stalls, threads keep running."""
     scheduler, life = Scheduler(), Life()
     seen: list[str] = []
@@ -156,7 +156,7 @@ def written(disk: SimDisk, at: int, *, sync: bool) -> Any:
     return file
 
 
-def test_a_power_loss_before_the_sync_is_through_may_lose_it() -> None:
+def test_a_power_loss_before_the_sync_completes_may_lose_the_data() -> None:
     """Data is safe only from the instant at which its sync is done."""
     disk = SimDisk(Random(1))
     disk.sync_min_ns = disk.sync_max_ns = 10
@@ -174,7 +174,7 @@ def test_a_power_loss_afterwards_keeps_it() -> None:
     assert disk.open("/f").pread(3, 0) == b"new"
 
 
-def test_what_came_after_the_crash_never_was() -> None:
+def test_what_came_after_the_crash_never_happened() -> None:
     """A thread may be ahead of the world's time. What it does after the instant of the crash never happens."""
     disk = SimDisk(Random(1))
     disk.sync_min_ns = disk.sync_max_ns = 10
@@ -243,7 +243,7 @@ def watched_lists(found: list[str]) -> tuple[Scheduler, list[Owned], list[Tracke
     return scheduler, lists, [Tracker(promise, f"p{i}", f"n{i}", clock, owned) for i, owned in enumerate(lists)]
 
 
-def test_two_owners_are_seen_at_once() -> None:
+def test_two_owners_are_seen_immediately() -> None:
     """A second owner is an error during the first one's interval, but not after it."""
     found = list[str]()
     scheduler, lists, trackers = watched_lists(found)
@@ -288,7 +288,7 @@ def test_an_answer_that_was_never_true_is_seen(defect: str | None) -> None:
     assert found == (["torn_answer"] if defect else [])
 
 
-def test_the_watched_list_notes_every_change() -> None:
+def test_the_watched_list_records_every_change() -> None:
     """That holds for every way in which the node changes its list."""
     held = Held({})
     for change in (lambda: held.__setitem__("a", 1), lambda: held.pop("a", None), held.clear):
@@ -313,7 +313,7 @@ def test_a_plan_shrinks_to_what_matters() -> None:
     assert smaller.ops == (op,)
 
 
-def test_a_data_path_outlives_its_process_until_the_lease_ends() -> None:
+def test_a_data_path_outlives_its_process_until_the_lease_expires() -> None:
     """If another gateway carries the session before then, that is a violation. Afterwards it is not."""
     scheduler = Scheduler()
     found: list[tuple[str, str]] = []

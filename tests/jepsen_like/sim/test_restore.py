@@ -31,7 +31,7 @@ def test_a_restored_cluster_keeps_every_promise(seed: int, tmp_path: Path) -> No
     assert checkers["eras"]["stats"]["eras"] == 2
 
 
-def test_half_of_the_seats_may_go_on() -> None:
+def test_half_of_the_seats_may_continue() -> None:
     """A leader may take the seat of a lost disk away, and then the other half is a majority."""
     maps = Maps()
     maps.appended(FIRST)

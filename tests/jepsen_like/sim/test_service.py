@@ -60,7 +60,7 @@ SCENES = {
 
 @pytest.mark.plain
 @pytest.mark.parametrize("mutant", SERVICE_MUTANTS)
-def test_a_scene_fails_with_its_defect_alone(mutant: str) -> None:
+def test_a_scene_fails_only_with_its_defect(mutant: str) -> None:
     """One of a few seeds shows the defect, and the same run passes without it."""
     scene = SCENES[mutant]
     for plan in map(scene.plan, SEEDS):

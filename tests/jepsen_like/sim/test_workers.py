@@ -32,7 +32,7 @@ def test_a_defect_is_noticed_for_the_right_reason(mutant):
 
 
 @pytest.mark.slow
-def test_a_seed_with_workers_repeats_itself():
+def test_a_seed_with_workers_is_repeatable():
     first, second = (run_seed(1, Options(12, extras=("workers",))) for _ in range(2))
     assert first.valid is True, first.line()
     assert first.digest == second.digest

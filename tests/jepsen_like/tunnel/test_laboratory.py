@@ -39,7 +39,7 @@ def test_two_carriers_are_found(looks: str, pairs: list[tuple[str, str]]) -> Non
     assert carriers.overlaps == [("alice", *pair) for pair in pairs]
 
 
-def test_carriers_of_different_clients_are_no_overlap() -> None:
+def test_carriers_of_different_clients_are_not_an_overlap() -> None:
     carriers = Carriers()
     for gateway, clients in (("A", "xy"), ("B", "z"), ("A", "xy"), ("B", "yz"), ("A", "xy")):
         carriers.add(gateway, set(clients))
@@ -65,7 +65,7 @@ def test_a_random_order_has_each_fault_in_each_round_and_can_be_repeated() -> No
     assert [sorted(orders[0][i : i + 6]) for i in (0, 6, 12)] == [list("abcdef")] * 3
 
 
-def test_the_table_shows_the_longest_of_all_tries() -> None:
+def test_the_table_shows_the_longest_of_all_attempts() -> None:
     first = FaultTrial("off", "A", "B", 10, 20, 1, broken=0, last_ms=None, problems=())
     second = replace(first, silent_ms=30, last_ms=40, broken=2)
     other = replace(first, fault="off (keepalived)", later_ms=None)
@@ -79,7 +79,7 @@ def test_the_table_shows_the_longest_of_all_tries() -> None:
     assert "2 TCP connections broke" in shown.getvalue()
 
 
-def test_the_picture_has_each_try_in_the_row_of_its_fault() -> None:
+def test_the_plot_has_each_attempt_in_the_row_of_its_fault() -> None:
     first = FaultTrial("off", "A", "B", 10, 20, 1, broken=0, last_ms=None, problems=())
     [axes] = plot.figure_of([first, replace(first, fault="move", silent_ms=3), replace(first, tcp_silent_ms=40)]).axes
     faults = [label.get_text() for label in axes.get_yticklabels()]

@@ -85,7 +85,7 @@ def test_clients_are_still_down_if_one_has_lost_the_last_seconds(outage, is_stil
     assert Loss.of([[], [outage]], broken=0, watch_s=45).is_still_down is is_still_down
 
 
-def test_a_time_without_a_holder_is_no_move() -> None:
+def test_a_time_without_a_holder_is_not_a_move() -> None:
     assert moves(["vpn-1", None, "vpn-1"]) == 0
     assert moves(["vpn-1", None, "vpn-2", "vpn-1"]) == 2
 
@@ -167,7 +167,7 @@ def test_a_long_link_delays_frames_or_loses_them(loss: float) -> None:
 
 
 @pytest.mark.slow
-def test_a_power_failure_ends_the_plain_server_and_moves_the_virtual_ip(tmp_path: Path) -> None:
+def test_a_power_failure_stops_the_plain_server_and_moves_the_virtual_ip(tmp_path: Path) -> None:
     if why := why_no_laboratory():
         pytest.skip(why)
     habits = (TrafficPattern(), TrafficPattern(wakes_s=8, is_late=True), TrafficPattern(wakes_s=8, also_sends_to=SINK))

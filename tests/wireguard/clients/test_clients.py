@@ -30,7 +30,7 @@ def test_all_gateways_read_the_same_clients_from_the_shared_table() -> None:
     assert clients.clients_in(entries) == {"alice": alice, "bob": alice}
 
 
-def test_a_client_that_is_added_again_gets_another_entry() -> None:
+def test_a_client_that_is_added_again_gets_a_different_entry() -> None:
     """Otherwise a gateway that was cut off would not notice that the client was gone for a while."""
     alice = clients.ClientEntry(ALICE_PUBLIC, ("10.0.0.129",), new_key())
     first, second = alice.pack(), alice.pack()
@@ -39,14 +39,14 @@ def test_a_client_that_is_added_again_gets_another_entry() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["", "alice", ALICE_PUBLIC[:-1], ALICE_PUBLIC + "\n", "A" * 43 + "é", "AAAA"])
-def test_what_is_no_key_is_refused(wrong: str) -> None:
+def test_an_invalid_key_is_refused(wrong: str) -> None:
     """A key becomes an argument of `wg`, so it must not be anything else."""
     with pytest.raises(InvalidArgument, match="44 characters"):
         check_key(wrong)
 
 
 @pytest.mark.parametrize("wrong", ["", "-alice", "alice smith", "a" * 49, "alice\n", "alice/1"])
-def test_a_name_that_would_confuse_somebody_is_refused(wrong: str) -> None:
+def test_a_confusing_name_is_refused(wrong: str) -> None:
     assert clients.check_name("alice.phone-2") == "alice.phone-2"
     with pytest.raises(InvalidArgument, match="letters, digits"):
         clients.check_name(wrong)

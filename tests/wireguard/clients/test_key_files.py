@@ -40,10 +40,10 @@ def test_anything_else_is_refused_without_being_shown(text, problem):
 
 
 @pytest.mark.parametrize("form", [" {}\r\n", "\ufeff{}\xa0", "'{}'", "PublicKey={}", "  public key: {}"])
-def test_a_pasted_key_may_bring_its_surroundings(form):
+def test_a_pasted_key_may_include_surrounding_text(form):
     assert pasted_key(form.format(KEY), "public") == KEY
 
 
-def test_a_private_key_is_not_taken_for_a_public_one():
+def test_a_private_key_is_not_mistaken_for_a_public_one():
     with pytest.raises(InvalidArgument, match="labelled as a private key"):
         pasted_key(f"PrivateKey = {KEY}", "public")

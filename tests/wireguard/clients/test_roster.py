@@ -58,14 +58,14 @@ def roster():
         ({"keepalive": -1}, "use 1 to 65535 seconds"),
     ],
 )
-def test_a_refused_client_is_told_why_and_takes_nothing(roster, fields, problem):
+def test_a_refused_client_gets_a_reason_and_reserves_nothing(roster, fields, problem):
     with pytest.raises(InvalidArgument) as refusal:
         roster.admit("carol", CAROL._replace(**fields))
     assert problem in str(refusal.value)
     assert roster.admit("carol", CAROL) == CAROL
 
 
-def test_an_admitted_client_counts_like_those_of_the_table(roster):
+def test_an_admitted_client_counts_like_those_in_the_table(roster):
     roster.admit("carol", CAROL)
     for name in ("alice", "bob", "carol"):
         assert name in roster
@@ -75,20 +75,20 @@ def test_an_admitted_client_counts_like_those_of_the_table(roster):
         roster.admit("dave", CAROL._replace(key=new_key()))
 
 
-def test_networks_may_be_nested_and_get_their_usual_form(roster):
+def test_networks_may_be_nested_and_are_normalized(roster):
     typed = ("192.168.0.1/16", " 192.168.7.128/25", "10.8.0.0/24", "FD00:0::/64", "fd00::/64", "10.8.0.99/32")
     entry = roster.admit("carol", CAROL._replace(networks=typed, endpoint="Site.Example.org:1", keepalive=0, label=""))
     networks = ("192.168.0.0/16", "192.168.7.128/25", "10.8.0.0/24", "fd00::/64")
     assert entry == CAROL._replace(networks=networks, endpoint="site.example.org:1")
 
 
-def test_a_free_address_is_nobody_s(roster):
+def test_a_free_address_belongs_to_no_client(roster):
     assert roster.free_addresses() == ("10.8.0.8",)
     assert free_addresses(["fd00::/48"], ["fd00::/64", "fd00::/32", "fd00:0:0:1::"]) == ("fd00:0:0:1::1",)
     assert free_addresses(["10.0.0.1/32", "10.0.0.2/31"], ["10.0.0.1", "10.0.0.2"]) == ("10.0.0.3",)
 
 
-def test_a_single_address_outside_of_the_ranges_lies_behind_the_client(roster):
+def test_a_single_address_outside_the_ranges_is_behind_the_client(roster):
     allowed = ["10.8.0.9/32", "172.16.0.1/32", "172.17.0.1/24"]
     assert roster.split(allowed) == (("10.8.0.9",), ("172.16.0.1/32", "172.17.0.0/24"))
     assert Roster().split(allowed) == (("10.8.0.9", "172.16.0.1"), ("172.17.0.0/24",))
@@ -107,5 +107,5 @@ def test_what_an_older_gateway_would_misread_needs_level_2():
         check_level(old, "carol", site)
 
 
-def test_a_label_cannot_steer_a_terminal():
+def test_a_label_cannot_control_a_terminal():
     assert printable("Zoë's\x1b[2J\n\u202ephone") == "Zoë's\\x1b[2J\\n\\u202ephone"

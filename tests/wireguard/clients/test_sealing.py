@@ -10,7 +10,7 @@ from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, public_k
 SERVER, CLIENT, PRESHARED = new_key(), public_key(new_key()), new_key()
 
 
-def test_a_sealed_key_opens_with_the_key_of_the_gateways_and_shows_nothing():
+def test_a_sealed_key_opens_with_the_gateways_key_and_reveals_nothing():
     first, second = PresharedKeySeal(SERVER).seal(PRESHARED, CLIENT), PresharedKeySeal(SERVER).seal(PRESHARED, CLIENT)
     assert first != second
     assert b64decode(PRESHARED) not in b64decode(first)
@@ -32,7 +32,7 @@ def test_a_sealed_key_opens_for_no_other_gateway_or_client_and_not_when_it_is_da
             PresharedKeySeal(server).open(text, client)
 
 
-def test_a_key_that_a_release_has_sealed_opens():
+def test_a_key_sealed_by_an_earlier_release_opens():
     """Commit 4f510df produced this value. Such values are stored in shared tables and in backups."""
     sealed = "SxE6pA0WV62L2EG9NTPGuqYlZ8Pl3cmVczu7vrVIsFzfgzC6mc2ZfURl59HnEej7j5SYuX3DbAuDrv1E"
     server, client, preshared = (b64encode(bytes(range(start, start + 32))).decode() for start in (0, 32, 64))

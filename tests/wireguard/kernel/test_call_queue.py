@@ -75,7 +75,7 @@ def test_the_window_follows_the_round_trip_and_keeps_the_queue_short(round_trip_
     assert outcome.longest_queue < COOKIES_FROM
 
 
-def test_far_clients_do_not_hold_each_other_up():
+def test_distant_clients_do_not_delay_each_other():
     """With a fixed window they would take 8 s and 26 s."""
     chance = random.Random(1)
     for round_trips_s in ([chance.uniform(0.01, 0.15) for _ in range(10_000)], [RESPONSE_TIMEOUT_S + 0.05] * 10_000):
@@ -89,7 +89,7 @@ def test_without_a_window_the_model_is_overloaded(monkeypatch):
 
 
 @pytest.mark.parametrize("living", [range(9_500, 10_000), range(0, 10_000, 20), range(500, 10_000, 1_000)])
-def test_thousands_of_silent_clients_do_not_hold_the_living_up(living):
+def test_thousands_of_silent_clients_do_not_delay_the_live_ones(living):
     """With a fixed window and the same timeout, they would take 25 s."""
     outcome = call_all([0.02 if number in living else None for number in range(10_000)])
     assert outcome.finished_s.keys() == set(living) and max(outcome.finished_s.values()) < 4.0
@@ -116,7 +116,7 @@ def test_the_window_does_not_grow_while_wireguard_sends_cookie_replies():
     assert counts == [WINDOW_MIN] * 4 + [2 * WINDOW_MIN]
 
 
-def test_an_unanswered_call_is_repeated_at_growing_pauses_and_then_ends():
+def test_an_unanswered_initiation_is_retried_with_backoff_and_then_dropped():
     queue = queue_of(2)
     queue.add([call(2, is_repeated=False)])
     send(queue, 0.0)
@@ -126,7 +126,7 @@ def test_an_unanswered_call_is_repeated_at_growing_pauses_and_then_ends():
     assert not queue.keys
 
 
-def test_only_senders_get_a_repetition_while_first_calls_wait_and_the_others_expire():
+def test_only_senders_get_a_retry_while_first_initiations_wait_and_the_others_expire():
     queue = queue_of(1_000)
     send(queue, 0.0)
     queue.note_senders(["198.51.100.7:5"])

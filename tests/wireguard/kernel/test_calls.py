@@ -41,7 +41,7 @@ def place(receiver):
     return str(Address(*receiver.getsockname()))
 
 
-def test_the_window_prevents_the_cookie_replies_that_a_burst_of_responses_sets_off(lone, monkeypatch):
+def test_the_window_prevents_the_cookie_replies_that_a_burst_of_responses_triggers(lone, monkeypatch):
     """The clients hold their responses back for as long as initiations keep arriving."""
     if uses_kernel():
         pytest.skip("the kernel's WireGuard bears four times as many")
@@ -71,7 +71,9 @@ def window(gateway):
     return gateway.path._path.handshakes._queue._window
 
 
-def test_a_sender_is_called_while_silent_clients_fill_the_window_and_the_others_wait(lone, monkeypatch, caplog):
+def test_a_sender_gets_an_initiation_while_silent_clients_fill_the_window_and_the_others_wait(
+    lone, monkeypatch, caplog
+):
     gateway = lone.first
     gateway.start()
     fix_window(monkeypatch, 2)
@@ -95,7 +97,7 @@ def test_a_sender_is_called_while_silent_clients_fill_the_window_and_the_others_
     assert {key: peer.keepalive for key, peer in gateway.peers().items()} == dict.fromkeys(keys[:2] + keys[3:], 25)
 
 
-def test_a_client_that_connects_while_its_call_waits_gets_its_keepalive(lone, monkeypatch):
+def test_a_client_that_connects_while_its_initiation_is_queued_gets_its_keepalive(lone, monkeypatch):
     gateway, client = lone.first, Remote(lone.net.near, keepalive=25)
     gateway.start()
     fix_window(monkeypatch, 0)
@@ -106,7 +108,7 @@ def test_a_client_that_connects_while_its_call_waits_gets_its_keepalive(lone, mo
     assert gateway.peers()[client.key].endpoint == f"{HOST}:{LISTENS}"
 
 
-def test_new_endpoints_wait_while_many_calls_do_and_departures_do_not(lone, monkeypatch):
+def test_new_endpoints_wait_while_many_initiations_are_queued_and_departures_do_not(lone, monkeypatch):
     gateway, client, leaving = lone.first, Remote(lone.net.near), some_key()
     gateway.start()
     fix_window(monkeypatch, 0)
@@ -122,7 +124,7 @@ def test_new_endpoints_wait_while_many_calls_do_and_departures_do_not(lone, monk
     assert leaving not in found and found[client.key] == f"{HOST}:{LISTENS}"
 
 
-def test_a_new_process_makes_the_calls_that_were_waiting(lone, monkeypatch):
+def test_a_new_process_sends_the_initiations_that_were_queued(lone, monkeypatch):
     gateway = lone.first
     gateway.start()
     with udp(lone.net.near, HOST) as client:
@@ -148,7 +150,7 @@ def test_a_client_that_answers_late_is_announced_again(lone, monkeypatch):
     assert [peer.key for peer in announced] == [client.key]
 
 
-def test_in_balanced_the_calls_for_hints_share_the_window(lone, monkeypatch):
+def test_in_balanced_mode_the_initiations_for_hints_share_the_window(lone, monkeypatch):
     gateway = lone.first
     gateway.start(mode="balanced")
     gateway.run(gateway.path._installed.poll({}))

@@ -85,7 +85,7 @@ def test_a_site_needs_no_address_and_its_network_may_contain_the_gateways(lone):
     assert gateway.claimed() == set()
 
 
-def test_routes_that_no_peer_has_are_removed_at_the_start(lone):
+def test_routes_that_no_peer_has_are_removed_at_startup(lone):
     gateway, key = lone.first, some_key()
     gateway.start()
     gateway.sh("ip route add 192.168.8.0/24 dev wg0")
@@ -168,7 +168,7 @@ def test_a_gateway_with_a_gate_starts_again_with_tunnel_addresses_in_the_clients
     assert gateway.host.inside(gateway.path.gate.is_attached)
 
 
-def test_former_tunnel_addresses_go_and_those_of_an_operator_stay(lone):
+def test_old_tunnel_addresses_are_removed_and_those_of_an_operator_stay(lone):
     gateway = lone.first
 
     def addresses():

@@ -75,7 +75,7 @@ def test_clients_that_do_follow_are_not_named(lone, monkeypatch):
 
 
 @pytest.mark.slow
-def test_behind_a_balancer_that_translates_each_client_comes_to_the_own_address(lone):
+def test_behind_a_translating_balancer_each_client_arrives_at_the_gateways_own_address(lone):
     lone.first.start(mode="balanced", address="")
     connect(lone, OWN[4])
     assert not warnings(lone.first)

@@ -92,7 +92,7 @@ def test_no_client_gets_the_address_of_a_router_or_of_a_named_node(lone, address
     assert gateway.path.status()["routers"]["10.20.128.254"] == ["0.0.0.0/0"]
 
 
-def test_a_client_is_taken_out_when_a_node_or_a_router_comes_later(lone, addresses):
+def test_a_client_is_removed_when_a_node_or_a_router_appears_later(lone, addresses):
     """The node never runs, as if the client had cost it the quorum. After a restart it does not even know the table."""
     gateway = lone.first
     gateway.start()
@@ -201,7 +201,7 @@ def test_a_range_in_the_lan_gets_no_route(lone):
     assert gateway.sh(ROUTES) == before
 
 
-def test_a_gateway_that_serves_nobody_answers_clients_by_the_inner_router(lone):
+def test_an_empty_gateway_answers_clients_via_the_inner_router(lone):
     """Without NAT that router is the return path, and the holder of the virtual IP may be on another LAN."""
     gateway, client = lone.first, entry("10.8.0.2")
     gateway.sh("ip route add default via 10.20.0.100")
@@ -274,7 +274,7 @@ def test_nested_networks_go_to_the_right_site_wherever_it_is_served(site, keys):
     assert sorted(first.sh("wg show wg0 peers").split()) == sorted([north.key, alice.key])
 
 
-def test_a_nested_network_stays_apart_while_its_client_is_called(lone, monkeypatch):
+def test_a_nested_network_stays_separate_during_a_handshake_with_its_client(lone, monkeypatch):
     """To send a handshake initiation, the peer is removed and added again."""
     gateway, south = lone.first, entry("10.20.128.3", networks=("172.16.7.0/24",))
     gateway.start()
@@ -320,7 +320,7 @@ def test_the_gateway_names_what_keeps_clients_of_two_gateways_apart(site):
     assert "cannot reach fd07::/64" in warning and "has no IPv6 address" in warning
 
 
-def test_the_rule_of_the_guide_isolates_clients_across_gateways(site):
+def test_the_rule_in_the_guide_isolates_clients_across_gateways(site):
     start_both(site, masquerade=True)
     alice, bob = remote(site, 2), remote(site, 3, networks=("172.16.7.0/24",), behind=("172.16.7.1",))
     tell(site.gateways, alice.entry, bob.entry)

@@ -55,7 +55,7 @@ def inspect(gateway):
     return gateway.problem(), gateway.path.warnings()
 
 
-def test_packets_that_go_on_passing_overrule_what_is_read(lone):
+def test_packets_that_keep_passing_overrule_the_parsed_rules(lone):
     """The probes are faked here, so that a table that drops everything can simulate one that is misread."""
     gateway = lone.first
     gateway.start()
@@ -76,7 +76,7 @@ def test_packets_that_go_on_passing_overrule_what_is_read(lone):
 
 
 @pytest.mark.parametrize("firewall", FIREWALLS)
-def test_a_download_survives_a_move_with_the_rules_of_the_guide(site, firewall):
+def test_a_download_survives_a_move_with_the_rules_in_the_guide(site, firewall):
     """The client is silent after the move, so the first packet that the next gateway sees is the server's."""
     for gateway in site.gateways:
         switch_on(gateway, firewall)
@@ -142,7 +142,7 @@ CHAINS = {
 }
 
 
-def test_only_what_nftables_certainly_drops_is_reported(lone):
+def test_only_what_nftables_definitely_drops_is_reported(lone):
     gateway = lone.first
     gateway.start(mode="floating", clients=("10.20.128.0/17",))
     for chain, expected in CHAINS.items():
@@ -168,7 +168,7 @@ def test_only_what_nftables_certainly_drops_is_reported(lone):
         (6, "", Impact.WARNS),
     ],
 )
-def test_only_what_iptables_certainly_drops_is_reported(version, rules, severity):
+def test_only_what_iptables_definitely_drops_is_reported(version, rules, severity):
     settings = WireguardTable(address="198.51.100.10", clients=("10.0.0.128/25", "fd00::/112"))
     table = parse_table("iptables", version, f":INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n{rules}")
     found = findings_in([table], settings, ["eth1", "eth0"])
@@ -227,7 +227,7 @@ OWN_DNS = {"tunnel_addresses": ("10.8.0.1",), "dns": ("10.8.0.1", "example.org")
         ({"masquerade": True, **OWN_DNS, "dns": ("10.0.0.53",)}, OPEN_PORT, None),
     ],
 )
-def test_what_a_gateway_with_one_card_needs_depends_on_its_keys(keys, rules, expected):
+def test_what_a_gateway_with_one_interface_needs_depends_on_its_keys(keys, rules, expected):
     usual = {"mode": "floating", "address": "198.51.100.10", "clients": ("10.8.0.0/24",), "inner": "eth0"}
     settings = WireguardTable(**usual | keys)
     table = parse_table("iptables", 4, f":INPUT DROP [0:0]\n:FORWARD DROP [0:0]\n{ONLY_ANSWERS}\n{rules}")
@@ -236,7 +236,7 @@ def test_what_a_gateway_with_one_card_needs_depends_on_its_keys(keys, rules, exp
 
 
 @pytest.mark.parametrize("firewall", FIREWALLS)
-def test_the_advice_mends_the_firewall_behind_a_balancer_with_nat_and_dns(lone, firewall):
+def test_the_advice_fixes_the_firewall_behind_a_balancer_with_nat_and_dns(lone, firewall):
     gateway = lone.first
     keys = {"mode": "balanced", "address": "", "inner": "outer", "masquerade": True, "health_port": 8080, **OWN_DNS}
     settings = replace(gateway.settings, clients=("10.8.0.0/24",), **keys)
@@ -277,7 +277,7 @@ def test_firewalld_is_judged_and_gets_its_own_commands(lone):
 
 
 @pytest.mark.parametrize("has_dnat", [False, True])
-def test_a_rule_of_iptables_for_dnat_opens_the_port_only_if_there_is_dnat(has_dnat):
+def test_an_iptables_rule_for_dnat_opens_the_port_only_if_there_is_dnat(has_dnat):
     table = parse_table("iptables", 4, ":INPUT DROP [0:0]\n-A INPUT -m conntrack --ctstate DNAT -j ACCEPT")
     table.has_dnat = has_dnat
     found = findings_in([table], WireguardTable(address="198.51.100.10", clients=("10.8.0.0/24",)), ["eth0"])

@@ -56,7 +56,7 @@ def state_after(directory, *configurations):
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_nothing_of_a_former_configuration_stays(tmp_path, change):
+def test_nothing_of_a_previous_configuration_stays(tmp_path, change):
     assert state_after(tmp_path, FORMER, CHANGES[change]) == state_after(tmp_path, FORMER | CHANGES[change])
 
 

@@ -43,7 +43,7 @@ def source_seen(client, address, server, destination, port=0, far_port=0):
         return senders[-1]
 
 
-def test_only_the_own_table_is_made_restored_and_removed(lone):
+def test_only_our_own_table_is_created_restored_and_removed(lone):
     gateway = lone.first
     gateway.sh("nft 'table inet nat { chain theirs { type nat hook postrouting priority 100; oif lo masquerade; }; }'")
     assert restore(gateway, device="wg.1") == ["the nftables table inet raftstore-wg.1"]
@@ -77,7 +77,7 @@ def test_the_gateway_restores_the_table_and_removes_it_when_the_key_is_false_aga
 
 
 @pytest.mark.parametrize("address", SHARED)
-def test_the_table_of_floating_is_not_written_again_and_again(lone, address):
+def test_the_floating_table_is_not_rewritten_repeatedly(lone, address):
     restore(lone.first, mode="floating", address=address)
     with_handles = lone.first.sh("nft --handle list ruleset")
     restore(lone.first, mode="floating", address=address)

@@ -53,7 +53,7 @@ def test_a_foreign_device_is_refused_before_anything_is_changed(lone, script, de
     assert gateway.sh(STATE) == before
 
 
-def test_a_device_that_another_program_makes_in_place_of_ours_stays_as_it_is(lone):
+def test_a_device_that_another_program_creates_in_place_of_ours_is_left_alone(lone):
     """It may even have the same clients, if the operator goes back to the old server."""
     gateway = lone.first
     gateway.start()
@@ -94,7 +94,7 @@ def test_what_the_release_without_marks_has_left_is_adopted(lone):
     assert gateway.sh("ip -4 route show dev wg0") == ""
 
 
-def test_a_gateway_knows_its_device_after_a_change_of_the_key(lone, tmp_path):
+def test_a_gateway_recognizes_its_device_after_a_key_change(lone, tmp_path):
     lone.first.start()
     (tmp_path / "server.key").write_text(key := new_key())
     lone.first.start()
@@ -114,7 +114,7 @@ def test_a_missing_device_is_waited_for_and_a_taken_port_is_named(lone):
     assert gateway.sh(STATE) == before
 
 
-def test_a_filter_in_the_place_of_the_gate_is_named(lone):
+def test_a_filter_in_place_of_the_gate_is_named(lone):
     gateway, match = lone.first, "protocol ip u32 match ip dst 192.0.2.1/32 flowid 1:1"
     gateway.sh(f"tc qdisc add dev outer clsact; tc filter add dev outer ingress prio 10 {match}")
     assert gateway.host.inside(lambda: inspection.check_filters(gateway.settings)) == []
@@ -123,7 +123,7 @@ def test_a_filter_in_the_place_of_the_gate_is_named(lone):
     assert "needs priority 1 on outer" in finding.problem
 
 
-def test_a_network_card_without_a_multicast_filter_will_do(lone):
+def test_an_interface_without_a_multicast_filter_works(lone):
     """Xen's has none, and neither does the tun device that stands in for it here."""
     lone.first.sh("ip tuntap add card mode tun; ip link set card up")
     lone.first.start(outer="card")
@@ -219,7 +219,7 @@ def test_no_packet_of_an_outside_host_arrives_inside(lone):
             assert b"closed" not in heard
 
 
-def test_a_machine_that_did_route_goes_on(lone):
+def test_a_machine_that_did_route_keeps_routing(lone):
     gateway = lone.first
     gateway.sh("cd /proc/sys/net; echo 1 | tee ipv4/ip_forward ipv6/conf/all/forwarding")
     for _ in range(2):
@@ -254,13 +254,13 @@ def test_clients_get_answers_from_the_outer_network(lone, masquerade):
             wait_until(lambda client=client, server=server: is_answered(client, server))
 
 
-def test_a_client_from_a_former_range_is_served(lone):
+def test_a_client_from_a_previous_range_is_served(lone):
     lone.first.start(clients=("10.20.64.0/24",))
     lone.user(lone.net.near).talk()
     assert routed_between_networks(lone.first) == set()
 
 
-def test_one_network_card_is_enough(lone):
+def test_one_interface_is_enough(lone):
     gateway = lone.first
     gateway.sh("ip link del outer; echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter")
     gateway.start(outer="inner", address="10.20.0.10")
@@ -274,7 +274,7 @@ def test_one_network_card_is_enough(lone):
 
 
 @pytest.mark.parametrize("script", ["cat; kill -TERM $$", "cat >&2; exit 1", f"exit 1 # {SERVER_KEY}"], ids=range(3))
-def test_no_message_of_a_command_has_a_key(script):
+def test_no_command_message_contains_a_key(script):
     with pytest.raises(CommandError) as failure:
         run("sh", "-c", script, text=SERVER_KEY + os.linesep)
     assert SERVER_KEY[:20] not in str(failure.value)

@@ -79,7 +79,7 @@ def look(host, schedule):
     return host.inside(work)
 
 
-def test_each_change_is_news_of_its_own_subjects(host):
+def test_each_change_is_reported_for_its_own_subjects(host):
     heard = Notifications(Subject, "tunnel", "inner")
     assert host.inside(heard.news) == set(Subject)
     assert heard.unheard == {}
@@ -89,7 +89,7 @@ def test_each_change_is_news_of_its_own_subjects(host):
         assert host.inside(heard.news) == set()
 
 
-def test_an_overflow_is_news_once_and_hides_nothing(host):
+def test_an_overflow_is_reported_once_and_hides_nothing(host):
     heard = Notifications(Subject, "tunnel", "inner")
     sh(host, "ip route add 10.8.0.1 dev tunnel")
     host.inside(heard.news)
@@ -103,7 +103,7 @@ def test_an_overflow_is_news_once_and_hides_nothing(host):
     assert host.inside(heard.news) == {LEARNED}
 
 
-def test_a_tunnel_that_was_made_anew_is_listened_to(host):
+def test_a_recreated_tunnel_is_watched(host):
     heard = Notifications([TUNNEL, FIREWALL], "tunnel", "outer")
     host.inside(heard.news)
     sh(host, "ip link del tunnel; ip link add tunnel up type veth; ip route add 10.8.0.1 dev tunnel")
@@ -112,7 +112,7 @@ def test_a_tunnel_that_was_made_anew_is_listened_to(host):
     assert host.inside(heard.news) == {TUNNEL}
 
 
-def test_a_look_is_due_after_a_change_and_for_the_sweep_and_keeps_its_pause_in_a_storm(host, clock):
+def test_a_check_is_due_after_a_change_and_for_the_sweep_and_is_rate_limited_in_a_storm(host, clock):
     schedule = CheckSchedule(KernelChanges(Subject, "tunnel", "inner"), ROUTING)
 
     def looks_within(seconds, script=":"):
@@ -131,7 +131,7 @@ def test_a_look_is_due_after_a_change_and_for_the_sweep_and_keeps_its_pause_in_a
     assert [looks_within(1), looks_within(1)] == [0, 1]
 
 
-def test_a_change_during_a_look_and_a_look_that_fails_make_another_one_due(host, clock):
+def test_a_change_during_a_check_and_a_failed_check_make_another_one_due(host, clock):
     schedule = CheckSchedule(KernelChanges(Subject, "tunnel", "inner"), ROUTING, pause_s=0)
 
     def look_during(work):
@@ -181,7 +181,7 @@ def test_the_routes_of_many_clients_are_not_read_again_and_delay_no_change(host,
         assert count_routes(host) == before + number
 
 
-def test_a_change_of_a_large_table_makes_a_look_due_when_that_can_see_it(host, clock, dumps, monkeypatch):
+def test_a_change_to_a_large_table_makes_a_check_due_once_that_can_see_it(host, clock, dumps, monkeypatch):
     monkeypatch.setattr(routes, "LEARNED_ROUTES_PER_S", 100)
     learn(host, routes.MANY_ROUTES)
     schedule = CheckSchedule(KernelChanges(ROUTING, "tunnel", "inner"), ROUTING, pause_s=0, sweep_s=10**6)

@@ -81,7 +81,7 @@ def test_a_client_that_connects_and_roams_is_followed_without_a_dump(lone, monke
     assert scene.gateway.peers()[scene.client.key].keepalive == 900
 
 
-def test_packets_that_wireguard_has_not_sent_move_nobody(lone, monkeypatch):
+def test_packets_that_wireguard_has_not_sent_move_no_client(lone, monkeypatch):
     """One arrives with the index of a real session. The other is forwarded, like that of a nested tunnel."""
     scene = Scene(lone, monkeypatch)
     scene.client.talk_to(lone.net.inside)
@@ -101,7 +101,7 @@ def test_packets_that_wireguard_has_not_sent_move_nobody(lone, monkeypatch):
     assert scene.is_known_at(LISTENS) and scene.sweeps == 0
 
 
-def test_the_device_is_asked_after_each_own_change_and_by_the_sweep(lone, monkeypatch):
+def test_the_device_is_read_after_each_of_our_changes_and_by_the_sweep(lone, monkeypatch):
     scene, own, foreign = Scene(lone, monkeypatch), some_key(), some_key()
     scene.gateway.run(scene.gateway.carry(own))
     assert own in scene.peers()
@@ -113,14 +113,14 @@ def test_the_device_is_asked_after_each_own_change_and_by_the_sweep(lone, monkey
     wait_until(lambda: foreign in scene.peers())
 
 
-def test_the_device_is_asked_if_a_handshake_fits_no_key_within_the_budget(lone, monkeypatch):
+def test_the_device_is_read_if_a_handshake_matches_no_key_within_the_budget(lone, monkeypatch):
     monkeypatch.setattr(peer_watch, "MACS_PER_S", 0)
     scene = Scene(lone, monkeypatch)
     scene.client.talk_to(lone.net.inside)
     assert scene.is_known_at(LISTENS) and scene.sweeps == 1
 
 
-def test_after_a_failed_sweep_each_look_fails(lone, monkeypatch):
+def test_after_a_failed_sweep_each_poll_fails(lone, monkeypatch):
     scene = Scene(lone, monkeypatch)
 
     def fail():
@@ -132,7 +132,7 @@ def test_after_a_failed_sweep_each_look_fails(lone, monkeypatch):
             scene.in_thread(look)
 
 
-def test_without_ebpf_dumps_find_new_endpoints_and_end_calls(lone, monkeypatch):
+def test_without_ebpf_dumps_find_new_endpoints_and_end_initiations(lone, monkeypatch):
     def deny(*_):
         raise BpfDeniedError("this process may not use BPF")
 
@@ -146,7 +146,7 @@ def test_without_ebpf_dumps_find_new_endpoints_and_end_calls(lone, monkeypatch):
     assert scene.is_known_at(4_001)
 
 
-def test_strangers_are_not_shown_and_the_capabilities_of_the_systemd_unit_are_enough(lone):
+def test_unknown_senders_are_not_shown_and_the_capabilities_of_the_systemd_unit_are_enough(lone):
     """Without CAP_PERFMON the kernel's verifier is stricter."""
     tap = lone.first.host.inside(lambda: MessageTap("outer", PORT))
     with udp(lone.net.near, NEAR[4]) as stranger, udp(lone.first.host, "203.0.113.1", PORT) as port:

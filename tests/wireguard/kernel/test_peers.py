@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 NEAR = "203.0.113.201"
 
 
-def test_a_preshared_key_and_a_keepalive_last_through_moves_restarts_and_damage(site, monkeypatch, caplog):
+def test_a_preshared_key_and_a_keepalive_survive_moves_restarts_and_damage(site, monkeypatch, caplog):
     commands, start = [], subprocess.run
     monkeypatch.setattr(subprocess, "run", lambda words, **more: commands.append(words) or start(words, **more))
     caplog.set_level(logging.DEBUG, "raftstore")
@@ -69,7 +69,7 @@ def test_a_peer_loses_what_its_entry_no_longer_has_and_is_not_adopted_with_it(lo
         assert (peer.preshared_key, peer.keepalive, peer.allowed_ips) == (None, 0, {"10.20.128.2/32"})
 
 
-def test_a_damaged_entry_concerns_only_its_own_client(lone):
+def test_a_damaged_entry_affects_only_its_own_client(lone):
     gateway = lone.first
     gateway.start(tunnel_addresses=("10.20.128.1",))
     damages = [
@@ -104,7 +104,7 @@ def poll_until(gateway, condition):
     wait_until(holds)
 
 
-def test_a_client_is_dialled_where_it_was_last_and_then_where_its_entry_says(site, monkeypatch):
+def test_a_client_is_dialed_at_its_last_endpoint_and_then_at_the_configured_one(site, monkeypatch):
     client = Remote(site.net.near, dials=None, endpoint=f"{NEAR}:{LISTENS}")
     client.come_to(site.first)
     client.talk_to(site.net.inside)
@@ -123,7 +123,7 @@ def test_a_client_is_dialled_where_it_was_last_and_then_where_its_entry_says(sit
     client.talk_to(site.net.inside)
 
 
-def test_names_are_looked_up_again_and_hold_nobody_up(lone, monkeypatch):
+def test_names_are_resolved_again_and_delay_no_client(lone, monkeypatch):
     records, test_has_ended = {}, threading.Event()
 
     def look_up(host, *_, **__):
@@ -155,7 +155,7 @@ def test_names_are_looked_up_again_and_hold_nobody_up(lone, monkeypatch):
         test_has_ended.set()
 
 
-def test_a_client_that_falls_silent_is_dialled_again_and_keeps_its_counters(lone, monkeypatch):
+def test_a_client_that_falls_silent_is_dialed_again_and_keeps_its_counters(lone, monkeypatch):
     monkeypatch.setattr("raftstore.wireguard.dialler.FIRST_ANSWER_S", 0)
     gateway = lone.first
     gateway.start()
@@ -195,7 +195,7 @@ def test_a_site_is_followed_to_its_new_address_while_its_session_lasts(lone, mon
     assert gateway.peers()[client.key].last_handshake == before.last_handshake
 
 
-def test_a_client_that_has_answered_meanwhile_is_not_dialled(lone):
+def test_a_client_that_has_answered_meanwhile_is_not_dialed(lone):
     gateway, client = lone.first, Remote(lone.net.near)
     gateway.start()
     client.come_to(gateway)
@@ -206,7 +206,7 @@ def test_a_client_that_has_answered_meanwhile_is_not_dialled(lone):
         assert gateway.peers()[client.key].endpoint == f"{NEAR}:{LISTENS}"
 
 
-def test_a_client_that_has_left_is_not_dialled(lone):
+def test_a_client_that_has_left_is_not_dialed(lone):
     gateway, key = lone.first, some_key()
     gateway.start()
     gateway.run(gateway.serve(ClientEntry(key, ("10.20.128.2",), SERVER, endpoint=f"{NEAR}:9")))
@@ -219,7 +219,7 @@ def test_a_client_that_has_left_is_not_dialled(lone):
 # --- status and metrics ----------------------------------------------------------------------------------------------
 
 
-def test_bytes_and_states_of_clients_are_told(lone, monkeypatch):
+def test_bytes_and_states_of_clients_are_reported(lone, monkeypatch):
     gateway = lone.first
     gateway.start()
     node = gateway.path.node
@@ -242,7 +242,7 @@ def test_bytes_and_states_of_clients_are_told(lone, monkeypatch):
     assert "raftstore_clients_disabled 1.0\n" in metrics
 
 
-def test_a_client_that_connects_begins_a_round_at_once_and_one_that_stays_does_not(lone, monkeypatch):
+def test_a_client_that_connects_starts_a_round_immediately_and_one_that_stays_does_not(lone, monkeypatch):
     """The round reports its endpoint to the cluster. Until then, no successor would know where to reach it."""
     gateway, client, hurried = lone.first, Remote(lone.net.near), []
     gateway.start()

@@ -82,7 +82,7 @@ def known_mac(host, address):
 
 @pytest.mark.parametrize("mode", ["floating", "shared"])
 @pytest.mark.parametrize("address", SHARED)
-def test_a_silent_rival_is_named_until_it_has_gone(make_lan, monkeypatch, address, mode):
+def test_a_silent_conflicting_host_is_named_until_it_has_gone(make_lan, monkeypatch, address, mode):
     lan = make_lan(address, mode)
     router = lan.site.net.near
     rival = lan.site.net.add_host(outer=202)
@@ -154,7 +154,7 @@ def test_a_gateway_announces_its_clients_with_a_new_mac_address(lone):
     wait_until(is_known)
 
 
-def test_a_gateway_warns_of_a_rival(lone):
+def test_a_gateway_warns_about_an_address_conflict(lone):
     lone.first.start()
     sh(lone.net.near, f"ip address add {SHARED[0]} dev outer")
 
@@ -166,7 +166,7 @@ def test_a_gateway_warns_of_a_rival(lone):
     assert "another machine on outer claims the virtual IP" in warning
 
 
-def test_a_virtual_ip_in_the_network_of_another_card_is_named(lone):
+def test_a_virtual_ip_in_the_network_of_another_interface_is_named(lone):
     def problems(**keys):
         found = lone.first.host.inside(lambda: inspection.check_links(replace(lone.first.settings, **keys)))
         return [finding.problem for finding in found]

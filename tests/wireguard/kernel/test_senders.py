@@ -56,7 +56,7 @@ def scene(lone):
 
 
 @pytest.mark.parametrize("version", [4, 6])
-def test_it_hears_each_sender_to_the_port_once_in_a_while(scene, version, monkeypatch):
+def test_it_reports_each_sender_to_the_port_at_intervals(scene, version, monkeypatch):
     monkeypatch.setattr(senders, "AGAIN_MS", 2_000)
     scene.listen()
     assert not scene.heard(version)
@@ -77,7 +77,7 @@ def test_it_hears_each_sender_to_the_port_once_in_a_while(scene, version, monkey
     assert time.monotonic() - start_s > 1.9
 
 
-def test_one_look_reads_no_more_than_its_limit(scene, monkeypatch):
+def test_one_poll_reads_no_more_than_its_limit(scene, monkeypatch):
     monkeypatch.setattr(senders, "READS_MAX", 5)
     scene.listen()
     scene.heard(4)
@@ -89,7 +89,7 @@ def test_one_look_reads_no_more_than_its_limit(scene, monkeypatch):
     assert max(map(len, looks)) <= 5
 
 
-def test_it_hears_nothing_behind_a_shut_gate(scene):
+def test_it_receives_nothing_behind_a_closed_gate(scene):
     host = scene.site.first.host
     gate = host.inside(lambda: Gate.open("senders", watch=True))
     host.inside(lambda: gate.attach_port("outer", PORT))

@@ -67,7 +67,7 @@ def is_claimed(site, address):
 
 
 @pytest.mark.parametrize("mode", ["floating", "balanced", "shared"])
-def test_no_card_of_a_dead_gateway_claims_the_virtual_ip_or_a_tunnel_address(lone, mode):
+def test_no_interface_of_a_dead_gateway_claims_the_virtual_ip_or_a_tunnel_address(lone, mode):
     gateway = lone.first
     add_second_card(lone)
     gateway.sh("echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter")
@@ -80,7 +80,7 @@ def test_no_card_of_a_dead_gateway_claims_the_virtual_ip_or_a_tunnel_address(lon
     assert not is_claimed(lone, "10.20.128.1")
 
 
-def test_a_card_with_proxy_arp_claims_clients_only_while_the_gate_is_open(lone):
+def test_an_interface_with_proxy_arp_claims_clients_only_while_the_gate_is_open(lone):
     gateway = lone.first
     add_second_card(lone)
     gateway.sh("cd /proc/sys/net/ipv4; echo 0 | tee conf/*/rp_filter neigh/wlan/proxy_delay")
@@ -98,7 +98,7 @@ def test_a_card_with_proxy_arp_claims_clients_only_while_the_gate_is_open(lone):
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_a_dead_gateway_does_not_claim_a_client_of_a_former_range(lone, is_restarted):
+def test_a_dead_gateway_does_not_claim_a_client_from_a_previous_range(lone, is_restarted):
     """Its reply for another program's address comes later, which shows that the request was received."""
     gateway, inside = lone.first, lone.net.inside
     clients, witnesses = ("10.20.128.1", "fd02::8:1"), ("10.20.128.2", "fd02::8:2")
@@ -125,7 +125,7 @@ def test_a_dead_gateway_does_not_claim_a_client_of_a_former_range(lone, is_resta
     wait_until(lambda: found() == clients)
 
 
-def test_a_client_leaves_whole_although_one_of_its_proxy_entries_has_gone(lone):
+def test_a_client_is_fully_removed_although_one_of_its_proxy_entries_has_gone(lone):
     gateway, key = lone.first, public_key(new_key())
     gateway.start()
     gateway.run(gateway.carry(key, ("10.20.128.1", "10.20.128.2")))
@@ -187,7 +187,7 @@ def test_nat_still_spares_the_gateways_when_the_routes_for_absent_clients_change
     assert "ip daddr 203.0.113.2 masquerade" in gateway.sh("nft list ruleset")
 
 
-async def test_gateways_tell_each_other_the_addresses_that_the_cluster_map_lacks(monkeypatch):
+async def test_gateways_exchange_the_addresses_that_the_cluster_map_lacks(monkeypatch):
     """The nodes use IPv4 on the inner network, and the virtual IP is an IPv6 address on the outer one."""
     if why := why_no_laboratory():
         pytest.skip(why)
@@ -204,7 +204,7 @@ async def test_gateways_tell_each_other_the_addresses_that_the_cluster_map_lacks
 # --- startup ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_failure_of_wg_is_not_taken_for_a_port_in_use(lone, tmp_path, monkeypatch):
+def test_a_wg_failure_is_not_mistaken_for_a_port_in_use(lone, tmp_path, monkeypatch):
     lone.first.start()
     (tmp_path / "wg").write_text("#!/bin/sh\necho 'Cannot allocate memory' >&2; exit 1\n")
     (tmp_path / "wg").chmod(0o700)
@@ -221,7 +221,7 @@ def test_a_failure_of_wg_is_not_taken_for_a_port_in_use(lone, tmp_path, monkeypa
         (SHARED[1], f"fd08::/64 via {SHARED[1]}", "fd08::7"),
     ],
 )
-def test_a_route_by_way_of_an_own_address_is_copied_without_its_router(lone, address, route, far):
+def test_a_route_via_a_local_address_is_copied_without_its_router(lone, address, route, far):
     gateway = lone.first
     gateway.sh(f"ip route add {route}")
     gateway.start(address=address)

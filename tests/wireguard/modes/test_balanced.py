@@ -98,7 +98,7 @@ def arrive(station, remote, at):
 
 
 @pytest.mark.parametrize("version", [4, 6])
-def test_a_client_proves_itself_and_is_called_where_its_packets_go_next(pair, version):
+def test_a_client_proves_itself_and_gets_an_initiation_where_its_packets_go_next(pair, version):
     first, second = Station(pair, 1, version), Station(pair, 2, version)
     remote, at = client_of(pair, version, keepalive=25)
     for station in (first, second):
@@ -148,7 +148,7 @@ def test_a_kept_session_that_the_client_has_left_is_replaced(pair):
         first.listen_until(lambda: send(remote) or received(inside))
 
 
-def test_a_call_leaves_a_working_session_alone_and_revives_a_served_client_without_one(lone):
+def test_an_initiation_leaves_a_working_session_alone_and_revives_a_served_client_without_one(lone):
     station = Station(lone, 1)
     remote, at = client_of(lone, keepalive=25)
     remote.mute()
@@ -186,7 +186,7 @@ def test_a_round_without_an_answer_ends_and_an_unused_proof_is_dropped(lone, mon
 
 
 @pytest.mark.parametrize("version", [4, 6])
-def test_replayed_and_forged_packets_prove_nothing_and_disturb_nobody(pair, version):
+def test_replayed_and_forged_packets_prove_nothing_and_disturb_no_client(pair, version):
     owner, other = Station(pair, 1, version), Station(pair, 2, version)
     with udp(pair.net.near, OUTER[version].format(NEAR)) as stranger:
         remote, at = client_of(pair, version, dials=str(Address(*stranger.getsockname()[:2])))
@@ -322,7 +322,7 @@ def test_a_new_process_keeps_all_peers_and_another_mode_only_the_served_ones(lon
 
 
 @pytest.mark.parametrize("version", [4, 6])
-def test_nobody_answers_arp_or_ndp_for_the_virtual_ip(lone, version):
+def test_no_gateway_answers_arp_or_ndp_for_the_virtual_ip(lone, version):
     station = Station(lone, 1, version)
     address = VIRTUAL_IP[version]
     assert address in station.gateway.sh("ip address show lo")
@@ -346,7 +346,7 @@ def test_behind_a_translating_balancer_the_gateway_uses_its_own_address(lone):
     assert station.gateway.problem() is None and not station.gateway.path.warnings()
 
 
-def test_the_owner_tells_whom_it_dials_because_the_answer_may_come_elsewhere(pair):
+def test_the_owner_reports_whom_it_dials_because_the_response_may_arrive_elsewhere(pair):
     owner, other = Station(pair, 1), Station(pair, 2)
     remote, at = client_of(pair, dials=None, endpoint=f"203.0.113.{NEAR}:{LISTENS}")
     other.know(remote.entry)

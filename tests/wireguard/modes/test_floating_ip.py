@@ -27,7 +27,7 @@ EXAMPLE = Path(__file__).parents[3] / "examples" / "announce-route"
 
 
 @pytest.mark.parametrize("address", SHARED)
-def test_hosts_of_the_lan_send_to_the_holder_and_to_nobody_else(tmp_path, address):
+def test_lan_hosts_send_only_to_the_holder(tmp_path, address):
     holders = []
     with made_site(tmp_path, 2) as site:
 
@@ -85,7 +85,7 @@ async def test_the_program_gets_address_node_and_epoch_and_its_output_reaches_no
         await run_announce_program(program(tmp_path, "#!/no/such/shell\n"), "192.0.2.1", "vpn-1", 1)
 
 
-async def test_the_program_is_told_whether_a_run_is_a_repetition(tmp_path):
+async def test_the_program_is_told_whether_a_run_is_a_repeat(tmp_path):
     runs = tmp_path / "runs"
     path = program(tmp_path, f"#!/bin/sh\necho $RAFTSTORE_ANNOUNCE_REPETITION >> {runs}\ntest $(wc -l < {runs}) != 1\n")
     side = FloatingSide(WireguardTable(address="192.0.2.1", announce_every_ms=1), "vpn-1", path)
@@ -98,12 +98,12 @@ async def test_the_program_is_told_whether_a_run_is_a_repetition(tmp_path):
 
 
 @pytest.mark.parametrize(("path", "schedule"), [("/bin/true", (180, 0)), (None, (30, 30))])
-def test_the_settings_are_for_a_program_alone(path, schedule):
+def test_the_settings_apply_only_to_a_program(path, schedule):
     settings = WireguardTable(announce_timeout_ms=180_000, announce_every_ms=0)
     assert FloatingSide(settings, "vpn-1", path).make_rules(Mock())._schedule == schedule
 
 
-async def test_a_program_that_is_cancelled_ends_with_all_that_it_has_started(tmp_path):
+async def test_a_canceled_program_is_killed_with_all_its_children(tmp_path):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
@@ -123,7 +123,7 @@ async def test_a_program_that_is_cancelled_ends_with_all_that_it_has_started(tmp
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
-def test_so_does_a_program_that_is_cancelled_before_asyncio_has_reported_its_start(tmp_path, monkeypatch, new_loop):
+def test_so_is_a_program_that_is_canceled_before_asyncio_has_reported_its_start(tmp_path, monkeypatch, new_loop):
     """On a busy machine a program gets far before the next event loop iteration."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
@@ -155,7 +155,7 @@ def test_so_does_a_program_that_is_cancelled_before_asyncio_has_reported_its_sta
     os.close(reader)
 
 
-def test_only_the_mode_floating_takes_a_program(tmp_path):
+def test_only_floating_mode_takes_a_program(tmp_path):
     words = ["init", str(tmp_path), "--wireguard", "--address", "192.0.2.1", "--clients", "10.8.0.0/24"]
     assert CliRunner().invoke(main, words).exit_code == 0
     words = ["run", "--config", str(tmp_path / "cluster.conf"), "--node", "vpn-1", "--announce", "/bin/true"]
@@ -187,7 +187,7 @@ def test_a_gateway_drains_before_it_stops_if_the_network_has_to_leave_first(tmp_
     assert asked == [drains]
 
 
-def test_the_example_moves_all_routes_and_refuses_a_former_holder(tmp_path):
+def test_the_example_moves_all_routes_and_refuses_a_previous_holder(tmp_path):
     with made_site(tmp_path, 1) as site:
         router = site.net.near
 

@@ -33,7 +33,7 @@ def without(name):
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
-def test_the_file_means_the_same_after_editors(encoding):
+def test_the_file_means_the_same_after_any_editor_saves_it(encoding):
     chance = random.Random(encoding)
     assert read_client_file(io.BytesIO(as_edited(with_comments(FILE, chance), encoding, chance))) == ClientFile(
         source="standard input",
@@ -99,7 +99,7 @@ def test_a_mistake_in_an_option_is_named(refusal, options, problem):
     assert problem in refusal(FILE, "-", *options).stderr
 
 
-def test_a_missing_file_is_not_taken_for_a_failed_gateway(refusal, tmp_path):
+def test_a_missing_file_is_not_mistaken_for_a_failed_gateway(refusal, tmp_path):
     assert "missing.conf: the file cannot be read" in refusal("", str(tmp_path / "missing.conf")).stderr
 
 

@@ -71,7 +71,7 @@ def test_a_wrong_key_fails_at_the_handshake(server, wrong):
     assert "unknown or disabled, or PublicKey" in report["steps"][0]["problem"]
 
 
-def test_another_preshared_key_is_named(server):
+def test_a_different_preshared_key_is_named(server):
     client = replace(server.add_client(new_preshared_key()), preshared_key=None)
     status, report = probe(server, client.file(), *SOON)
     assert status == 1
@@ -82,7 +82,7 @@ def test_another_preshared_key_is_named(server):
     ("endpoint", "problem"),
     [(f"{OUTER[4]}:9", "Connection refused"), ("192.0.2.1", "Network is unreachable"), ("gw.invalid", "The lookup of")],
 )
-def test_what_the_network_says_is_passed_on(server, endpoint, problem):
+def test_network_errors_are_passed_on(server, endpoint, problem):
     status, report = probe(server, server.add_client().file(), "--endpoint", endpoint, *BRIEFLY)
     assert status == 1
     assert problem in report["steps"][0]["problem"]

@@ -70,7 +70,7 @@ def test_a_keepalive_completes_the_handshake_at_the_server(server):
         wait_until(lambda: server.last_handshake(client) > 0)
 
 
-def test_the_server_takes_an_initiation_after_our_clock_was_set_back(server):
+def test_the_server_accepts_an_initiation_after_our_clock_was_set_back(server):
     initiator = server.add_client().initiator()
 
     def is_answered():  # The server ignores initiations for 20 ms after the last one.
@@ -85,7 +85,7 @@ def test_the_server_takes_an_initiation_after_our_clock_was_set_back(server):
         wait_until(is_answered)
 
 
-def test_a_response_with_another_preshared_key_establishes_nothing(server):
+def test_a_response_with_a_different_preshared_key_establishes_nothing(server):
     initiator = replace(server.add_client(new_preshared_key()), preshared_key=new_preshared_key()).initiator()
     with server.connect() as udp:
         assert handshake(udp, initiator) is None

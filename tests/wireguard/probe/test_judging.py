@@ -72,12 +72,12 @@ def three():
     return Gateways("abc")
 
 
-def test_a_gateway_that_nobody_probes_is_unknown(two):
+def test_an_unprobed_gateway_is_unknown(two):
     assert two.see(a="b++?+", b="") == CALM
     assert two.judges["a"].steps() == {"handshake": "unknown", "tunnel": "unknown", "forwarding": "unknown"}
 
 
-def test_a_failure_with_a_control_is_a_fault_at_once(two):
+def test_a_failure_with_a_control_is_a_fault_immediately(two):
     assert two.see(a="b++?+", b="a++?c") == A_FORWARDS_NOTHING
     assert two.steps("a") == {"forwarding": "fails"} and two.judges["a"].faults[0].prober == "b"
     assert two.see(a="b++?+", b="a++?+") == CALM
@@ -105,7 +105,7 @@ def test_missed_handshakes_of_a_paused_gateway_do_not_hide_a_dispute_about_forwa
     assert two.judges["b"].is_forwarding_disputed
 
 
-def test_a_step_that_nobody_passes_may_be_intended(two):
+def test_a_step_that_no_gateway_passes_may_be_intended(two):
     assert two.see(SETTLE_S, a="b++?-", b="a++?-") == CALM and two.steps("a") == {"forwarding": "closed"}
 
 
@@ -126,7 +126,7 @@ def test_a_step_that_the_operator_has_asked_for_is_never_closed(two):
     assert two.see(a="b++?+", b="a++?+?+-") == ({"a": "return_path"}, "")
 
 
-def test_each_ip_version_is_compared_by_itself(two):
+def test_each_ip_version_is_compared_separately(two):
     assert two.see(a="b++++-", b="a++++-") == CALM
     assert two.see(a="b+++++", b="a++++c") == A_FORWARDS_NOTHING
 
@@ -136,14 +136,14 @@ def test_a_control_from_another_attempt_counts_only_if_it_lasts(two):
     assert two.see(2, a="b++?+", b="a!????!") == ({"a": "handshake"}, "")
 
 
-def test_a_broken_link_blames_nobody_when_it_begins_or_ends(two):
+def test_a_broken_link_blames_no_gateway_when_it_starts_or_ends(two):
     assert two.see(2, a="b++?+", b="a!") == DISPUTE
     assert two.see(60, a="b!", b="a!") == DISPUTE
     assert two.see(SETTLE_S - 1, a="b++?+", b="a!") == DISPUTE
     assert two.see(a="b++?+", b="a++?+") == CALM
 
 
-def test_a_rule_at_both_gateways_blames_nobody_when_it_begins_or_ends(two):
+def test_a_rule_at_both_gateways_blames_neither_when_it_starts_or_ends(two):
     assert two.see(2, a="b++?~", b="a++?c") == DISPUTE
     assert two.see(60, a="b++?c", b="a++?c") == DISPUTE
     assert two.see(SETTLE_S - 1, a="b++?+", b="a++?c") == DISPUTE
@@ -162,7 +162,7 @@ def test_an_old_fault_stays_if_the_prober_gets_one(two):
     assert two.see(2 * REMEMBER_S, a="b++?+", b="a++?c") == A_FORWARDS_NOTHING
 
 
-def test_a_gateway_with_an_old_fault_accuses_nobody(two):
+def test_a_gateway_with_an_old_fault_accuses_no_other(two):
     two.see(SETTLE_S, a="b++?+", b="a++?c")
     assert two.see(60, a="b++?c", b="a++?c") == ({"a": "forwarding"}, "ab")
 
@@ -177,13 +177,13 @@ def test_one_prober_that_gets_through_leaves_a_dispute_between_the_others(three)
 
 @pytest.mark.parametrize(("failure", "expected"), [("a++?c", A_FORWARDS_NOTHING), ("a++?!", DISPUTE)])
 @pytest.mark.parametrize("gap", [{"a": ""}, {"b": ""}, {}, {"a": "b++?+", "b": "a++"}])
-def test_a_failed_step_outlasts_a_gap_in_the_results_but_not_for_ever(two, failure, expected, gap):
+def test_a_failed_step_survives_a_gap_in_the_results_but_not_forever(two, failure, expected, gap):
     assert two.see(a="b++?+", b=failure) == expected
     assert two.see(REMEMBER_S - 1, **gap) == expected
     assert two.see(1, **gap) == CALM
 
 
-def test_a_fault_outlasts_the_restart_of_the_prober_and_a_link_that_breaks(two):
+def test_a_fault_survives_a_prober_restart_and_a_broken_link(two):
     two.see(a="b++?+", b="a++?c")
     two.restart("b")
     assert two.see(SETTLE_S, a="", b="a++") == A_FORWARDS_NOTHING

@@ -144,7 +144,7 @@ def test_a_rule_that_cannot_be_read_is_found_although_the_probes_were_establishe
     assert f"no handshake response from {own_address(standby)}:{PORT}" in wait_for_alarm(net, standby, "handshake")
 
 
-def test_another_port_or_key_fails_the_handshake(net):
+def test_a_different_port_or_key_fails_the_handshake(net):
     holder, standby = net.holder_and_standby()
     (other_key := net.nodes.directory / "other.key").write_text(new_key())
     for keys in ({"port": PORT + 1}, {"key": str(other_key)}):
@@ -168,7 +168,7 @@ def test_a_standby_probes_the_virtual_ip_although_it_has_that_address(network, a
     assert net.told(holder)["probed"]["virtual_ip"] == "fails"  # Otherwise it could come back.
 
 
-def test_the_return_path_is_asked_for_by_health_address(network):
+def test_health_address_requests_a_check_of_the_return_path(network):
     net = network()
     net.start(**KEYS | {"masquerade": False, "health_address": SERVERS[4]})
     net.wait(lambda: "fails at the step return path" in net.command("status").output)
@@ -197,7 +197,7 @@ def test_a_takeover_prefers_a_gateway_that_passes(network):
     assert net.holder_and_standby()[0] == other
 
 
-def test_a_step_that_fails_everywhere_is_no_alarm_until_it_has_worked(network):
+def test_a_step_that_fails_everywhere_raises_no_alarm_until_it_has_worked(network):
     net = network()
     for name in net.machines:
         firewall(net, name, "forward", 'meta mark 0 oifname "eth0" drop')
@@ -226,7 +226,7 @@ def test_a_gateway_without_probes_is_unknown_and_has_no_peer_for_them(net):
     assert net.alarms() == []
 
 
-def test_a_probe_is_no_client_and_makes_way_for_one(net):
+def test_a_probe_is_not_a_client_and_makes_way_for_one(net):
     holder, standby = net.holder_and_standby()
     machine = net.machines[holder]
     [probe_key] = machine.sh("wg show wg0 peers").split()
@@ -246,7 +246,7 @@ def test_a_probe_is_no_client_and_makes_way_for_one(net):
     assert net.alarms() == []
 
 
-def test_a_client_that_dials_a_gateways_own_address_is_an_alarm_and_a_probe_is_none(net):
+def test_a_client_that_dials_a_gateways_own_address_raises_an_alarm_and_a_probe_does_not(net):
     holder, _ = net.holder_and_standby()
     assert net.command("wireguard", "add", "alice", "--public-key", net.key).exit_code == 0
     net.wait(lambda: "alice" in net.told(holder)["clients"])
@@ -258,7 +258,7 @@ def test_a_client_that_dials_a_gateways_own_address_is_an_alarm_and_a_probe_is_n
     assert health.causes == [manage.Cause.GATEWAY_WARNS]  # for which there is an alert rule
 
 
-def test_what_is_removed_of_the_probes_peer_comes_back_without_an_alarm(net):
+def test_removed_parts_of_the_probe_peer_are_restored_without_an_alarm(net):
     machine = net.machines["vpn-1"]
     [probe_key] = machine.sh("wg show wg0 peers").split()
     machine.sh(f"ip route del {PROBE_ADDRESS} dev wg0; wg set wg0 peer {probe_key} remove")

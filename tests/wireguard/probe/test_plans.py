@@ -10,7 +10,7 @@ from raftstore.wireguard.probe.notice import NAME_LENGTH, read_notice
 
 
 @pytest.mark.parametrize(("unplugged", "probed"), [(None, ["10.0.0.2"]), ("eth0", []), ("eth1", [])])
-def test_a_gateway_with_a_link_down_probes_nobody(unplugged, probed, monkeypatch):
+def test_a_gateway_with_a_link_down_probes_no_other(unplugged, probed, monkeypatch):
     """Its probes would fail, and it would blame healthy gateways for that."""
     monkeypatch.setattr(mutual, "has_link", lambda device: device != unplugged)
     settings = MagicMock(mode="shared", outer="eth0", inner="eth1", tunnel_addresses=())

@@ -73,7 +73,7 @@ def test_an_unusable_key_is_refused(keys):
         Initiator(*keys)
 
 
-def test_timestamps_grow_whatever_the_clock_does(gateway, initiator):
+def test_timestamps_increase_whatever_the_clock_does(gateway, initiator):
     timestamps = []
     for now_ns in (NOW_NS - 1, NOW_NS - 1, 0, NOW_NS + 10**9):
         gateway.response(initiator.initiation(now_ns))
@@ -81,7 +81,7 @@ def test_timestamps_grow_whatever_the_clock_does(gateway, initiator):
     assert timestamps == sorted(set(timestamps))
 
 
-def test_a_new_initiation_forgets_the_former_handshake_and_session(gateway, initiator):
+def test_a_new_initiation_forgets_the_previous_handshake_and_session(gateway, initiator):
     establish(gateway)
     former = initiator.initiation(NOW_NS)
     assert initiator.receive(gateway.transport(0, PACKET), NOW_NS) is None
@@ -109,7 +109,7 @@ def test_a_cookie_is_used_until_it_is_old(gateway, initiator):
     assert initiator.initiation(old_ns)[-16:] == bytes(16)
 
 
-def test_a_response_with_a_point_of_low_order_is_ignored(gateway, initiator):
+def test_a_response_with_a_low_order_point_is_ignored(gateway, initiator):
     response = gateway.response(initiator.initiation(NOW_NS))
     assert initiator.receive(gateway.with_macs(response[:12] + bytes(32) + response[44:60]), NOW_NS) is None
     assert initiator.receive(response, NOW_NS) == Established()
@@ -169,7 +169,7 @@ def test_no_content_of_an_authentic_message_makes_a_reader_raise(gateway, initia
 
 
 @pytest.mark.parametrize("version", ENDS)
-def test_a_request_and_a_cut_or_changed_reply_are_no_reply(version):
+def test_a_request_and_a_truncated_or_changed_reply_do_not_count_as_replies(version):
     reply = icmp(version, 0 if version == 4 else 129, 0, bytes(4) + b"token")
     assert packets.read_echo_reply(reply) == packets.EchoReply(ENDS[version][0], b"token")
     wrong = [packets.echo_request(*ENDS[version], b"token"), reply[:-1] + b"m"]

@@ -19,7 +19,7 @@ def after(*outcomes):
     return streaks
 
 
-def test_a_check_fails_after_several_misses_and_passes_at_once():
+def test_a_check_fails_after_several_misses_and_passes_immediately():
     for misses in range(1, FORWARDING_MISSES):
         streaks = after(PASSED, *[BOTH_LOST] * misses)
         assert streaks.is_unsure and streaks.results(())[FORWARDING] is Result.WAVERS

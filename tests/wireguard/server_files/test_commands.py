@@ -190,7 +190,7 @@ def test_clients_that_exist_stay_as_they_are(gateways):
         ("PersistentKeepalive = 25s\nAllowedIPs = 172.16.0.0/24", "is not a number"),
     ],
 )
-def test_a_part_that_cannot_be_taken_costs_only_that_part(gateways, line, reason):
+def test_a_part_that_cannot_be_imported_costs_only_that_part(gateways, line, reason):
     bob = ClientEntry(key(9), ("192.0.2.9",), public_key(PRIVATE), networks=("172.17.0.0/24",))
     gateways.node.shared_table = Table(1, {CLIENTS + "bob": bob.pack()})
     text = INTERFACE + peer(2, "# oak", f"PresharedKey = {SECRET}", line)
@@ -223,7 +223,7 @@ def test_a_client_with_a_damaged_preshared_key_stops_no_other(gateways):
 
 
 @pytest.mark.usefixtures("level_1")
-def test_an_interrupted_import_can_be_typed_again(gateways, monkeypatch):
+def test_an_interrupted_import_can_be_repeated(gateways, monkeypatch):
     change = gateways.node.change_table
 
     async def fail_later(version, changes):
@@ -243,7 +243,7 @@ def test_an_interrupted_import_can_be_typed_again(gateways, monkeypatch):
 
 
 @pytest.mark.usefixtures("level_1")
-def test_an_import_outlasts_an_election(gateways, monkeypatch, plans):
+def test_an_import_survives_an_election(gateways, monkeypatch, plans):
     change = gateways.node.change_table
     refusals = [Reason.NO_QUORUM, Reason.LEASE_LOST, Reason.NODE_NOT_LIVE]
 
@@ -263,7 +263,7 @@ def test_an_import_outlasts_an_election(gateways, monkeypatch, plans):
 
 
 @pytest.mark.usefixtures("level_1")
-def test_reports_of_gateways_cost_an_import_no_new_plan(gateways, monkeypatch, plans):
+def test_gateway_reports_do_not_make_an_import_plan_again(gateways, monkeypatch, plans):
     """A plan for 16,000 peers takes many seconds, during which a busy gateway may report again."""
     change = gateways.node.change_table
     gateways.node.shared_table = Table(1, {GATEWAYS + "vpn-2": b"{}"})
@@ -280,7 +280,7 @@ def test_reports_of_gateways_cost_an_import_no_new_plan(gateways, monkeypatch, p
 
 
 @pytest.mark.usefixtures("level_1")
-def test_room_that_is_taken_meanwhile_leaves_peers_out(gateways, monkeypatch):
+def test_space_that_is_used_up_meanwhile_leaves_peers_out(gateways, monkeypatch):
     change = gateways.node.change_table
 
     async def overtaken(version, changes):
@@ -303,7 +303,7 @@ def test_a_long_import_shows_progress_and_plans_once(gateways, plans):
 
 
 @pytest.mark.usefixtures("level_1")
-def test_an_address_that_is_given_away_meanwhile_is_not_given_twice(gateways, monkeypatch):
+def test_an_address_that_is_assigned_meanwhile_is_not_assigned_twice(gateways, monkeypatch):
     change = gateways.node.change_table
 
     async def overtaken(version, changes):
@@ -471,13 +471,13 @@ def test_an_export_warns_that_wg_quick_needs_to_resolve_an_endpoint(gateways):
         ("a\u2028b\x85c\td\u2066e\u061cf\x9b", r"a\u2028b\x85c\td\u2066e\u061cf\x9b"),
     ],
 )
-def test_a_label_prints_as_typed_unless_it_could_steer_the_terminal(gateways, label, printed):
+def test_a_label_prints_as_typed_unless_it_could_control_the_terminal(gateways, label, printed):
     assert gateways.run("wireguard", "add", "laptop", "--label", label).exit_code == 0
     assert printed in gateways.run("wireguard", "list").stdout
     assert printed in gateways.import_(gateways.export(), "--dry-run").stdout
 
 
-def test_a_dry_run_gives_no_row_to_rich(gateways, monkeypatch):
+def test_a_dry_run_passes_no_row_to_rich(gateways, monkeypatch):
     """It takes a millisecond per row."""
     monkeypatch.setattr("rich.table.Table.add_row", lambda *_: pytest.fail("a row went to rich"))
     heading, first, second, _ = gateways.import_(many(2), "--dry-run").stdout.splitlines()
@@ -507,7 +507,7 @@ def test_each_sample_gives_a_cluster_for_its_clients(sample, lan, tmp_path):
     assert outside_of_the_ranges == ()
 
 
-def test_init_sees_nat_and_the_endpoint_and_tells_the_next_steps(tmp_path):
+def test_init_detects_nat_and_the_endpoint_and_prints_the_next_steps(tmp_path):
     nat = "PostUp = iptables -t nat -A POSTROUTING -o ens3 -j MASQUERADE\n"
     (tmp_path / "vpn.conf").write_text(f"# ENDPOINT vpn.example.org\n{INTERFACE}{nat}")
     config, result = init(tmp_path, "--from", str(tmp_path / "vpn.conf"), *MACHINES)
@@ -567,7 +567,7 @@ def run_post_up(text, settings):
     return subprocess.run(["bash", "-e", "-o", "pipefail", "-c", script], capture_output=True, text=True, check=True)
 
 
-def test_an_exported_server_starts_where_it_may_not_switch_forwarding_on(gateways, tmp_path):
+def test_an_exported_server_starts_where_it_may_not_enable_forwarding(gateways, tmp_path):
     assert "ipv4/ip_forward to 1" in run_post_up(gateways.export(), tmp_path / "forbidden").stderr
 
 

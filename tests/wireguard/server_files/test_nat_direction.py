@@ -37,7 +37,7 @@ def with_rules(*rules):
         """firewall-cmd --add-rich-rule='rule family=ipv4 destination address="192.0.2.2" masquerade'""",
     ],
 )
-def test_a_rule_that_translates_nothing_from_the_tunnel_is_named_and_not_taken_over(rule):
+def test_a_rule_that_translates_nothing_from_the_tunnel_is_named_and_not_adopted(rule):
     server = read(with_rules(rule))
     assert (server.has_nat, server.nat_device) == (False, None)
     [note] = changes_for_packets(server)
@@ -76,5 +76,5 @@ def test_the_tunnel_has_the_name_of_the_file(tmp_path):
     assert not read_server_file(tmp_path / "office.conf").has_nat
 
 
-def test_a_rule_for_all_devices_but_the_tunnel_leaves_out_no_card():
+def test_a_rule_for_all_devices_but_the_tunnel_leaves_out_no_interface():
     assert not list(newly_translated_interfaces(read(with_rules(f"{NFT} oifname != %i masquerade")), ["eth0"]))

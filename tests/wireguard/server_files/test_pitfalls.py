@@ -37,11 +37,11 @@ def init(directory, name, *options):
         ("wg-easy.db", "Use its wg0.conf instead"),
     ],
 )
-def test_import_says_it(name, said):
+def test_import_reports_the_pitfall(name, said):
     assert said in cli("wireguard", "import", str(FOLDER / name), "--dry-run").stderr
 
 
-def test_a_peer_in_a_drop_in_moves_in():
+def test_a_peer_in_a_drop_in_is_imported():
     assert "10.8.0.2/32" in cli("wireguard", "import", str(FOLDER / "drop-ins.netdev"), "--dry-run").stdout
 
 
@@ -58,12 +58,12 @@ def test_a_peer_in_a_drop_in_moves_in():
         ("nat-to-an-upstream-vpn.conf", "If clients arrive on another interface, give that as --outer"),
     ],
 )
-def test_init_says_it(tmp_path, name, said):
+def test_init_reports_the_pitfall(tmp_path, name, said):
     assert said in init(tmp_path, name)
 
 
 @pytest.mark.parametrize(("device", "is_named"), [("-o eth0", True), ("-o eth+", False), ("", False)])
-def test_init_names_a_card_on_which_there_was_no_nat_and_a_lost_part(tmp_path, device, is_named):
+def test_init_names_an_interface_that_had_no_nat_and_a_lost_part(tmp_path, device, is_named):
     file = tmp_path / "wg0.conf"
     file.write_text(f"{INTERFACE}PostUp = {NAT} {device} -j MASQUERADE\n{peer(2, '# oak', 'Endpoint = nowhere')}")
     said = init(tmp_path, file, "--inner", "eth1")
@@ -90,7 +90,7 @@ def test_an_address_without_a_length_leaves_room_for_new_clients(tmp_path):
         (f'# by RouterOS\n/interface wireguard\nadd name=wg0 private-key="{SECRET}"\n', "/wg-export"),
     ],
 )
-def test_other_programs_are_recognised(text, said):
+def test_other_programs_are_recognized(text, said):
     with pytest.raises(ConfigError, match=said):
         read(text)
 
@@ -138,7 +138,7 @@ def test_a_quoted_rule_shows_no_key():
     assert SECRET not in said and "-j DROP" in said
 
 
-def test_nat_into_the_tunnel_does_not_switch_masquerade_on(tmp_path):
+def test_nat_into_the_tunnel_does_not_enable_masquerade(tmp_path):
     said = init(tmp_path, "nat-into-the-tunnel.conf")
     assert not ClusterConfig.load(tmp_path / "gw" / "cluster.conf").wireguard.masquerade
     assert "--to-source 10.8.0.1` does not apply to client traffic leaving the tunnel" in said

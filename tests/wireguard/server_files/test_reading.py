@@ -74,7 +74,7 @@ def test_our_own_comment_survives_typographic_quotes():
     assert (found.name, found.label) == ("oak", "Old oak")
 
 
-def test_case_spaces_and_comments_count_as_little_as_for_wg():
+def test_case_spaces_and_comments_are_ignored_as_in_wg():
     [found] = read(
         f"[interface] # ours\nlistenport=51820 # usual\n[ P EER ]\nPUBLIC KEY={key(2)[:9]} {key(2)[9:]} # a phone\n"
         f"allowedips = 192.0.2. 2 / 32,2001:DB8::2\nAllowedIPs =\nPresharedKey = {'A' * 43}=\n"
@@ -192,7 +192,7 @@ def test_an_error_names_file_and_line(tmp_path, line, problem):
         ("PersistentKeepalive = 65536", "is not a number"),
     ],
 )
-def test_a_wrong_part_of_a_peer_costs_only_that_part(line, problem):
+def test_an_invalid_part_of_a_peer_costs_only_that_part(line, problem):
     right = INTERFACE + peer(2, f"PresharedKey = {SECRET}")
     [found] = read(f"{right}{line}\n").peers
     [lost] = found.lost_parts
@@ -201,13 +201,13 @@ def test_a_wrong_part_of_a_peer_costs_only_that_part(line, problem):
         read_client_file(io.BytesIO(f"{right}{line}\n".encode()))
 
 
-def test_a_comma_too_many_costs_nothing():
+def test_an_extra_comma_is_harmless():
     server = read(f"{INTERFACE}{peer(2)}AllowedIPs = 192.0.2.9,\n")
     assert (len(server.peers[0].allowed_ips), server.peers[0].lost_parts) == (2, [])
     assert "line 8: AllowedIPs has an extra comma" in notes_of(server)
 
 
-def test_the_drop_ins_of_a_netdev_are_read_in_their_order(tmp_path):
+def test_the_drop_ins_of_a_netdev_are_read_in_order(tmp_path):
     def netdev_peer(number):
         return f"[WireGuardPeer]\nPublicKey={key(number)}\nAllowedIPs=192.0.2.{number}/32\n"
 
@@ -324,7 +324,7 @@ def test_json_may_be_one_line():
 
 
 @pytest.mark.parametrize("own", ["", "ListenPort = 51820\nDNS = 192.0.2.1\n"])
-def test_the_file_of_a_client_is_named_as_such(own):
+def test_a_client_file_is_named_as_such(own):
     server = f"[Peer]\nPublicKey = {key(1)}\nEndpoint = vpn.example.org:51820\nAllowedIPs = 0.0.0.0/0\n"
     with pytest.raises(ConfigError, match="looks like a client file"):
         read(f"[Interface]\nPrivateKey = {PRIVATE}\nAddress = 192.0.2.2\n{own}{server}")

@@ -62,7 +62,7 @@ def test_a_wrong_argument_is_named(words, said):
     assert said in result.output
 
 
-def test_a_command_that_does_not_start_is_shown_with_its_last_words(tmp_path):
+def test_a_command_that_does_not_start_is_shown_with_its_last_output(tmp_path):
     status, said = check(tmp_path, node="sh -c 'echo there is no {node}.key; exit 1'")
     assert status == 2
     assert re.search(r"COULD NOT CHECK: the process of (vpn-\d) exited unexpectedly.*\nthere is no \1.key", said)

@@ -35,17 +35,17 @@ def tell(*steps):
         ([("a", 1, ENDED), ("a", 1, ENDED), ("b", 2), "b", ("b", 2)], story.ENDED),
     ],
 )
-def test_what_convicts(steps, kind):
+def test_what_counts_as_a_violation(steps, kind):
     with pytest.raises(Broken) as broken:
         tell(*steps)
     assert broken.value.finding.kind == kind
 
 
-def test_sights_during_a_move_prove_nothing_even_if_the_session_has_come_back():
+def test_observations_during_a_move_prove_nothing_even_if_the_session_has_come_back():
     assert tell(("a", 1), "a", "b", "a", ("a", 3)).served is None
 
 
-def test_an_owner_may_serve_an_ended_session_until_its_lease_is_over():
+def test_an_owner_may_serve_an_ended_session_until_its_lease_expires():
     assert tell(("a", 1, ENDED), "a", ("a", 1, ENDED)).served.node == "a"
 
 

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 DRAIN_FIRST = str(next(seed for seed in itertools.count() if plan(seed, 0)[0][0] == DRAIN))
 
 
-def test_a_node_that_never_checks_its_handles_is_convicted_with_a_probe_that_knows_only_attach_and_ping(tmp_path):
+def test_a_node_that_never_checks_its_handles_is_caught_by_a_probe_with_only_attach_and_ping(tmp_path):
     only_attach_and_ping = f"sed -u '/^ping-previous/Q' | {PROBE}"
     status, said = check(tmp_path, node=wrong("NeverAsks"), probe=f"sh -c {shlex.quote(only_attach_and_ping)}")
     assert status == 1, said
@@ -23,7 +23,7 @@ def test_a_node_that_never_checks_its_handles_is_convicted_with_a_probe_that_kno
     assert "Not checked: two live bindings of one session on one node." in said
 
 
-def test_a_node_that_serves_two_bindings_of_one_session_is_convicted(tmp_path):
+def test_a_node_that_serves_two_bindings_of_one_session_is_caught(tmp_path):
     status, said = check(tmp_path, "--ping-previous", node=wrong("AsksOnlyOwns"))
     assert status == 1, said
     assert "CONVICTED: one session had two live bindings." in said
@@ -31,14 +31,14 @@ def test_a_node_that_serves_two_bindings_of_one_session_is_convicted(tmp_path):
     assert "--ping-previous --time-limit 1" in said
 
 
-def test_a_node_that_revives_ended_sessions_is_convicted(tmp_path):
+def test_a_node_that_revives_ended_sessions_is_caught(tmp_path):
     status, said = check(tmp_path, "--seed", DRAIN_FIRST, node=wrong("Revives"))
     assert status == 1, said
     assert "CONVICTED: an ended session was served." in said
     assert "create=False" in said
 
 
-def test_a_node_that_takes_no_session_up_is_convicted(tmp_path):
+def test_a_node_that_adopts_no_session_is_caught(tmp_path):
     status, said = check(tmp_path, "--seed", DRAIN_FIRST, node=wrong("NeverTakesUp"))
     assert status == 1, said
     assert "CONVICTED: a client was not served in the end." in said
