@@ -19,8 +19,8 @@ from raftstore.testing.waiting import wait_until
 SHOWN_BY = {
     "the gateway's gate check": "tests/gateway/test_gate_bypass.py",
     "the gateway's own listener": "tests/wireguard/modes/test_balanced.py",
-    "the gateway's link check": "tests/wireguard/kernel/test_rivals.py",
-    "the gateway that answers for the virtual IP": "tests/wireguard/kernel/test_rivals.py",
+    "the gateway's link check": "tests/wireguard/kernel/test_address_conflicts.py",
+    "the gateway that answers for the virtual IP": "tests/wireguard/kernel/test_address_conflicts.py",
     "the gateway's firewall check": "tests/wireguard/kernel/test_firewalls.py",
     "the stalls of the node's loop": "tests/manage/test_remarks.py",
     "the gateway's return path check": "tests/wireguard/test_restoring.py",
