@@ -33,7 +33,7 @@ def test_each_version_keeps_the_entries_and_the_order_of_a_dictionary(monkeypatc
         assert (frozen | {"a": 1}, {"a": 1} | frozen) == (model | {"a": 1}, {"a": 1} | model)
 
 
-def test_few_changes_copy_all_entries():
+def test_only_a_few_changes_copy_all_entries():
     versions = [FrozenMap()]
     for number in range(10 * frozen_map.RECENT_CHANGES_MAX):
         versions.append(versions[-1].changed([(str(number), b"")]))

@@ -13,7 +13,7 @@ HOUR_MS = 3_600_000
 pytestmark = pytest.mark.usefixtures("without_tls")
 
 
-async def test_a_node_may_act_for_as_long_as_a_former_process_of_it_may():
+async def test_a_node_may_act_for_as_long_as_a_previous_process_of_it_may():
     """That one may have a longer lease than the present one, and run on another machine."""
 
     def remember_former_process(runtime):
@@ -26,7 +26,7 @@ async def test_a_node_may_act_for_as_long_as_a_former_process_of_it_may():
         assert GatewayApi(node).leases().by_node["vpn-1"].may_act_ms > HOUR_MS / 2
 
 
-async def test_the_report_of_a_former_process_does_not_count():
+async def test_the_report_of_a_previous_process_does_not_count():
     """It may tell of clients that were released on another machine, or of a data path that was healthy then."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
@@ -39,7 +39,7 @@ async def test_the_report_of_a_former_process_does_not_count():
         assert GatewayReport.read(node.table(), "vpn-1").well_since_ms > former.well_since_ms
 
 
-async def test_a_gateway_reports_a_release_only_after_a_look_under_a_later_lease():
+async def test_a_gateway_reports_a_release_only_after_a_check_under_a_later_lease():
     """A look that has read an earlier lease may have missed that the session has ended."""
     async with local_cluster(3, timing=TIMING) as nodes:
         node = nodes["vpn-1"]

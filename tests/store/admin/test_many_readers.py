@@ -43,7 +43,7 @@ async def test_each_client_has_its_own_bound_on_listings(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_each_turn_of_the_loop_does_little_for_those_who_read(tmp_path: Path, loop: Any) -> None:
+def test_each_loop_iteration_does_bounded_work_for_readers(tmp_path: Path, loop: Any) -> None:
     """Many pages, status requests and metrics at once. Each turn handles a bounded number of sessions or one status."""
 
     class CountedNode(FakeNode):

@@ -76,7 +76,7 @@ async def test_values_of_the_table_are_base64(tmp_path: Path) -> None:
         assert served.node.shared_table.version == 1
 
 
-async def test_the_outcome_of_an_operation_can_be_asked_for_later(tmp_path: Path) -> None:
+async def test_the_outcome_of_an_operation_can_be_queried_later(tmp_path: Path) -> None:
     """The caller names the operation's id. An id that this node never issued gives 404, and nonsense gives 400."""
     async with serving(tmp_path) as served:
         served.node.outcomes[OpId("vpn-1", 0xA1, 7)] = {"outcome": "committed", "reason": None, "session": None}
@@ -111,7 +111,7 @@ async def test_unknown_paths_and_methods_are_answered_in_json(tmp_path: Path) ->
             assert (answer[0], answer[1]["field"]) == (status, field), path
 
 
-async def test_cutting_links_on_demand_exists_only_where_asked_for(tmp_path: Path) -> None:
+async def test_the_route_that_cuts_links_exists_only_when_enabled(tmp_path: Path) -> None:
     """The path exists only if the server was started with `debug_faults`."""
     async with serving(tmp_path) as served:
         assert (await served.call("POST", "/v1/debug/isolate", {"peers": ["vpn-2"]}))[0] == 404
@@ -131,7 +131,7 @@ async def lines(served: Served, query: str) -> list[dict[str, Any]]:
         return [json.loads(line) async for line in response.content]
 
 
-async def test_audit_ends_at_the_present(tmp_path: Path) -> None:
+async def test_audit_ends_at_the_newest_event(tmp_path: Path) -> None:
     """Without `follow` the stream ends after the newest event."""
     async with serving(tmp_path) as served:
         assert await lines(served, "") == []
@@ -143,7 +143,7 @@ async def test_audit_ends_at_the_present(tmp_path: Path) -> None:
         assert await lines(served, "?after=99") == []
 
 
-async def test_audit_ends_with_a_gap_that_reaches_the_present(tmp_path: Path) -> None:
+async def test_audit_ends_with_a_gap_that_reaches_the_newest_event(tmp_path: Path) -> None:
     """One line for a gap covers all event numbers in it."""
     async with serving(tmp_path) as served:
         served.node.add_event(event="AuditGap", **{"from": 1, "to": 5, "number": 5})
@@ -151,7 +151,7 @@ async def test_audit_ends_with_a_gap_that_reaches_the_present(tmp_path: Path) ->
         assert len(await lines(served, "")) == 1
 
 
-async def test_audit_does_not_wait_for_ever_for_events_not_on_disk(
+async def test_audit_does_not_wait_forever_for_events_not_on_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The stream waits only a bounded time for events that are not readable yet."""
@@ -162,7 +162,7 @@ async def test_audit_does_not_wait_for_ever_for_events_not_on_disk(
         assert [e["number"] for e in await lines(served, "")] == [1]
 
 
-async def test_followers_get_events_as_they_come_and_leave_nothing_behind(tmp_path: Path) -> None:
+async def test_followers_get_events_as_they_come_and_leak_nothing(tmp_path: Path) -> None:
     """The server notices that a follower has hung up, even if no event comes."""
     async with serving(tmp_path) as served:
         async with served.http.get("http://node/v1/audit?follow=1") as response:
@@ -186,7 +186,7 @@ async def test_followers_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyP
             response.close()
 
 
-async def test_a_follower_that_takes_nothing_is_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_follower_that_reads_nothing_is_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower that stops reading costs a bounded buffer for a bounded time."""
     monkeypatch.setattr(audit_stream, "READER_STALL_MAX_S", 0.05)
     node = FakeNode()
@@ -243,7 +243,7 @@ async def test_metrics_show_the_node_and_the_api(tmp_path: Path) -> None:
     assert 'raftstore_peer_lag_entries{peer="vpn-3"}' not in page
 
 
-async def test_a_new_counter_appears_without_a_change_of_the_code(tmp_path: Path) -> None:
+async def test_a_new_counter_appears_without_a_code_change(tmp_path: Path) -> None:
     """A value that the node does not know is left out."""
     async with serving(tmp_path) as served:
         served.node.extra_status = {

@@ -95,7 +95,7 @@ async def test_exactly_the_routes_of_the_server_are_described(api, tmp_path):
     assert {route for route in routes if route[0] != "HEAD"} == operations(api).keys()
 
 
-def test_each_operation_has_a_role_a_summary_an_answer_and_errors(api):
+def test_each_operation_has_a_role_a_summary_a_response_and_errors(api):
     for request, one in operations(api).items():
         assert one["x-role"] in ROLES and one["summary"], request
         assert {"400", "403", "500", "503"} <= one["responses"].keys(), request
@@ -124,7 +124,7 @@ def test_a_package_without_its_source_has_a_document_too(monkeypatch):
 
 
 @pytest.mark.parametrize("route", [route for route in ROUTES if route.method == "POST"], ids=lambda route: route.name)
-def test_the_server_and_the_schema_take_the_example_of_a_body(api, route):
+def test_the_server_and_the_schema_accept_each_example_body(api, route):
     body = operations(api)["POST", route.path]["requestBody"]["content"]["application/json"]
     validate(api, body["schema"], body["example"])
     assert read_object(body["example"], route.takes).keys() >= body["example"].keys()
@@ -145,7 +145,7 @@ def test_the_command_prints_the_document_without_a_node(api):
     assert (result.exit_code, json.loads(result.output)) == (0, api)
 
 
-async def test_the_node_makes_the_document_once_and_serves_others_meanwhile(api, tmp_path, monkeypatch):
+async def test_the_node_builds_the_document_once_and_serves_others_meanwhile(api, tmp_path, monkeypatch):
     may_go_on = threading.Event()
     made = []
 
@@ -219,14 +219,14 @@ def statuses_at(api, node, socket, requests):
     return asyncio.run(main())
 
 
-def test_the_answers_before_the_bootstrap_and_the_audit_stream_are_described(api, tmp_path):
+def test_the_responses_before_the_bootstrap_and_the_audit_stream_are_described(api, tmp_path):
     node = Node(config_in(tmp_path), "vpn-1", insecure=True, api=True)
     before = [("GET", "/v1/map"), ("GET", "/v1/status"), ("GET", "/readyz"), ("POST", "/v1/sessions")]
     after = [("POST", "/v1/bootstrap"), ("GET", "/v1/audit")]
     assert statuses_at(api, node, tmp_path / "api.sock", before + after) == [200, 200, 503, 503, 200, 200]
 
 
-def test_the_answers_of_a_sticky_node_are_described(api, tmp_path):
+def test_the_responses_of_a_sticky_node_are_described(api, tmp_path):
     node = LocalNode(replace(config_in(tmp_path), strategy="sticky"), "vpn-1", insecure=True, api=True)
     requests = [("POST", "/v1/sessions"), ("POST", "/v1/node/drain"), ("GET", "/v1/status"), ("GET", "/v1/mapping")]
     assert statuses_at(api, node, tmp_path / "api.sock", [*requests, ("GET", "/v1/audit")]) == [200] * 5
@@ -240,7 +240,7 @@ def run_python(*arguments):
 
 
 @pytest.mark.slow
-def test_schemathesis_finds_no_answer_that_the_document_does_not_allow():
+def test_schemathesis_finds_no_response_that_the_document_does_not_allow():
     done = run_python("-m", "tests.store.admin.fuzz_api", "--seed", "1", "--max-examples", "2")
     assert done.returncode == 0, done.stdout + done.stderr
     statuses = json.loads(done.stdout.splitlines()[-1])

@@ -73,7 +73,7 @@ async def test_every_session_is_shown_with_the_node_that_should_have_it(tmp_path
         assert (await served.call("GET", f"/v1/ops/{op_id}"))[1]["session"] is None
 
 
-async def test_each_session_of_a_list_has_its_own(tmp_path: Path) -> None:
+async def test_each_session_in_a_list_has_its_own_preferred_owner(tmp_path: Path) -> None:
     """Sessions with the same owner can have different preferred owners."""
     node = FakeNode("vpn-1")
     async with serving(tmp_path, node) as served:
@@ -100,7 +100,7 @@ async def test_a_rejection_says_where_to_go(tmp_path: Path) -> None:
             assert told.keys() == {"outcome", "reason", "session", "owner"}
 
 
-async def test_the_refuser_s_own_words_travel_beside_the_session(tmp_path: Path) -> None:
+async def test_the_owner_and_detail_of_a_rejection_are_returned_beside_the_session(tmp_path: Path) -> None:
     """The answer has `owner` and `detail` only if the node gave them."""
     async with serving(tmp_path) as served:
         await served.call("POST", "/v1/sessions/s/create")
@@ -117,7 +117,7 @@ async def test_the_refuser_s_own_words_travel_beside_the_session(tmp_path: Path)
 # ---- the node itself
 
 
-def test_a_node_prefers_what_id_and_weights_say(tmp_path: Path) -> None:
+def test_the_preferred_owner_follows_from_id_and_weights(tmp_path: Path) -> None:
     """Every node and `raftstore route` compute the same preferred owner from the id and the weights."""
     config = config_in(tmp_path, WEIGHTS)
     ids = [*(f"s-{i}" for i in range(300)), mint("vpn-1", lambda n: b"\7" * n), mint("vpn-2", lambda n: b"\7" * n)]
@@ -131,7 +131,7 @@ def test_a_node_prefers_what_id_and_weights_say(tmp_path: Path) -> None:
                 node.preferred_owner(wrong)
 
 
-def test_a_blocking_node_tells_the_same() -> None:
+def test_a_blocking_node_returns_the_same_preferred_owner() -> None:
     """`BlockingNode` gives the same answer from any thread."""
     with blocking_local_cluster(1) as nodes:
         node = nodes["vpn-1"]
@@ -178,6 +178,6 @@ def test_a_rejection_reads_as_a_sentence() -> None:
     assert (str(told), told.owner) == ("OWNERSHIP_CONFLICT: session maps to n2", "n2")
 
 
-def test_a_session_s_own_form_has_no_preference() -> None:
+def test_a_serialized_session_has_no_preferred_owner() -> None:
     """The preferred owner is computed from id and weights, so the session itself does not hold it."""
     assert "preferred_owner" not in Session._fields

@@ -81,7 +81,7 @@ def test_a_role_allows_what_its_requests_need(tmp_path: Path, name: str, may: An
     assert forbidden(name, tmp_path, *READS, *may, *may_not) == [f"{path} {why}" for _, path, _ in may_not]
 
 
-def test_no_operation_is_for_readers(tmp_path: Path) -> None:
+def test_a_reader_may_run_no_operation(tmp_path: Path) -> None:
     """This covers every operation of SessionOps, also a future one."""
 
     def request(op: Operation) -> tuple[str, str, Any]:
@@ -93,7 +93,9 @@ def test_no_operation_is_for_readers(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "value"), [("operator", b"\xffkey"), ("gateway", b"\xffkey"), ("neighbour", None), ("reader", None)]
 )
-async def test_only_who_may_steer_a_session_sees_its_value(tmp_path: Path, name: str, value: bytes | None) -> None:
+async def test_only_callers_that_may_control_a_session_see_its_value(
+    tmp_path: Path, name: str, value: bytes | None
+) -> None:
     """Everybody may learn where clients reach its owner."""
     node, pki = FakeNode(), Pki(tmp_path)
     node.public_addresses = {"vpn-1": "one.example:4500"}
@@ -126,7 +128,9 @@ async def test_the_client_raises_forbidden(tmp_path: Path) -> None:
         assert node.calls == []
 
 
-async def test_each_change_goes_to_the_trail_with_a_name(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_each_change_is_audited_with_the_name_of_the_caller(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """The name comes from the certificate."""
     caplog.set_level("INFO")
     node, pki = FakeNode(), Pki(tmp_path)
@@ -160,7 +164,7 @@ def test_the_user_of_a_socket_has_a_name_too(tmp_path: Path, loop: Any) -> None:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_revoking_a_certificate_hangs_up_on_its_holder(
+def test_revoking_a_certificate_disconnects_its_holder(
     tmp_path: Path, loop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This ends an audit stream too. Everybody else is served as before."""
@@ -189,7 +193,7 @@ def test_revoking_a_certificate_hangs_up_on_its_holder(
 
 
 @pytest.mark.parametrize("slots_max", [1, 0], ids=["with a slot", "as a health check without one"])
-async def test_a_caller_who_is_revoked_before_the_answer_gets_none(slots_max: int) -> None:
+async def test_a_caller_that_is_revoked_before_the_response_gets_none(slots_max: int) -> None:
     """The status is among the health checks, and names the nodes and their addresses."""
     identify = Mock(return_value=ApiUser("reader", "read"))
     slots = ConnectionSlots(slots_max, 1, identify, serve=asyncio.Protocol, refused=Mock())
@@ -203,7 +207,7 @@ async def test_a_caller_who_is_revoked_before_the_answer_gets_none(slots_max: in
     transport.abort.assert_called_once()
 
 
-async def test_the_api_uses_a_renewed_certificate_at_once(tmp_path: Path) -> None:
+async def test_the_api_uses_a_renewed_certificate_immediately(tmp_path: Path) -> None:
     """The next connection gets it, without a restart."""
     pki, serials = Pki(tmp_path), set()
     async with Api(FakeNode(), ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server()) as api:
@@ -217,7 +221,7 @@ async def test_the_api_uses_a_renewed_certificate_at_once(tmp_path: Path) -> Non
     assert len(serials) == 2
 
 
-async def test_the_metrics_say_when_the_certificate_ends(tmp_path: Path) -> None:
+async def test_the_metrics_show_when_the_certificate_expires(tmp_path: Path) -> None:
     """Prometheus can then warn in time."""
     async with serving(tmp_path) as served:
         served.node.extra_status = {"certificate_end_ms": 1_797_933_600_000}

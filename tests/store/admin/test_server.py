@@ -45,7 +45,7 @@ def test_only_its_user_can_open_the_socket(tmp_path: Path, loop: Any) -> None:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_a_dead_socket_is_replaced_and_a_live_one_never(tmp_path: Path, loop: Any) -> None:
+def test_a_stale_socket_is_replaced_but_never_a_live_one(tmp_path: Path, loop: Any) -> None:
     """A node can start again after kill -9, but a second process of the same node is refused."""
 
     async def main() -> None:
@@ -70,7 +70,7 @@ async def test_a_file_in_the_way_is_left_alone(tmp_path: Path) -> None:
     assert (tmp_path / "api.sock").read_text() == "precious"
 
 
-async def test_a_place_that_cannot_be_had_is_named(tmp_path: Path) -> None:
+async def test_an_unusable_listen_address_is_named(tmp_path: Path) -> None:
     """An impossible directory and a used port each give an error of one line."""
     (tmp_path / "file").write_text("")
     taken = socket.socket()
@@ -151,7 +151,7 @@ async def test_callers_leave_descriptors_for_the_log_and_the_other_nodes(
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_health_checks_are_answered_while_others_hold_every_place(tmp_path: Path, loop: Any) -> None:
+def test_health_checks_are_answered_while_others_hold_every_slot(tmp_path: Path, loop: Any) -> None:
     """Neither full connections nor many half requests keep a supervisor from the health checks."""
 
     async def main() -> None:
@@ -172,7 +172,7 @@ def test_health_checks_are_answered_while_others_hold_every_place(tmp_path: Path
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_nobody_can_hold_the_places_of_health_checks(
+def test_the_slots_for_health_checks_cannot_be_hogged(
     tmp_path: Path, loop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a connection serves one request only. If there are too many, the server closes the oldest."""
@@ -195,7 +195,7 @@ def test_nobody_can_hold_the_places_of_health_checks(
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_half_a_request_holds_no_place_and_ends_in_time(
+def test_a_partial_request_holds_no_slot_and_times_out(
     tmp_path: Path, loop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The head of a request must arrive in time. That limit does not end a request that the server works on."""
@@ -219,7 +219,7 @@ def test_half_a_request_holds_no_place_and_ends_in_time(
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_idle_callers_give_their_place_back(tmp_path: Path, loop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_callers_lose_their_slots(tmp_path: Path, loop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The server closes connections that are idle after an answer, but not one that still waits for an answer."""
     monkeypatch.setattr(server, "IDLE_TIMEOUT_S", 0.05)
 
@@ -242,7 +242,7 @@ def test_idle_callers_give_their_place_back(tmp_path: Path, loop: Any, monkeypat
     run_on(loop, main())
 
 
-async def test_a_request_that_is_no_http_is_one_line_in_the_log(
+async def test_a_request_that_is_not_http_is_one_line_in_the_log(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Several such requests give one line without a traceback, and each caller gets an answer."""
@@ -254,7 +254,7 @@ async def test_a_request_that_is_no_http_is_one_line_in_the_log(
     assert caplog.records[0].exc_info is None
 
 
-async def test_bad_requests_do_not_hide_the_troubles_of_the_api(
+async def test_bad_requests_do_not_hide_api_failures_in_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Lines about callers have a limit of their own. When they reach it, the log still says that the socket failed."""
@@ -298,7 +298,7 @@ def test_a_flood_beyond_every_bound_leaves_a_working_server(tmp_path: Path, loop
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_a_refused_caller_who_stays_is_not_waited_for(
+def test_a_refused_caller_that_stays_connected_is_not_waited_for(
     tmp_path: Path, loop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server waits only a bounded time until a refused caller hangs up, and not at all when it stops."""
@@ -324,7 +324,7 @@ FOREIGN_PAGES = [{"Origin": "http://evil.example"}, {"Origin": "null"}, {"Sec-Fe
 
 
 @pytest.mark.parametrize("headers", FOREIGN_PAGES)
-async def test_no_web_page_gets_an_answer(tmp_path: Path, headers: dict[str, str]) -> None:
+async def test_requests_from_web_pages_are_refused(tmp_path: Path, headers: dict[str, str]) -> None:
     """A page on the operator's machine must not control a node, whatever kind of address the node has."""
     pki, here = Pki(tmp_path), Address("127.0.0.1", 0)
     async with (
@@ -340,7 +340,7 @@ async def test_no_web_page_gets_an_answer(tmp_path: Path, headers: dict[str, str
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_tcp_is_for_certificates_of_the_cluster(tmp_path: Path, loop: Any) -> None:
+def test_tcp_requires_a_certificate_of_the_cluster(tmp_path: Path, loop: Any) -> None:
     """Operators and nodes get in. Plain text, foreign certificates and clients without one do not."""
     pki = Pki(tmp_path)
 
@@ -376,7 +376,7 @@ def test_tcp_is_for_certificates_of_the_cluster(tmp_path: Path, loop: Any) -> No
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_strangers_are_counted_before_their_tls_handshake(
+def test_unauthenticated_connections_are_counted_before_their_tls_handshake(
     tmp_path: Path, loop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Connections that never begin TLS can use a few places only, so an operator still gets in."""

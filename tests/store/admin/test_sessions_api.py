@@ -19,7 +19,7 @@ from tests.support.serving import Served, serving
 BINDING = {"transport_id": "t1", "proto": "udp", "remote": "198.51.100.7:51820"}
 
 
-async def test_a_session_lives_through_every_op(tmp_path: Path) -> None:
+async def test_a_session_goes_through_every_op(tmp_path: Path) -> None:
     """Each operation returns 200 and the session as it left it."""
     async with serving(tmp_path) as served:
         steps = [
@@ -52,7 +52,7 @@ async def test_create_needs_no_body(tmp_path: Path) -> None:
         assert (await served.call("POST", "/v1/sessions/s/create"))[0] == 200
 
 
-async def test_ids_of_every_printable_character_arrive_whole(tmp_path: Path) -> None:
+async def test_ids_of_every_printable_character_arrive_intact(tmp_path: Path) -> None:
     """An id may hold slashes, percent signs, braces and dots, if the caller quotes them."""
     ids = {
         "a%2Fb": "a/b",
@@ -104,7 +104,7 @@ async def test_each_outcome_has_its_status(
         assert await served.call("GET", "/v1/sessions/s") == (status, body)
 
 
-async def test_a_rejection_carries_the_session_as_it_stands(tmp_path: Path) -> None:
+async def test_a_rejection_carries_the_current_session(tmp_path: Path) -> None:
     """Whoever loses a race learns the owner, epoch and version without asking again."""
     async with serving(tmp_path) as served:
         await served.call("POST", "/v1/sessions/s/create", {})
@@ -113,7 +113,7 @@ async def test_a_rejection_carries_the_session_as_it_stands(tmp_path: Path) -> N
         assert (body["session"]["owner"], body["session"]["state_version"]) == ("vpn-1", 1)
 
 
-async def test_a_bug_of_the_node_is_a_500_without_its_details(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_bug_in_the_node_is_a_500_without_details(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The traceback goes to the node's log and not to the caller."""
     with caplog.at_level(logging.ERROR):
         async with serving(tmp_path) as served:
@@ -198,7 +198,7 @@ BAD_BYTES = [
 ]
 
 
-async def test_bytes_that_are_no_json_are_refused(tmp_path: Path) -> None:
+async def test_bytes_that_are_not_json_are_refused(tmp_path: Path) -> None:
     """Whatever the bytes are, the answer is 400."""
     async with serving(tmp_path) as served:
         for raw, field, problem in BAD_BYTES:
@@ -208,7 +208,7 @@ async def test_bytes_that_are_no_json_are_refused(tmp_path: Path) -> None:
         assert served.node.calls == []
 
 
-async def test_a_compressed_body_is_not_unpacked(tmp_path: Path) -> None:
+async def test_a_compressed_body_is_not_decompressed(tmp_path: Path) -> None:
     """A small compressed body could unpack to a huge one, so the API reads it as plain bytes."""
     async with serving(tmp_path) as served:
         head = b"POST /v1/sessions/s/create HTTP/1.1\r\nHost: x\r\nContent-Encoding: gzip\r\nContent-Length: 4\r\n\r\n"
@@ -238,7 +238,7 @@ async def test_bad_session_ids_are_refused(tmp_path: Path, path: str, field: byt
         assert served.node.calls == []
 
 
-async def test_the_body_is_bounded_announced_or_not(tmp_path: Path) -> None:
+async def test_the_body_is_bounded_with_or_without_a_content_length(tmp_path: Path) -> None:
     """A body of more than 64 KiB gives 413, with or without a `Content-Length`."""
 
     async def chunks(size: int) -> Any:
@@ -261,7 +261,7 @@ async def test_a_body_announced_as_too_long_is_not_read(tmp_path: Path, monkeypa
         assert b" 413 " in await served.raw(head)
 
 
-async def test_a_body_that_does_not_come_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_body_that_does_not_arrive_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A caller that sends only half of its body gets 408."""
     monkeypatch.setattr(routes, "BODY_TIMEOUT_S", 0.01)
     monkeypatch.setattr("raftstore.store.admin.server.SHUTDOWN_TIMEOUT_S", 0.01)
@@ -320,7 +320,7 @@ async def test_queries_are_read_as_strictly_as_bodies(tmp_path: Path, path: str,
         assert (status, answer["field"]) == (400, field)
 
 
-async def test_callers_beyond_the_bound_are_refused_while_the_others_go_on(tmp_path: Path) -> None:
+async def test_callers_over_the_limit_are_refused_while_the_others_continue(tmp_path: Path) -> None:
     """The node's OVERLOADED becomes 503. The operations that it took are answered."""
     node = FakeNode()
     node.hold, node.running_max = asyncio.Event(), 50
@@ -335,7 +335,7 @@ async def test_callers_beyond_the_bound_are_refused_while_the_others_go_on(tmp_p
     assert node.running_peak == 50
 
 
-async def test_a_caller_who_hangs_up_does_no_harm(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_caller_that_disconnects_does_no_harm(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A caller may hang up at any moment. The node finishes a complete request, and the log stays empty."""
     with caplog.at_level(logging.WARNING):
         node = FakeNode()

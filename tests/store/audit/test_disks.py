@@ -13,7 +13,7 @@ from tests.store.audit.audit_rig import FaultyDisk, Rig, history
 
 @pytest.mark.slow
 @pytest.mark.parametrize("file_bytes_max", [1 << 20, 1500])
-def test_a_crash_at_every_byte_of_the_end_loses_and_doubles_nothing(file_bytes_max: int) -> None:
+def test_a_crash_at_any_byte_of_the_tail_loses_and_duplicates_nothing(file_bytes_max: int) -> None:
     """Wherever the newest file is torn, even in its header, replaying the log completes the trail."""
     log = history(9)
     rig = Rig(file_bytes_max=file_bytes_max)
@@ -87,7 +87,7 @@ def test_after_a_failed_sync_the_lines_go_to_a_new_file() -> None:
     rig.assert_holds(log[:2])
 
 
-def test_a_crash_while_the_disk_fails_loses_and_doubles_nothing() -> None:
+def test_a_crash_while_the_disk_fails_loses_and_duplicates_nothing() -> None:
     """After faults and crashes in any order, replaying the log completes the trail."""
     for seed in range(60):
         rng = random.Random(seed)
@@ -107,7 +107,7 @@ def test_a_crash_while_the_disk_fails_loses_and_doubles_nothing() -> None:
 
 
 @pytest.mark.slow
-def test_what_was_called_durable_survives_a_power_loss() -> None:
+def test_what_was_reported_durable_survives_a_power_loss() -> None:
     """After any faults, crashes and power losses, durable events are still there. Replaying the log adds the rest."""
     for seed in range(80):
         rng = random.Random(seed)
@@ -172,7 +172,7 @@ def test_the_durable_index_never_runs_ahead_of_the_disk() -> None:
     trail.close(1.0)
 
 
-def test_events_are_written_together_when_the_node_says_so() -> None:
+def test_events_are_written_together_on_request() -> None:
     """An event alone causes no sync. `write_soon` writes all waiting events with a single one."""
     log = history(50)
     rig = Rig()
@@ -215,7 +215,7 @@ def test_a_hanging_disk_blocks_neither_append_nor_close() -> None:
     rig.assert_holds(log)
 
 
-def test_a_failed_try_is_repeated_with_growing_pauses() -> None:
+def test_a_failed_write_is_retried_with_backoff() -> None:
     """The writer waits longer after each failure, up to a bound."""
     disk = FaultyDisk()
     trail = Rig(disk=disk).trail(pace=Pace())
@@ -237,7 +237,7 @@ def test_a_slow_disk_is_reported_once() -> None:
     assert rig.troubles == ["AUDIT_SLOW", "AUDIT_SLOW"]
 
 
-def test_a_new_file_that_somebody_removed_while_the_disk_failed_begins_anew() -> None:
+def test_a_new_file_that_is_removed_during_a_disk_failure_is_created_again() -> None:
     """None of its lines was durable yet, so nothing is lost. The trail must not wait for the file to come back."""
     log = history(2)
     disk = FaultyDisk()

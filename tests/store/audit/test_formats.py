@@ -149,7 +149,7 @@ def headers(rig):
 
 
 @pytest.mark.parametrize("restart_after", range(9))
-def test_a_raised_level_begins_a_new_file(restart_after):
+def test_raising_the_level_starts_a_new_file(restart_after):
     """The node replays its whole log after the restart, and writes both levels in one group."""
     log, rig, never_raised = raised_after(4), Rig(), Rig()
     rig.write(log[:restart_after])
@@ -187,7 +187,7 @@ def with_one_event_changed(batch, **changes):
         {"event": EVENT_CODES["ValueChanged"]},
     ],
 )
-def test_the_first_event_of_level_3_begins_a_file_of_version_4(changes, restart_after):
+def test_the_first_event_of_level_3_starts_a_file_of_version_4(changes, restart_after):
     """The batches behind it would fit version 3, and stay in that file, also after a restart."""
     log, rig = with_one_event_changed(4, **changes), Rig()
     rig.write(log[:restart_after])
@@ -208,7 +208,7 @@ def test_an_operation_of_level_2_stays_in_version_3():
     assert [header["audit"] for header in headers(rig)] == [3]
 
 
-def test_a_gap_goes_into_the_file_that_is_there():
+def test_a_gap_goes_into_the_existing_file():
     log, rig = raised_after(0), Rig()
     rig.write(log[:3])
     rig.write(log[5:])

@@ -38,7 +38,7 @@ def read(here, content):
     return read_heads(here / "heads", here / "ca.pem")
 
 
-def test_harmless_changes_change_nothing(here):
+def test_harmless_edits_have_no_effect(here):
     lines = [signed(here, number) for number in (1, 2, 2**53)]
     clean = read(here, "\n".join(lines))
     assert [head["number"] for head in clean] == [1, 2, 2**53]
@@ -62,7 +62,7 @@ def test_a_head_of_an_earlier_release_verifies(here):
     assert read(here, json.dumps(head | {"signature": signature.hex()})) == [head]
 
 
-def test_a_key_in_the_file_of_the_certificate_stays_out_of_the_head(here):
+def test_a_key_in_the_certificate_file_stays_out_of_the_head(here):
     (here / "vpn-1.pem").write_text((here / "vpn-1.pem").read_text() + (here / "vpn-1.key").read_text())
     assert "PRIVATE" not in signed(here)
 
@@ -80,7 +80,7 @@ def test_nothing_is_signed_with_a_key_that_is_too_small_for_a_hash(here):
         signed(here)
 
 
-def test_only_an_authority_may_stand_between_the_node_and_the_root(here):
+def test_only_a_ca_may_be_an_intermediate_between_the_node_and_the_root(here):
     """Otherwise every holder of a certificate could make one for a node."""
     user = holder(ROOT, "raftstore-client://test/alice/read")
     last = authority("last", issuer=ROOT, path_length=0)
@@ -108,7 +108,7 @@ def test_only_an_authority_may_stand_between_the_node_and_the_root(here):
         (lambda line: "\0" * 200_000, "line 2: there is a NUL byte"),
     ],
 )
-def test_a_wrong_line_is_named_with_its_cause(here, change, said):
+def test_an_invalid_line_is_named_with_its_cause(here, change, said):
     line = signed(here)
     with pytest.raises(StorageError, match=said):
         read(here, f"{line}\n{change(line)}\n")

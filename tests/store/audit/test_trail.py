@@ -65,7 +65,7 @@ def test_a_replay_from_an_older_snapshot_writes_nothing_twice() -> None:
         assert rig.troubles == []
 
 
-def test_a_snapshot_beyond_the_trail_is_written_down_as_a_gap() -> None:
+def test_a_snapshot_beyond_the_trail_is_recorded_as_a_gap() -> None:
     """If a snapshot replaces entries, their events are missing. The trail records which, and the chain continues."""
     log = history(10)
     rig = Rig()
@@ -87,7 +87,7 @@ def test_a_snapshot_beyond_the_trail_is_written_down_as_a_gap() -> None:
     ]
 
 
-def test_a_batch_that_does_not_follow_is_a_gap_and_not_an_error() -> None:
+def test_a_nonconsecutive_batch_is_a_gap_and_not_an_error() -> None:
     """If event numbers jump without a snapshot, the trail records a gap and goes on."""
     log = history(6)
     rig = Rig()

@@ -83,7 +83,7 @@ def test_every_changed_byte_is_found(tmp_path: Path) -> None:
         assert problems and path.name in problems[0], at
 
 
-def test_removed_swapped_and_doubled_lines_are_found(tmp_path: Path) -> None:
+def test_removed_swapped_and_duplicated_lines_are_found(tmp_path: Path) -> None:
     """Removes, swaps and repeats every line except those of the last batch."""
     (path,) = write_trail(tmp_path / "a", batches=6, skipped=range(3, 4), file_bytes_max=1 << 20)
     lines = path.read_bytes().splitlines(keepends=True)
@@ -125,7 +125,7 @@ def test_a_missing_or_foreign_file_is_found(tmp_path: Path) -> None:
     ]
 
 
-def test_only_the_newest_file_may_end_torn(tmp_path: Path) -> None:
+def test_only_the_newest_file_may_have_a_torn_tail(tmp_path: Path) -> None:
     """A crash can tear only the end of the newest file, so a torn end anywhere else is damage."""
     files = write_trail(tmp_path / "a", batches=20)
     whole = verify_files(files)
@@ -141,7 +141,7 @@ def test_only_the_newest_file_may_end_torn(tmp_path: Path) -> None:
         path.write_bytes(content)
 
 
-def test_no_files_are_no_problem(tmp_path: Path) -> None:
+def test_an_empty_list_of_files_is_not_a_problem(tmp_path: Path) -> None:
     """The report of no files has no problems and no events."""
     report = verify_files([])
     assert (report.problems, report.first, report.last) == ([], 0, 0)

@@ -50,7 +50,9 @@ def test_any_split_gives_the_same_frames(frames: list[Frame], sizes: list[int]) 
 @pytest.mark.slow
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(FRAMES, st.binary(max_size=80), CUTS)
-def test_garbage_is_the_same_fault_however_it_is_cut(frames: list[Frame], garbage: bytes, sizes: list[int]) -> None:
+def test_garbage_gives_the_same_error_however_it_is_split(
+    frames: list[Frame], garbage: bytes, sizes: list[int]
+) -> None:
     """The decoder returns all frames before a fault and none after it, however the stream was cut."""
     stream = b"".join(encode_frame(kind, payload) for kind, payload in frames) + garbage
     whole, pieces = FrameDecoder(60), FrameDecoder(60)
@@ -88,7 +90,7 @@ def test_the_bound_itself_is_allowed_and_one_more_is_not() -> None:
     assert decoder.fault is not None
 
 
-def test_a_huge_length_is_refused_before_anything_is_kept() -> None:
+def test_a_huge_length_is_refused_before_anything_is_buffered() -> None:
     """A header that announces 4 GiB costs no memory."""
     tracemalloc.start()
     try:
@@ -102,7 +104,7 @@ def test_a_huge_length_is_refused_before_anything_is_kept() -> None:
     assert len(decoder._kept) == 0
 
 
-def test_a_zero_length_and_an_unknown_type_are_faults() -> None:
+def test_a_zero_length_and_an_unknown_type_are_errors() -> None:
     """Every frame needs a known type."""
     for header in (bytes(5), frame_header(0, 0), frame_header(200, 3) + b"abc"):
         decoder = FrameDecoder()
@@ -110,7 +112,7 @@ def test_a_zero_length_and_an_unknown_type_are_faults() -> None:
         assert decoder.fault is FrameFault.BAD_HEADER
 
 
-def test_a_large_frame_in_small_pieces_is_looked_at_once() -> None:
+def test_a_large_frame_in_small_pieces_is_parsed_once() -> None:
     """A frame may arrive one byte at a time. The decoder returns it when it is complete."""
     payload = bytes(range(256)) * 16
     decoder = FrameDecoder()

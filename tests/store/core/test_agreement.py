@@ -113,7 +113,7 @@ def test_a_state_and_its_copy_cannot_outvote_a_node() -> None:
     assert not rig.agreement.is_reached
 
 
-def test_a_copy_gives_no_majority_while_somebody_disagrees() -> None:
+def test_a_copy_gives_no_majority_while_someone_disagrees() -> None:
     """Node b has got its state from a. A new directory with the same state must get no seat then."""
     rig = Rig()
     rig.agreement.compare()
@@ -122,7 +122,7 @@ def test_a_copy_gives_no_majority_while_somebody_disagrees() -> None:
     assert not rig.agreement.is_reached and rig.agreement.agreeing == set()
 
 
-def test_sums_from_before_a_difference_do_not_end_it() -> None:
+def test_checksums_from_before_a_mismatch_do_not_clear_it() -> None:
     """Node c is far behind, and tells the last sum that it has. Later it gets its state from a."""
     rig = Rig()
     rig.agreement.compare()
@@ -138,7 +138,7 @@ def test_sums_from_before_a_difference_do_not_end_it() -> None:
     assert not rig.agreement.is_reached
 
 
-def test_a_difference_ends_with_its_data_directory_when_a_majority_agrees() -> None:
+def test_a_mismatch_ends_with_its_data_directory_when_a_majority_agrees() -> None:
     """Node b has got an empty directory. That alone is not enough, because c may yet say what b has said."""
     rig = Rig()
     rig.agreement.compare()
@@ -155,7 +155,7 @@ def test_a_difference_ends_with_its_data_directory_when_a_majority_agrees() -> N
     assert rig.agreement.is_reached and ("b", 22) in rig.agreement.agreeing
 
 
-def test_a_copy_with_which_nobody_disagrees_is_enough() -> None:
+def test_an_undisputed_copy_is_enough() -> None:
     """Node c is down, and b has got its state from a. Otherwise the loss of one disk could stop the cluster."""
     rig = Rig()
     rig.agreement.compare()
@@ -175,7 +175,7 @@ def test_a_copy_counts_as_computed_here_when_it_is_beyond_doubt(origin_of_c: int
     assert rig.machine.origin == SEATS["a"]
 
 
-def test_the_sums_of_few_entries_are_remembered() -> None:
+def test_only_the_checksums_of_a_few_entries_are_kept() -> None:
     """A node that is far ahead, or far behind, cannot fill the memory of the others."""
     rig = Rig()
     rig.agreement.compare()
@@ -210,7 +210,7 @@ def compare(world: World) -> None:
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_the_wrong_node_stops_and_the_others_go_on(leads: bool) -> None:
+def test_the_corrupt_node_stops_and_the_others_continue(leads: bool) -> None:
     """That it leads does not help it."""
     world = cluster_with_session(50)
     wrong = next(node for name, node in world.nodes.items() if (name == world.leader) is leads)
@@ -227,7 +227,7 @@ def test_the_wrong_node_stops_and_the_others_go_on(leads: bool) -> None:
     assert right[0].owns("t") and not wrong.owns("s")
 
 
-def test_a_wrong_state_is_found_within_a_minute_although_no_node_joins() -> None:
+def test_a_corrupt_state_is_detected_within_a_minute_although_no_node_joins() -> None:
     world = cluster_with_session(55)
     wrong = next(node for name, node in world.nodes.items() if name != world.leader)
     damage(wrong)
@@ -235,7 +235,7 @@ def test_a_wrong_state_is_found_within_a_minute_although_no_node_joins() -> None
     assert wrong.failed is not None and wrong.failed.startswith("STATE_DIVERGENCE")
 
 
-def test_without_a_majority_nobody_owns_a_session_until_there_is_one() -> None:
+def test_no_node_owns_a_session_until_there_is_a_majority() -> None:
     """Two nodes differ, and the third is down. When it comes back, it decides."""
     world = cluster_with_session(51)
     owner, wrong, third = (world.nodes[name] for name in ("vpn-1", "vpn-2", "vpn-3"))
@@ -254,7 +254,7 @@ def test_without_a_majority_nobody_owns_a_session_until_there_is_one() -> None:
     assert world.run_until(lambda: owner.cor.why_refused() is None and third.cor.why_refused() is None)
 
 
-def test_a_node_whose_disk_holds_a_wrong_state_never_gets_a_lease() -> None:
+def test_a_node_whose_disk_holds_a_corrupt_state_never_gets_a_lease() -> None:
     """Its snapshot is whole. Only the others can tell that it is wrong."""
     world = cluster_with_session(52)
     wrong = world.nodes["vpn-1"]
@@ -274,7 +274,7 @@ def test_a_node_whose_disk_holds_a_wrong_state_never_gets_a_lease() -> None:
     assert not any(leases)
 
 
-def test_a_new_disk_gets_no_seat_with_the_state_of_a_wrong_leader() -> None:
+def test_a_new_disk_gets_no_seat_with_the_state_of_a_corrupt_leader() -> None:
     """The leader has fed its wrong state to an empty directory."""
     world = cluster_with_session(53)
     leader = world.nodes[world.leader or ""]
@@ -290,7 +290,7 @@ def test_a_new_disk_gets_no_seat_with_the_state_of_a_wrong_leader() -> None:
     assert right.failed is None and not any(node.owns("s") for node in world.nodes.values())
 
 
-def test_a_wrong_leader_and_a_node_that_was_behind_do_not_stop_the_right_one() -> None:
+def test_a_corrupt_leader_and_a_lagging_node_do_not_stop_the_correct_one() -> None:
     """The node has a seat, and got the wrong state as a snapshot while the right node was down. Both restart, too."""
     world = cluster_with_session(54)
     leader = world.nodes[world.leader or ""]
@@ -313,7 +313,7 @@ def test_a_wrong_leader_and_a_node_that_was_behind_do_not_stop_the_right_one() -
     assert not any(node.cor.lease.is_held for node in world.nodes.values())
 
 
-def test_the_others_go_on_when_an_operator_has_emptied_the_node_that_differs() -> None:
+def test_the_others_continue_when_an_operator_has_wiped_the_node_that_differs() -> None:
     """The third node has its state from the leader, so nobody could tell who is wrong."""
     world = cluster_with_session(54)
     leader = world.nodes[world.leader or ""]

@@ -10,7 +10,7 @@ from tests.support.virtual_cluster import MS, ready_world
 DAY_MS = 86_400_000
 
 
-def test_time_goes_on_from_the_anchor_by_local_monotonic_time() -> None:
+def test_time_advances_from_the_anchor_by_local_monotonic_time() -> None:
     """Cluster time is in whole milliseconds, rounded down. The wall clock does not matter."""
     clock = FakeClock()
     cluster = ClusterClock(clock)
@@ -68,7 +68,7 @@ def test_a_leader_without_an_anchor_takes_it_from_its_resume_entry() -> None:
     assert rig.cluster_clock.now_ms() == rig.replica.machine.clock_ms == 1_400
 
 
-def test_another_leader_s_resume_makes_nobody_else_live() -> None:
+def test_the_resume_of_another_leader_makes_no_other_node_live() -> None:
     """A follower may see that entry much later. So only an operation of its own makes its anchor count."""
     rig = ReplicaRig()
     rig.cluster_clock.is_live = False

@@ -75,7 +75,7 @@ def test_an_answer_that_changes_nothing_costs_no_step(monkeypatch: pytest.Monkey
     assert stepped.count(leader.cor) < 1.5 * beats
 
 
-def test_an_owner_hears_at_once_what_others_do_to_its_sessions() -> None:
+def test_an_owner_learns_immediately_what_others_do_to_its_sessions() -> None:
     """An operator ends a session at the leader. Its owner must learn that before the next heartbeat."""
     world = ready_world(38)
     leader, followers = leader_and_others(world)
@@ -163,7 +163,7 @@ def without_read_lease(leader: VirtualNode) -> None:
     raft.read_lease_until_ns = 0
 
 
-def test_a_read_that_begins_while_cut_off_is_never_answered_from_memory() -> None:
+def test_a_read_that_starts_while_cut_off_is_never_answered_from_memory() -> None:
     """The leader does not know of the cut yet. The read waits for a majority and fails."""
     world = ready_world(32)
     old, (other, _) = leader_and_others(world)
@@ -223,7 +223,7 @@ def test_an_op_that_a_leader_was_not_ready_for_is_sent_again() -> None:
     assert caller.answer is not None and caller.answer.reason is None
 
 
-def test_a_frame_that_is_no_message_costs_its_sender_the_link() -> None:
+def test_a_frame_that_is_not_a_message_closes_the_link() -> None:
     """The node reports the frame, closes the link and goes on."""
     world = ready_world(36)
     node, (peer, _) = leader_and_others(world)
@@ -248,7 +248,7 @@ class Buggy:
 
 
 @pytest.mark.plain
-def test_a_bug_stops_the_node_for_good() -> None:
+def test_a_bug_stops_the_node_permanently() -> None:
     """After an unexpected error nothing can be trusted. The node owns nothing, and answers only what is certain."""
     world = ready_world(37)
     requests = requests_of(world)
@@ -265,7 +265,7 @@ def test_a_bug_stops_the_node_for_good() -> None:
     assert refusal is not None and refusal.reason is Reason.NODE_STOPPING
 
 
-def test_a_stopped_node_answers_what_never_left_as_certain() -> None:
+def test_a_stopped_node_gives_a_definite_answer_for_unsent_ops() -> None:
     """An operation that was never sent has no effect. The outcome of one that was sent is unknown."""
     world = ready_world(38)
     requests = requests_of(world)
@@ -339,7 +339,7 @@ def test_a_cluster_comes_back_from_its_snapshots() -> None:
         assert not any(n.owns(f"s{i}") for n in world.nodes.values())
 
 
-def test_a_late_binding_is_detached_though_the_lease_had_lapsed_when_it_was_learnt() -> None:
+def test_a_late_binding_is_detached_even_if_it_was_noticed_without_a_lease() -> None:
     """The node learns of the binding while it has no lease, so its detach is refused. It tries again."""
     world = ready_world(43)
     requests = requests_of(world)
@@ -371,7 +371,7 @@ def test_a_message_that_breaks_an_invariant_stops_the_node() -> None:
     assert node.failed is not None and node.failed.startswith("INTERNAL_ERROR")
 
 
-def test_whoever_begins_to_detach_a_late_binding_owns_it_no_more() -> None:
+def test_a_node_stops_owning_a_late_binding_when_it_proposes_the_detach() -> None:
     """`owns` is false from the proposal on, even if the embedding program confirms the binding after that."""
     world = ready_world(46)
     node = world.nodes["vpn-1"]
@@ -403,7 +403,7 @@ def test_refusals_before_a_proposal_have_no_effect_and_a_reason() -> None:
 
 
 @pytest.mark.plain
-def test_a_process_whose_renewal_is_refused_as_a_former_one_stops() -> None:
+def test_a_process_stops_when_its_renewal_is_refused_as_superseded() -> None:
     """It missed the entry in which a newer process of its node joined, but the refusal tells it."""
     world = ready_world(48)
     leader, (node, _) = leader_and_others(world)

@@ -128,7 +128,7 @@ def found(seed: int) -> bool:
     return True
 
 
-def test_a_disturbed_founding_forks_nothing_and_loses_nothing() -> None:
+def test_a_disturbed_bootstrap_forks_nothing_and_loses_nothing() -> None:
     """Members that lost their directory meanwhile must not elect a leader that lacks acknowledged entries."""
     judged = []
     for seed in SEEDS:
@@ -138,7 +138,7 @@ def test_a_disturbed_founding_forks_nothing_and_loses_nothing() -> None:
     assert len(judged) >= JUDGED_MIN, f"only the seeds {judged} were judged"
 
 
-def test_a_founding_without_a_loss_ends_with_a_leader() -> None:
+def test_a_bootstrap_without_a_loss_ends_with_a_leader() -> None:
     """Restarts and cuts alone do not keep a new cluster from serving."""
     for seed in range(1, 11):
         cluster = Founding(seed)

@@ -59,7 +59,7 @@ def test_a_caller_at_a_learner_does_not_wait_for_a_heartbeat():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_all_learners_hear_at_once_that_a_node_is_gone(seed):
+def test_all_learners_learn_immediately_that_a_node_is_gone(seed):
     world = fleet(seed)
     dead, *living = (world.nodes[learner] for learner in LEARNERS)
     dead.crash()
@@ -68,7 +68,7 @@ def test_all_learners_hear_at_once_that_a_node_is_gone(seed):
     assert world.run_until(lambda: all(news in node.seen_log for node in living), AT_ONCE_MS)
 
 
-def test_learners_get_a_large_entry_at_once():
+def test_learners_get_a_large_entry_immediately():
     """Otherwise a caller at a learner would wait until that has applied a heartbeat's worth of full load."""
     world = fleet(3)
     leader = world.nodes[world.leader]

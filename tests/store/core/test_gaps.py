@@ -41,7 +41,7 @@ def test_a_pause_in_the_middle_of_an_extension_is_reported(monkeypatch):
     assert node.fenced_log == [("s", 1, "LOOP_STALLED")]
 
 
-def test_a_renewal_that_is_applied_after_the_time_to_live_is_reported():
+def test_a_renewal_that_is_applied_after_the_ttl_is_reported():
     rig = ReplicaRig()
     rig.do(REQUESTS.create("s", BINDING, 1_000, None, None))
     renewal = rig.submit(REQUESTS.renew("s", 1, 9_000, None))

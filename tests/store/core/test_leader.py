@@ -86,7 +86,7 @@ def test_groups_of_several_nodes_share_a_batch_up_to_its_bound() -> None:
     assert (rig.duties.batches, rig.duties.batched_ops) == (3, 9)
 
 
-def test_a_leader_that_is_busy_with_its_own_callers_takes_a_group_of_the_others_each_time() -> None:
+def test_a_leader_that_is_busy_with_its_own_callers_adds_a_forwarded_group_to_each_batch() -> None:
     """Otherwise the others could not renew their leases, and would lose all their sessions."""
     rig = Rig()
     full = batches.pack_group("vpn-1", 101, 0, [pack(ops.drain, seq, 2**50) for seq in range(4)]), 4
@@ -126,7 +126,7 @@ def test_a_lowered_limit_sends_larger_groups_back() -> None:
     assert leader.failed is None
 
 
-def test_only_a_few_entries_are_on_their_way_at_once() -> None:
+def test_only_a_few_entries_are_in_flight_at_a_time() -> None:
     """Further operations gather meanwhile, so that batches grow with the load."""
     rig = Rig(batch_ops_max=1)
     for _ in range(6):
@@ -138,7 +138,7 @@ def test_only_a_few_entries_are_on_their_way_at_once() -> None:
     assert len(rig.raft.proposed) == 5
 
 
-def test_a_forwarded_group_is_taken_only_from_the_process_that_made_it() -> None:
+def test_a_forwarded_group_is_accepted_only_from_the_process_that_made_it() -> None:
     """The leader refuses a group of another node or incarnation, one that is too large, and garbage."""
     rig = Rig()
     assert rig.forward("vpn-2", 1)
@@ -157,7 +157,7 @@ def test_forwarded_groups_wait_in_a_bounded_queue() -> None:
     assert not rig.forward("vpn-2", 1)
 
 
-def test_who_leads_no_more_forgets_what_was_forwarded() -> None:
+def test_a_deposed_leader_drops_forwarded_groups() -> None:
     """The senders send their groups to the next leader, so they must not appear here again."""
     rig = Rig()
     assert rig.forward("vpn-2", 1)
@@ -179,7 +179,7 @@ def test_nothing_is_proposed_before_ready_or_while_leadership_is_handed_over() -
     assert rig.duties.propose() and rig.sizes() == [[1]]
 
 
-def test_a_leader_whose_disk_cannot_follow_takes_nothing() -> None:
+def test_a_leader_whose_disk_cannot_keep_up_accepts_nothing() -> None:
     """Other nodes send their groups again later. Those that came before wait here."""
     rig = Rig()
     assert rig.forward("vpn-2", 1)
@@ -203,7 +203,7 @@ def test_an_unanchored_leader_resumes_first_and_once_per_term() -> None:
     assert rig.duties.propose()
 
 
-def test_a_leader_does_not_believe_a_voter_whose_cluster_time_is_years_ahead() -> None:
+def test_a_leader_does_not_trust_a_voter_whose_cluster_time_is_years_ahead() -> None:
     """Otherwise every disk would store that time, and cluster time never goes back."""
     rig = Rig()
     rig.replica_rig.cluster_clock.is_live = False
@@ -213,7 +213,7 @@ def test_a_leader_does_not_believe_a_voter_whose_cluster_time_is_years_ahead() -
     assert stamp_ms == 1_000 and rig.reports == ["CLOCK_NOT_RESUMED"]
 
 
-def test_a_jump_does_not_count_the_time_twice_that_the_leader_waited_for_a_majority() -> None:
+def test_a_jump_does_not_double_count_the_wait_for_a_majority() -> None:
     """The leader started 3 s ago, and the last entry is 5 s old. So sessions have aged by 5 s, not by 8."""
     rig = Rig()
     rig.replica_rig.cluster_clock.is_live = False
@@ -243,7 +243,7 @@ def test_a_stop_beyond_the_bound_is_reported() -> None:
     assert rig.raft.proposed[0][2] == 0 and rig.reports == ["CLOCK_NOT_RESUMED"]
 
 
-def test_stamps_never_go_back() -> None:
+def test_timestamps_never_go_back() -> None:
     """This holds even if the local estimate is behind the last applied entry."""
     rig = Rig()
     rig.replica_rig.cluster_clock.anchor(10)
@@ -263,7 +263,7 @@ def test_the_leader_submits_one_sweep_at_a_time() -> None:
     assert rig.submitted[0].fields == ([("s", 1)],)
 
 
-def test_the_leader_tells_all_nodes_when_a_lease_has_ended() -> None:
+def test_the_leader_notifies_all_nodes_when_a_lease_has_ended() -> None:
     """No session is due, but an entry must bring the time. It is proposed only until the machine has that time."""
     rig = Rig()
     replica = rig.replica_rig
@@ -330,7 +330,7 @@ def test_a_follower_keeps_no_id_of_a_session_that_is_long_forgotten() -> None:
     assert (due._filed, due._living._slots, due._ended._slots) == ({}, {}, {})
 
 
-def test_leases_start_anew_when_an_unanchored_leader_resumes() -> None:
+def test_leases_restart_when_an_unanchored_leader_resumes() -> None:
     """Two of three nodes restart while the owner is cut off. Its full lease runs again before anybody may take over."""
     world = ready_world(21)
     requests = requests_of(world)

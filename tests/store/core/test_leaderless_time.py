@@ -29,7 +29,7 @@ def leaderless_hour(seed: int) -> None:
     assert 3_600_000 < witness.cor.replica.machine.clock_ms < 3_640_000
 
 
-def test_time_without_a_leader_counts_when_a_witness_of_it_elects_the_next() -> None:
+def test_time_without_a_leader_counts_when_a_node_that_stayed_up_elects_the_next() -> None:
     """Two of three nodes are down for an hour. The new leader learns the time from the one that stayed up."""
     for seed in some_of(range(1, 4)):
         leaderless_hour(seed)

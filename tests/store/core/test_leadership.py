@@ -140,7 +140,7 @@ def test_no_transfer_starts_that_the_lease_could_not_outlast():
     assert not site.world.run_until(lambda: site.standby.cor.raft.is_transferring, SETTLE_MS)
 
 
-def test_an_operators_transfer_stands_for_a_while():
+def test_an_operators_transfer_holds_for_a_while():
     site = make_site()
     assert site.is_led_by(site.holder, SETTLE_MS + TRANSFER_MS)
     site.world.run(200)
@@ -176,7 +176,7 @@ def test_the_backoff_has_a_limit_and_starts_over():
 @pytest.mark.parametrize("third", ["witness", "gateway"])
 @pytest.mark.parametrize("notice_ms", [0, UNNOTICED_MS])
 @pytest.mark.parametrize("seed", range(3))
-def test_a_leader_that_loses_a_living_holder_hands_over(seed, notice_ms, third):
+def test_a_leader_that_loses_a_live_holder_hands_over(seed, notice_ms, third):
     site = make_site(seed, third=third)
     term = site.term
     site.cut_gateways_apart(notice_ms)

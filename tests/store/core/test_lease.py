@@ -102,7 +102,7 @@ def test_a_process_joins_once_and_then_renews_every_third_of_the_lease() -> None
     assert [kind for kind, _ in rig.sent] == ["join", "renew_lease"]
 
 
-def test_without_a_quorum_nothing_is_sent_and_what_was_unknown_is_asked_again() -> None:
+def test_without_a_quorum_nothing_is_sent_and_unknown_outcomes_are_retried() -> None:
     """A renewal with an unknown outcome does not extend the lease. The next tick sends another one."""
     rig = Rig()
     rig.tick(has_quorum=False)
@@ -114,7 +114,7 @@ def test_without_a_quorum_nothing_is_sent_and_what_was_unknown_is_asked_again() 
     assert [kind for kind, _ in rig.sent] == ["join", "join"]
 
 
-def test_a_refused_renewal_lengthens_nothing() -> None:
+def test_a_refused_renewal_extends_nothing() -> None:
     """After REQUEST_EXPIRED the process asks again. NODE_FENCED means that a newer process has replaced it."""
     rig = Rig()
     rig.tick()
@@ -126,7 +126,7 @@ def test_a_refused_renewal_lengthens_nothing() -> None:
     assert not rig.keeper.is_held and rig.superseded == 1
 
 
-def test_a_refused_process_seldom_asks_again() -> None:
+def test_a_refused_process_rarely_retries() -> None:
     """Each refusal is an audit event. A restored cluster refuses all nodes for the time of a lease."""
     rig = Rig()
     for _ in range(100):
@@ -163,7 +163,7 @@ def test_a_new_lease_brings_nothing_back_that_was_fenced() -> None:
     assert rig.keeper.is_held and not rig.owned.owns("s")
 
 
-def test_a_loop_that_stands_still_or_a_replica_that_lags_ends_the_answers() -> None:
+def test_a_stalled_loop_or_a_lagging_replica_makes_owns_false() -> None:
     """If nothing has confirmed for too long that the node keeps up, `owns` is false, although the lease still runs."""
     rig = Rig()
     rig.hold()
@@ -178,7 +178,7 @@ def test_a_loop_that_stands_still_or_a_replica_that_lags_ends_the_answers() -> N
     assert rig.keeper.may_act and not rig.owned.owns("s")
 
 
-def test_a_lease_that_counts_late_lets_the_node_act_at_once() -> None:
+def test_a_lease_that_counts_late_lets_the_node_act_immediately() -> None:
     """Otherwise a binding would be acknowledged while `owns` is false, and its caller would not serve the client."""
     rig = Rig()
     rig.agreement.is_reached = False
@@ -189,7 +189,7 @@ def test_a_lease_that_counts_late_lets_the_node_act_at_once() -> None:
     assert rig.keeper.is_held and rig.owned.owns("s")
 
 
-def test_who_leaves_holds_nothing_from_then_on() -> None:
+def test_a_leaving_process_holds_nothing_from_then_on() -> None:
     """A late answer or a tick does not give a leaving process its lease back."""
     rig = Rig()
     rig.hold()

@@ -117,7 +117,7 @@ def test_a_cluster_is_upgraded_node_by_node_while_it_serves(seed: int) -> None:
     assert not any(node.reports or node.refusals for node in world.nodes.values())
 
 
-def test_the_level_rises_only_if_every_member_says_now_that_it_speaks_it() -> None:
+def test_the_level_rises_only_if_every_member_currently_supports_it() -> None:
     """A node that went back to the old release counts as old, whatever it has said before. There is no way back."""
     world = Cluster(4, NEW)
     assert world.levels() == {NEW}  # A new cluster begins with the highest level that all its nodes speak.
@@ -194,7 +194,7 @@ def test_a_node_stops_before_it_applies_an_entry_of_an_unknown_format(command: b
 
 
 @pytest.mark.parametrize(("old", "level"), [("", NEW), ("vpn-1", OLD), ("vpn-3", OLD)])
-def test_a_new_cluster_begins_at_the_highest_level_that_all_its_nodes_know(old: str, level: int) -> None:
+def test_a_new_cluster_starts_at_the_highest_level_that_all_its_nodes_know(old: str, level: int) -> None:
     world = Cluster(9, NEW, old=old)
     world.serves()
     assert world.levels() == {level}
@@ -225,7 +225,7 @@ def test_an_operation_of_a_higher_level_is_refused_until_the_operator_raises_it(
     assert node.cor.replica.machine.table.entries == {"name": b"value"}
 
 
-def test_only_a_node_without_a_cluster_stops_when_it_meets_data_format_1() -> None:
+def test_only_a_node_without_a_cluster_stops_when_it_encounters_data_format_1() -> None:
     world = Cluster(11)
     member, empty = world.nodes["vpn-1"], world.nodes["vpn-2"]
     empty.crash()

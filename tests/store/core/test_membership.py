@@ -18,7 +18,7 @@ def present_map(world: World) -> ClusterMap:
     return found
 
 
-def test_any_node_passes_a_change_on_to_the_leader() -> None:
+def test_any_node_forwards_a_change_to_the_leader() -> None:
     """It is in force when all have applied it."""
     world = ready_world(3)
     for number, node_id in enumerate(world.nodes, 1):
@@ -29,7 +29,7 @@ def test_any_node_passes_a_change_on_to_the_leader() -> None:
         assert world.run_until(lambda wanted=wanted: present_map(world) == wanted)
 
 
-def test_nobody_but_the_leader_gives_and_takes_votes() -> None:
+def test_only_the_leader_grants_and_removes_votes() -> None:
     """Only the leader knows whether a directory has caught up and whether its state is right."""
     world = ready_world(4)
     now = present_map(world)
@@ -40,7 +40,7 @@ def test_nobody_but_the_leader_gives_and_takes_votes() -> None:
     assert present_map(world) == now
 
 
-def test_a_limit_below_the_living_sessions_is_refused() -> None:
+def test_a_limit_below_the_number_of_live_sessions_is_refused() -> None:
     """A typing error would otherwise keep every new client out."""
     world = ready_world(6)
     for name in ("a", "b"):
@@ -51,7 +51,7 @@ def test_a_limit_below_the_living_sessions_is_refused() -> None:
     assert asked(world, "vpn-2", present_map(world).with_settings({"sessions.sessions_max": 3})) is None
 
 
-def test_an_address_that_nobody_can_reach_is_refused() -> None:
+def test_an_unreachable_address_is_refused() -> None:
     """The command line checks addresses, but other programs may ask the HTTP API for any map."""
     world = ready_world(9)
     taken = present_map(world).members[1].address
@@ -70,7 +70,7 @@ def test_a_removed_node_disappears_when_its_lease_has_ended() -> None:
     assert world.run_until(lambda: removed not in machine.nodes, 5_000)
 
 
-def test_a_node_that_was_forgotten_while_it_was_cut_off_starts_anew() -> None:
+def test_a_node_that_was_forgotten_while_it_was_cut_off_starts_over() -> None:
     """It was removed and added again. The cluster would refuse it a lease for ever, and so it ends its process.
 
     The operation of its caller was committed, but the snapshot does not tell any more. So the caller must not hear no.

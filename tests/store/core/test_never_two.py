@@ -82,7 +82,7 @@ def test_after_the_heal_a_fenced_owner_owns_again_only_by_a_new_binding() -> Non
     assert owner.owns("s", 1)
 
 
-def test_nodes_that_restart_with_a_shorter_file_are_no_majority_of_their_own() -> None:
+def test_nodes_that_restart_with_a_shorter_file_do_not_form_their_own_majority() -> None:
     """Two of five nodes restart with a file that names only three. The cluster map still counts five votes."""
     world = ready_world(8, size=5)
     owner = world.nodes["vpn-3"]
@@ -117,7 +117,7 @@ def test_a_paused_owner_owns_nothing_when_it_wakes_after_its_lease() -> None:
     world.wait_equal()
 
 
-def test_a_migration_gives_up_here_before_it_begins_there() -> None:
+def test_a_migration_gives_up_the_session_before_the_target_gets_it() -> None:
     """The old owner owns nothing from the proposal of the freeze on, whatever its outcome is."""
     world = ready_world(5)
     requests = requests_of(world)
@@ -133,7 +133,7 @@ def test_a_migration_gives_up_here_before_it_begins_there() -> None:
     assert new.owns("s", 2) and not old.owns("s")
 
 
-def test_a_refused_giving_up_still_needs_a_new_binding() -> None:
+def test_a_refused_detach_still_needs_a_new_binding() -> None:
     """A detach with a wrong version changes nothing in the cluster, but `owns` stays false until a reattach."""
     world = ready_world(6)
     requests = requests_of(world)
@@ -145,7 +145,7 @@ def test_a_refused_giving_up_still_needs_a_new_binding() -> None:
     assert node.owns("s")
 
 
-def test_a_restarted_owner_cannot_bind_before_its_older_process_is_certainly_dead() -> None:
+def test_a_restarted_owner_cannot_bind_until_its_older_process_cannot_act() -> None:
     """The older process may still run, so the answer is OWNER_STILL_LIVE until its lease has lapsed."""
     world = ready_world(7)
     requests = requests_of(world)
@@ -184,7 +184,7 @@ def test_a_binding_of_unknown_outcome_that_commits_late_is_not_owned() -> None:
     assert outcome is not None and outcome.decided and outcome.reason is None
 
 
-def test_an_op_that_the_leader_took_with_it_is_answered_by_the_next_one() -> None:
+def test_an_op_that_is_lost_with_the_leader_is_answered_by_the_next_one() -> None:
     """The leader dies with the operation. Its node sends it to the next leader, and it is applied once."""
     world = ready_world(9)
     requests = requests_of(world)
@@ -199,7 +199,7 @@ def test_an_op_that_the_leader_took_with_it_is_answered_by_the_next_one() -> Non
     assert node.record("s").state_version == 1 and node.owns("s")
 
 
-def test_all_nodes_killed_at_once_lose_nothing_acknowledged() -> None:
+def test_killing_all_nodes_at_the_same_time_loses_nothing_acknowledged() -> None:
     """After a power loss of all nodes, every acknowledged session is there, and nobody owns one yet."""
     world = ready_world(10)
     requests = requests_of(world)
@@ -234,7 +234,7 @@ def test_the_terminate_policy_ends_sessions_of_a_lost_owner() -> None:
 
 
 @pytest.mark.parametrize("keep_ms", [1, 86_400_000])
-def test_an_id_begins_anew_only_when_its_cut_off_owner_has_stopped(keep_ms: int) -> None:
+def test_an_id_is_reused_only_when_its_cut_off_owner_has_stopped(keep_ms: int) -> None:
     """An operator ends the session elsewhere. Its owner does not know, and acts until its lease ends.
 
     Others may want to revive the session, or to create it as soon as the cluster has forgotten it.
@@ -289,7 +289,7 @@ def test_wall_clocks_a_day_off_change_nothing_while_the_cluster_runs() -> None:
     assert node.owns("s")
 
 
-def test_cluster_time_goes_on_after_a_stop_of_the_whole_cluster() -> None:
+def test_cluster_time_continues_after_a_full_cluster_stop() -> None:
     """Cluster time jumps by the wall time that passed, so sessions expire in time."""
     world = ready_world(14)
     requests = requests_of(world)
@@ -303,7 +303,7 @@ def test_cluster_time_goes_on_after_a_stop_of_the_whole_cluster() -> None:
     assert world.nodes["vpn-1"].record("s").reason == "TTL_EXPIRED"
 
 
-def test_a_binding_that_crosses_with_a_giving_up_is_fenced_and_said() -> None:
+def test_a_binding_that_races_with_a_detach_is_fenced_and_reported() -> None:
     """A reattach commits while a detach is on its way. The program learns of the commit, and that it must not act."""
     world = ready_world(15)
     requests = requests_of(world)
@@ -334,7 +334,7 @@ def test_a_session_keeps_the_policy_it_was_created_under() -> None:
     assert taker.owns("waits", 2) and not owner.owns("waits") and not owner.owns("ends")
 
 
-def test_a_binding_that_commits_while_its_node_leaves_is_fenced_when_its_caller_hears_of_it() -> None:
+def test_a_binding_that_commits_while_its_node_leaves_is_fenced_when_its_caller_gets_the_answer() -> None:
     """Another node may take over as soon as it sees "leave". So the embedding program must be told at once."""
     world = ready_world(17)
     requests = requests_of(world)

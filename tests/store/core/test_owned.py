@@ -18,7 +18,7 @@ def granted(clock: FakeClock) -> Owned:
     return owned
 
 
-def test_a_granted_session_is_owned_under_its_epoch_alone() -> None:
+def test_a_granted_session_is_owned_only_under_its_epoch() -> None:
     """`owns` is true without an epoch and with the right one, but not with another one."""
     owned = granted(FakeClock())
     assert owned.owns("s") and owned.owns("s", 1)
@@ -33,7 +33,7 @@ def test_nothing_is_owned_before_the_first_lease() -> None:
     assert not owned.owns("s") and owned.epoch("s") is None
 
 
-def test_answers_stand_no_longer_than_the_loop_vouches_for_them() -> None:
+def test_owns_is_true_only_as_long_as_the_loop_vouches_for_it() -> None:
     """The node's loop must keep confirming that it runs. If it stops, `owns` becomes false before the lease ends."""
     clock = FakeClock()
     owned = granted(clock)
@@ -64,7 +64,7 @@ def test_an_older_renewal_never_shortens_the_lease() -> None:
     assert owned.lease_until_ns == clock.ns + 3_000 * MS
 
 
-def test_ownership_ends_with_the_session_s_ttl() -> None:
+def test_ownership_ends_with_the_ttl_of_the_session() -> None:
     """The TTL also runs by local time. A renewal counts only under the same epoch."""
     clock = FakeClock()
     owned = granted(clock)
@@ -81,7 +81,7 @@ def test_ownership_ends_with_the_session_s_ttl() -> None:
     assert owned.owns("s")
 
 
-def test_a_renewal_alone_makes_nobody_an_owner() -> None:
+def test_a_renewal_alone_grants_no_ownership() -> None:
     """A session that the node has lost comes back only with a new binding."""
     owned = granted(FakeClock())
     assert owned.strike("s") and not owned.strike("s")
@@ -89,7 +89,7 @@ def test_a_renewal_alone_makes_nobody_an_owner() -> None:
     assert not owned.owns("s") and "s" not in owned
 
 
-def test_giving_up_ends_ownership_until_its_fate_is_known_and_a_new_binding_is_made() -> None:
+def test_giving_up_ends_ownership_until_the_outcome_is_known_and_a_new_binding_is_made() -> None:
     """No binding counts while an operation that ends ownership is on its way."""
     owned = granted(FakeClock())
     owned.begin_giving_up("s")
@@ -115,7 +115,7 @@ def test_an_end_without_a_beginning_has_no_effect() -> None:
     assert not owned.owns("s")
 
 
-def test_a_fence_ends_everything_and_names_it() -> None:
+def test_a_fence_ends_all_ownership_and_lists_the_sessions() -> None:
     """Afterwards the node owns nothing and has no lease, and the loop's confirmation brings nothing back."""
     clock = FakeClock()
     owned = granted(clock)
@@ -128,7 +128,7 @@ def test_a_fence_ends_everything_and_names_it() -> None:
     assert owned.epoch_held("s") == 1
 
 
-def test_what_is_owned_is_nothing_that_the_garbage_collector_goes_through() -> None:
+def test_the_garbage_collector_does_not_traverse_owned_sessions() -> None:
     """With very many sessions, each full pass over them would hold the node up."""
     owned = granted(FakeClock())
     for number in range(1_000):
@@ -138,7 +138,7 @@ def test_what_is_owned_is_nothing_that_the_garbage_collector_goes_through() -> N
     assert sys.version_info >= (3, 14) or not gc.is_tracked(owned._held)  # From 3.14 on, every dict is tracked.
 
 
-def test_a_ttl_that_ended_before_the_clock_began_is_over() -> None:
+def test_a_ttl_that_ended_before_the_clock_started_is_expired() -> None:
     """The end of a TTL can be a negative local time. That must not change the epoch, which is stored with it."""
     owned = granted(FakeClock())
     owned.grant("s", 7, -5 * MS)
@@ -175,7 +175,7 @@ class ClockMeanwhile(FakeClock):
         return super().now_ns()
 
 
-def test_a_lease_that_is_renewed_meanwhile_does_not_count_for_a_session_that_was_struck_off() -> None:
+def test_a_lease_that_is_renewed_meanwhile_does_not_count_for_a_session_that_was_removed() -> None:
     """Before the call there was no lease, and after it the session belongs to another node. So `owns` must be false."""
     clock = ClockMeanwhile()
     owned = Owned(clock)
@@ -254,7 +254,7 @@ def test_owns_is_false_before_the_watchdog_goes_through_the_list() -> None:
     assert answers == [False]
 
 
-def test_a_session_that_is_taken_away_during_its_release_is_lost_once_and_for_good() -> None:
+def test_a_session_that_is_taken_away_during_its_release_is_lost_once_and_permanently() -> None:
     owned = granted(FakeClock())
     owned.begin_release("s")
     assert owned.strike("s")
@@ -270,7 +270,7 @@ def test_a_session_that_is_being_released_is_lost_with_the_lease() -> None:
     assert owned.end_giving_up("s") == 0
 
 
-def test_the_time_for_the_kernel_is_never_later_than_that_of_owns() -> None:
+def test_the_gate_deadline_is_never_later_than_that_of_owns() -> None:
     """From that time on `owns` is false, whether the loop or the lease ends first. After a loss it is 0."""
     clock = FakeClock()
     for kept_ms in (1_000, 10_000):

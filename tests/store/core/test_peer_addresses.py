@@ -6,7 +6,7 @@ from raftstore.config import Address
 from raftstore.store.core.core import addresses_of
 
 
-def test_an_address_is_tried_once_and_a_text_that_is_none_is_left_out(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_address_is_tried_once_and_an_invalid_one_is_skipped(caplog: pytest.LogCaptureFixture) -> None:
     """The log names the text that cannot be used."""
     found = addresses_of("vpn-1", "10.0.0.1:7400", "nowhere", "vpn-1.example:7400", "10.0.0.1:7400")
     assert found == (Address("10.0.0.1", 7400), Address("vpn-1.example", 7400))

@@ -33,7 +33,7 @@ class Rig:
         return [answer for _, answer in self.it.timed_out(self.clock.ns, clock_ms)]
 
 
-def test_ops_leave_in_order_in_groups_within_both_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ops_are_sent_in_order_in_groups_within_both_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     """A group keeps both bounds, but it always has at least one operation."""
     monkeypatch.setattr(module, "GROUPS_IN_FLIGHT_MAX", 2)
     rig = Rig()
@@ -47,7 +47,7 @@ def test_ops_leave_in_order_in_groups_within_both_bounds(monkeypatch: pytest.Mon
     assert rig.taken(bytes_max=1) == [5]
 
 
-def test_a_place_in_the_pipeline_is_free_when_all_of_a_group_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pipeline_slot_is_free_when_the_whole_group_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
     """An operation that its caller has given up counts as answered."""
     monkeypatch.setattr(module, "GROUPS_IN_FLIGHT_MAX", 1)
     rig = Rig()
@@ -60,7 +60,7 @@ def test_a_place_in_the_pipeline_is_free_when_all_of_a_group_is_answered(monkeyp
     assert rig.taken() == [3]
 
 
-def test_the_renewal_of_the_lease_passes_a_full_pipeline_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_lease_renewal_bypasses_a_full_pipeline_on_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "GROUPS_IN_FLIGHT_MAX", 1)
     rig = Rig()
     rig.submit()
@@ -70,7 +70,7 @@ def test_the_renewal_of_the_lease_passes_a_full_pipeline_alone(monkeypatch: pyte
     assert (rig.taken(), rig.taken()) == ([3], [])
 
 
-def test_what_is_unanswered_goes_out_again_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unanswered_ops_are_resent_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new leader gets every open operation, but none that is answered or given up."""
     monkeypatch.setattr(module, "GROUPS_IN_FLIGHT_MAX", 1)
     rig = Rig()
@@ -85,7 +85,7 @@ def test_what_is_unanswered_goes_out_again_in_order(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("renewal", [ops.join, ops.renew_lease])
-def test_the_renewal_of_the_lease_goes_before_all_that_waits(renewal: ops.Operation) -> None:
+def test_the_lease_renewal_goes_to_the_front_of_the_queue(renewal: ops.Operation) -> None:
     """Otherwise a node with a full queue would lose its lease, and all its sessions with it."""
     rig = Rig()
     rig.submit(), rig.submit()
@@ -106,7 +106,7 @@ def test_a_first_answer_is_final() -> None:
     assert rig.taken() == []
 
 
-def test_low_seq_never_passes_an_op_that_somebody_waits_for() -> None:
+def test_low_seq_never_passes_an_op_that_someone_waits_for() -> None:
     """All replicas may forget what is below `low_seq`, so an open operation must not be there."""
     rig = Rig()
     assert rig.it.low_seq == 1
@@ -119,7 +119,7 @@ def test_low_seq_never_passes_an_op_that_somebody_waits_for() -> None:
     assert rig.it.low_seq == 4
 
 
-def test_an_op_that_never_left_is_certainly_without_effect() -> None:
+def test_an_op_that_was_never_sent_has_no_effect() -> None:
     """Its caller gets NO_QUORUM as a certain answer, and the operation is never sent."""
     rig = Rig()
     rig.submit()
@@ -128,7 +128,7 @@ def test_an_op_that_never_left_is_certainly_without_effect() -> None:
     assert rig.taken() == []
 
 
-def test_past_its_deadline_by_the_replica_s_clock_an_op_never_happens() -> None:
+def test_an_op_past_its_deadline_on_the_replica_clock_never_takes_effect() -> None:
     """This is certain only after the deadline. At the deadline itself the operation may still be applied."""
     rig = Rig()
     rig.submit(1_100), rig.submit(1_101)
@@ -154,7 +154,7 @@ def test_an_unknown_op_is_decided_by_its_entry_or_by_the_clock() -> None:
     assert rig.it.decide_unknown(9_999) == []
 
 
-def test_a_caller_that_left_is_as_one_that_was_told_unknown() -> None:
+def test_a_caller_that_left_is_treated_like_one_that_got_outcome_unknown() -> None:
     """Its operation is not sent again, and a commit counts as late."""
     rig = Rig()
     pending = rig.submit()
@@ -183,7 +183,7 @@ def test_the_bounds_on_open_and_on_undecided_ops(monkeypatch: pytest.MonkeyPatch
     assert not rig.it.is_full
 
 
-def test_what_was_decided_late_is_remembered_up_to_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_late_outcomes_are_remembered_up_to_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond the bound the oldest outcomes are dropped."""
     monkeypatch.setattr(module, "DECIDED_OPS_MAX", 2)
     rig = Rig()
@@ -207,7 +207,7 @@ def test_a_snapshot_ends_what_it_may_have_covered_and_nothing_else() -> None:
     assert rig.it.undecided() == [2, 3]
 
 
-def test_the_next_look_at_patience_skips_what_is_answered() -> None:
+def test_the_next_timeout_check_skips_answered_ops() -> None:
     """The timer is set only if an operation is open."""
     rig = Rig()
     rig.submit()

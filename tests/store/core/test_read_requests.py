@@ -45,7 +45,7 @@ def test_a_read_waits_until_its_index_is_applied() -> None:
     assert readers.told == [("soon", True), ("late", True)]
 
 
-def test_an_answer_to_a_former_process_is_no_answer() -> None:
+def test_an_answer_to_a_previous_process_is_ignored() -> None:
     """Its index may be too old. The numbers of two processes differ, so it answers no read of this one."""
     former = ReadRequests(11)
     readers = Readers()

@@ -36,7 +36,7 @@ def test_an_idle_cluster_keeps_its_reserve_with_one_entry_for_each_round(seed):
     assert journal.last_index - before == pytest.approx(3_000 / renewal_interval_ms(LEASE_MS), abs=1)
 
 
-def test_the_renewals_of_the_living_do_not_wait_long_for_a_dead_node():
+def test_the_renewals_of_live_nodes_do_not_wait_long_for_a_dead_node():
     world = fast_world(1)
     dead, *living = sorted(world.nodes.values(), key=lambda node: node.node_id == world.leader)
     dead.crash()
@@ -70,7 +70,7 @@ def test_one_disk_that_stalls_for_seconds_costs_the_others_no_lease(is_leader):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_survivors_whose_timeouts_end_together_do_not_split_their_votes(seed):
+def test_survivors_whose_timeouts_expire_together_do_not_split_their_votes(seed):
     """A second election would outlast their leases."""
     world = fast_world(seed)
     world.latency_ms = 10

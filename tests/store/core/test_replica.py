@@ -19,7 +19,7 @@ def owner_rig() -> ReplicaRig:
     return rig
 
 
-def test_a_binding_is_owned_in_the_moment_its_caller_is_told() -> None:
+def test_a_binding_is_owned_by_the_time_its_caller_gets_the_answer() -> None:
     """A create without a binding does not make the node own the session."""
     rig = owner_rig()
     assert rig.do(REQUESTS.reattach("s", 1, BINDING, 1, None)).record.state_version == 2
@@ -37,7 +37,7 @@ def test_a_refused_binding_grants_nothing() -> None:
     assert not rig.owned.owns("s")
 
 
-def test_nobody_else_s_entry_grants_anything_here() -> None:
+def test_an_entry_from_another_process_grants_nothing_here() -> None:
     """Another process with this node's id creates a session. This process does not own it."""
     rig = ReplicaRig()
     rig.entry((ME, INCARNATION + 1, 0, [pack(ops.join, 1, 2**50)]))
@@ -47,7 +47,7 @@ def test_nobody_else_s_entry_grants_anything_here() -> None:
     assert rig.news.is_superseded
 
 
-def test_a_session_bound_by_another_process_of_this_node_is_struck_off() -> None:
+def test_a_session_bound_by_another_process_of_this_node_is_removed() -> None:
     """Owner and epoch are the same, but a newer process has bound the session. So this one must not act for it."""
     rig = owner_rig()
     rig.entry((ME, INCARNATION + 1, 0, [pack(ops.join, 1, 2**50)]))
@@ -76,7 +76,7 @@ def test_a_session_that_came_back_under_a_newer_epoch_is_not_owned_by_the_old_bi
     assert not rig.owned.owns("s") and rig.news.fenced_log == [("s", 1, "OWNER_CHANGED")]
 
 
-def test_a_failover_by_another_node_strikes_off() -> None:
+def test_a_failover_by_another_node_removes_the_session() -> None:
     """The embedding program is told the lost epoch, so that it can have it refused downstream."""
     rig = owner_rig()
     rig.stamp_ms += 60_000
@@ -86,14 +86,14 @@ def test_a_failover_by_another_node_strikes_off() -> None:
     assert [entry[:2] for entry in rig.news.fenced_log] == [("s", 1)]
 
 
-def test_an_operator_s_terminate_elsewhere_strikes_off() -> None:
+def test_a_terminate_by_an_operator_elsewhere_removes_the_session() -> None:
     """The embedding program is told the operator's reason."""
     rig = owner_rig()
     rig.by("vpn-2", ops.terminate, "s", 1, "POLICY", True)
     assert not rig.owned.owns("s") and rig.news.fenced_log == [("s", 1, "POLICY")]
 
 
-def test_the_embedder_hears_of_a_session_whose_move_has_failed() -> None:
+def test_the_embedder_is_notified_of_a_session_whose_move_has_failed() -> None:
     """The session has no binding any more, and nobody else would take care of its client."""
     rig = owner_rig()
     assert rig.do(REQUESTS.freeze("s", 1, "MIGRATION", "vpn-2", None)).reason is None
@@ -103,7 +103,7 @@ def test_the_embedder_hears_of_a_session_whose_move_has_failed() -> None:
 
 
 @pytest.mark.parametrize("is_released", [False, True])
-def test_who_still_releases_a_session_hears_that_it_is_lost(is_released: bool) -> None:
+def test_a_program_that_is_still_releasing_a_session_is_notified_of_its_loss(is_released: bool) -> None:
     """Its next owner may begin before the release has ended, or even if that never ends."""
     rig = owner_rig()
     rig.owned.begin_release("s")
@@ -138,7 +138,7 @@ def test_a_node_expects_a_refusal_only_after_the_deadline_as_the_machine_counts_
     assert expects_refusal == (told.answers[0].reason is Reason.REQUEST_EXPIRED) == (left_ms < 0)
 
 
-def test_a_transferred_session_is_handed_to_its_new_owner_s_embedder() -> None:
+def test_a_transferred_session_is_handed_to_the_embedder_of_its_new_owner() -> None:
     """`on_assigned` comes with the transfer. The node owns the session only after the resume."""
     rig = ReplicaRig()
     rig.by("vpn-2", ops.create, "s", WIRE, 60_000)
@@ -150,7 +150,7 @@ def test_a_transferred_session_is_handed_to_its_new_owner_s_embedder() -> None:
     assert rig.owned.owns("s", 2)
 
 
-def test_nodes_are_gone_and_back_by_the_time_of_the_log() -> None:
+def test_nodes_leave_and_return_according_to_log_time() -> None:
     """A node that hears nothing takes nobody for gone, however late it is. A removed node is not back."""
     rig = ReplicaRig()
     rig.raft.is_leader_ready = True  # Then it counts on by its own clock.
@@ -172,7 +172,7 @@ def test_nodes_are_gone_and_back_by_the_time_of_the_log() -> None:
     assert rig.news.seen_log[3:] == []
 
 
-def test_two_changes_in_one_entry_leave_what_the_last_one_means() -> None:
+def test_the_last_of_two_changes_in_one_entry_wins() -> None:
     """A detach and a reattach in one batch leave the session owned, without a call of `on_fenced`."""
     rig = owner_rig()
     away = rig.submit(REQUESTS.detach("s", 1, "ROAMING", None))
@@ -182,7 +182,7 @@ def test_two_changes_in_one_entry_leave_what_the_last_one_means() -> None:
     assert rig.owned.owns("s", 1) and rig.news.fenced_log == []
 
 
-def test_bound_given_up_and_bound_again_in_one_entry_is_owned_and_no_fence_is_told() -> None:
+def test_bound_given_up_and_bound_again_in_one_entry_is_owned_without_a_fence() -> None:
     """The first binding does not count, because the detach is on its way. The second one does, with the same epoch."""
     rig = owner_rig()
     first = rig.submit(REQUESTS.reattach("s", 1, BINDING, None, None))
@@ -248,7 +248,7 @@ def test_no_grant_while_a_later_op_gives_the_session_up() -> None:
     assert rig.record("s").state == SessionState.FROZEN and not rig.owned.owns("s")
 
 
-def test_a_binding_whose_caller_was_told_unknown_is_not_owned() -> None:
+def test_a_binding_whose_caller_got_outcome_unknown_is_not_owned() -> None:
     """The replica reports it as late, and `outcome` shows the result."""
     rig = ReplicaRig()
     told = rig.submit(REQUESTS.create("s", BINDING, None, None, None))
@@ -271,7 +271,7 @@ def test_a_late_binding_ends_the_one_it_replaced() -> None:
     assert rig.news.fenced_log == [("s", 1, "LATE_COMMIT")] and len(rig.news.late_log) == 1
 
 
-def test_an_earlier_loss_is_told_before_a_late_binding() -> None:
+def test_an_earlier_loss_is_reported_before_a_late_binding() -> None:
     """The application may answer that it wants the binding. If it heard of the loss after that, it would give it up."""
     rig = owner_rig()
     rig.submit(REQUESTS.detach("s", 1, "ROAMING", None))
@@ -321,7 +321,7 @@ def test_a_session_stops_being_owned_when_its_ttl_ends_by_local_time() -> None:
     assert not rig.owned.owns("s")
 
 
-def test_a_lease_has_the_length_that_the_machine_had_when_it_granted_it() -> None:
+def test_a_lease_has_the_length_that_was_configured_when_it_was_granted() -> None:
     """With other settings the machine could regard the lease as ended while its holder still acts."""
     rig = ReplicaRig()
     rig.by("vpn-2", ops.renew_lease)

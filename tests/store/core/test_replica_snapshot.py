@@ -25,7 +25,7 @@ def test_what_the_snapshot_shows_unchanged_stays_owned() -> None:
     assert rig.owned.owns("s", 1) and rig.news.fenced_log == []
 
 
-def test_what_the_snapshot_shows_changed_is_struck_off_and_told() -> None:
+def test_what_the_snapshot_shows_changed_is_removed_and_reported() -> None:
     """The session was terminated. The node does not own it from the installation on."""
     rig = owner_rig()
     there = rig.elsewhere()
@@ -34,7 +34,7 @@ def test_what_the_snapshot_shows_changed_is_struck_off_and_told() -> None:
     assert not rig.owned.owns("s") and rig.news.fenced_log == [("s", 1, "SNAPSHOT_INSTALLED")]
 
 
-def test_who_still_releases_a_session_hears_that_the_snapshot_has_taken_it() -> None:
+def test_a_program_that_is_still_releasing_a_session_learns_that_the_snapshot_took_it() -> None:
     """It is off the list already, but the data path may carry it until the release has ended."""
     rig = owner_rig()
     rig.owned.begin_release("s")
@@ -89,7 +89,7 @@ def test_a_binding_that_the_snapshot_shows_superseded_is_answered_and_fenced() -
     assert rig.news.fenced_log == [("s", 1, "SNAPSHOT_INSTALLED")]
 
 
-def test_a_session_whose_binding_is_told_to_be_past_is_not_owned_by_the_binding_before_it() -> None:
+def test_a_session_whose_binding_is_reported_as_superseded_is_not_owned_by_the_one_before() -> None:
     """After `on_fenced` the embedding program relies on `owns` being false."""
     rig = owner_rig()
     bound = rig.submit(REQUESTS.reattach("s", 1, BINDING, None, None))
@@ -117,7 +117,7 @@ def test_a_binding_of_unknown_outcome_found_in_the_snapshot_is_late() -> None:
     assert not rig.owned.owns("t") and [r.session_id for r in rig.news.late_log] == ["t"]
 
 
-def test_an_unknown_giving_up_that_the_snapshot_does_not_decide_stays_under_way() -> None:
+def test_an_undecided_freeze_that_the_snapshot_does_not_cover_stays_in_flight() -> None:
     """It may be in an entry behind the snapshot. While that is possible, no binding counts."""
     rig = owner_rig()
     bind = rig.submit(REQUESTS.reattach("s", 1, BINDING, None, None), timeout_ms=9_000)
@@ -132,7 +132,7 @@ def test_an_unknown_giving_up_that_the_snapshot_does_not_decide_stays_under_way(
     assert rig.record("s").target == "vpn-2"
 
 
-def test_an_unknown_giving_up_that_is_closed_in_the_snapshot_holds_nothing_up() -> None:
+def test_an_undecided_detach_that_is_closed_in_the_snapshot_blocks_nothing() -> None:
     """The machine has forgotten it and refuses it from now on. Its outcome stays unknown, and a new binding counts."""
     rig = owner_rig()
     gone = rig.submit(REQUESTS.detach("s", 1, "ROAMING", None))
@@ -148,7 +148,7 @@ def test_an_unknown_giving_up_that_is_closed_in_the_snapshot_holds_nothing_up() 
     assert rig.owned.owns("s")
 
 
-def test_a_renewal_that_the_snapshot_covers_lengthens_no_lease() -> None:
+def test_a_renewal_that_the_snapshot_covers_extends_no_lease() -> None:
     """Nobody here knows which parameters were in force when the machine granted it."""
     rig = ReplicaRig()
     renewal = rig.submit(rig_renewal())
@@ -184,7 +184,7 @@ def test_a_newer_process_inside_the_snapshot_supersedes_this_one() -> None:
     assert rig.proposals.undecided() == []
 
 
-def test_events_in_memory_stay_dense_over_a_snapshot() -> None:
+def test_events_in_memory_stay_contiguous_across_a_snapshot() -> None:
     """Event numbers jump at a snapshot. So the events in memory begin anew, and older ones come from the files."""
     rig = owner_rig()
     assert rig.replica.recent_events.after(0, 100)

@@ -68,13 +68,13 @@ def test_session_ids_are_1_to_64_bytes_of_printable_ascii(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", WITH_VERSION)
-def test_versions_are_whole_numbers_within_their_range(kind: str) -> None:
+def test_versions_are_integers_within_their_range(kind: str) -> None:
     """A boolean, a float or a text is not a version."""
     for bad in BAD_VERSIONS:
         assert field_of(WITH_VERSION[kind], bad) == "expected_version"
 
 
-def test_bindings_are_three_texts_of_1_to_128_bytes() -> None:
+def test_bindings_are_three_strings_of_1_to_128_bytes() -> None:
     """Reattach needs a binding. For create, resume and failover it is optional."""
     for bad in BAD_BINDINGS:
         assert field_of(lambda b: REQUESTS.reattach("s", 1, b, None, None), bad).startswith("binding")
@@ -94,13 +94,13 @@ def test_ttls_are_bounded_by_the_configuration(bad: Any) -> None:
 
 
 @pytest.mark.parametrize("bad", [-1, 2**64, 1.0, "1", True])
-def test_nonces_are_whole_numbers_of_64_bits(bad: Any) -> None:
+def test_nonces_are_64_bit_integers(bad: Any) -> None:
     """None means that the caller does not use nonces."""
     assert field_of(lambda nonce: REQUESTS.reattach("s", 1, BINDING, nonce, None), bad) == "nonce"
 
 
 @pytest.mark.parametrize("bad", ["vpn-9", "", None, 7])
-def test_an_unknown_target_is_refused_with_the_names_that_are_known(bad: Any) -> None:
+def test_an_unknown_target_is_refused_with_the_known_names(bad: Any) -> None:
     """So a typing error is easy to see. The cluster map counts, and not cluster.conf."""
     now = ClusterMap(2, "c", 1, (Member("vpn-1", "a:1"), Member("vpn-4", "d:1")), ())
     requests = Requests(make_config(), lambda: now)
@@ -110,7 +110,7 @@ def test_an_unknown_target_is_refused_with_the_names_that_are_known(bad: Any) ->
     assert refused.value.field == "to"
 
 
-def test_a_node_without_a_map_calls_no_target_unknown() -> None:
+def test_a_node_without_a_map_refuses_no_target_as_unknown() -> None:
     """It has just started, and the target may have been added since somebody wrote its cluster.conf."""
     Requests(make_config()).check_node("vpn-9")
 

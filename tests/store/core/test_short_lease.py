@@ -128,7 +128,7 @@ def test_a_node_that_withholds_its_lease_is_gone_after_the_short_one():
 
 
 @pytest.mark.parametrize("is_leader", [False, True])
-def test_a_quick_restart_waits_for_the_short_lease_of_the_former_process_only(is_leader):
+def test_a_quick_restart_waits_for_the_short_lease_of_the_previous_process_only(is_leader):
     world = settled_world(1)
     node, others = one_and_others(world, is_leader=is_leader)
     node.crash()
@@ -173,7 +173,7 @@ def test_after_a_change_of_the_short_lease_a_dead_node_keeps_its_logged_one():
     assert not any(event_as_dict(event)["event"] == "Refused" for event in world.history.values())
 
 
-def test_the_map_counts_and_not_a_file_that_names_a_short_lease():
+def test_the_short_lease_comes_from_the_map_and_not_from_the_file():
     world = settled_world(1, {"lease_ttl_ms": LOGGED_MS})
     node, _ = one_and_others(world, is_leader=False)
     node.config = make_config(timing=dict(SHORT_LEASE_TIMING))
@@ -184,7 +184,7 @@ def test_the_map_counts_and_not_a_file_that_names_a_short_lease():
     assert node.cor.lease.remaining_ms() > SHORT_MS
 
 
-def test_a_short_lease_that_the_network_cannot_keep_is_refused():
+def test_a_short_lease_that_the_network_cannot_sustain_is_refused():
     world = settled_world(1, {"lease_ttl_ms": LOGGED_MS})
     world.latency_ms = 20
     world.run(LOGGED_MS)

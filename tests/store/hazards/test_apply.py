@@ -110,7 +110,7 @@ def test_h9_an_entry_is_a_program_for_the_stock_class(stock, tmp_path):
     assert made.exists()
 
 
-def test_h9_anybody_commands_the_stock_class(stock, tmp_path):
+def test_h9_anyone_can_command_the_stock_class(stock, tmp_path):
     """The stock class takes term and leader from a message of an unknown node, and unpickles its data."""
     c = stock()
     message = {"type": "append_entries", "term": 10**9, "commit_index": 0, "prevLogIdx": 1, "prevLogTerm": 0}
@@ -207,7 +207,7 @@ def lagging(c: Driver) -> None:
     c.settle("A", "AB")
 
 
-def test_h18_a_snapshot_that_is_not_there_yet_costs_nothing(stock, stock_time, ours, monkeypatch):
+def test_h18_a_snapshot_that_is_not_ready_costs_nothing(stock, stock_time, ours, monkeypatch):
     """While its snapshot is being written, the stock leader sends empty messages in a busy loop."""
     c = stock()
     lagging(c)

@@ -69,7 +69,7 @@ def test_h5_nothing_is_acknowledged_before_it_is_on_disk(stock, monkeypatch):
     assert told.succeeded
 
 
-def test_h6_cutting_the_log_rewrites_nothing(tmp_path, monkeypatch):
+def test_h6_compacting_the_log_rewrites_nothing(tmp_path, monkeypatch):
     """The stock journal clears itself and writes its tail again. A crash in between loses the tail."""
     path = str(tmp_path / "j")
     log = stock_journal.FileJournal(path)
@@ -111,7 +111,7 @@ def lose_the_tail(c: Stock | Ours, crash: object) -> tuple[Told, Told]:
     return first, c.acquire_without_a()
 
 
-def test_h6b_a_crash_between_snapshot_and_cut_loses_nothing(stock, tmp_path):
+def test_h6b_a_crash_between_snapshot_and_compaction_loses_nothing(stock, tmp_path):
     """At a restart the stock class discards a journal that does not begin where its snapshot ends."""
 
     def stock_crash(c: Stock) -> Told:
@@ -152,7 +152,7 @@ def test_h6b_a_crash_between_snapshot_and_cut_loses_nothing(stock, tmp_path):
     assert second.calls == [(False, "SUCCESS")]
 
 
-def test_h6b_our_log_on_disk_survives_a_snapshot_that_it_reaches_over(tmp_path):
+def test_h6b_our_log_on_disk_survives_a_snapshot_that_it_extends_beyond(tmp_path):
     """If the log reaches beyond a durable snapshot, the next start finds the entries behind it."""
     used_store(tmp_path / "data")
     store, _ = open_store(tmp_path / "data")
@@ -256,7 +256,7 @@ def flip_a_byte(path: Path) -> None:
     path.write_bytes(data)
 
 
-def test_h15_a_damaged_snapshot_stops_the_start(stock, tmp_path):
+def test_h15_a_damaged_snapshot_prevents_the_start(stock, tmp_path):
     """The stock class starts without its state and even gets elected. Ours refuses to start."""
     c = stock(files=True)
     assert c.elect("A", "BC")

@@ -74,7 +74,7 @@ def test_h11_a_lost_forward_is_not_waited_for_in_vain(stock, ours):
     assert schedule(ours()).calls == [(None, "UNAVAILABLE")]
 
 
-def test_h11_no_failure_is_told_of_what_committed(stock, ours):
+def test_h11_a_committed_command_is_never_reported_as_failed(stock, ours):
     """The stock class reports LEADER_CHANGED for a command that commits later. Our class does not forward commands."""
     c = stock()
     assert c.elect("A", "BC")
@@ -138,13 +138,13 @@ def rejoin(c: Driver, seed: int) -> int:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_h14_a_rejoining_node_deposes_nobody(stock, ours, seed):
+def test_h14_a_rejoining_node_does_not_depose_the_leader(stock, ours, seed):
     """A follower that comes back makes a healthy stock leader step down, but not ours."""
     assert rejoin(stock(), seed) >= 1
     assert rejoin(ours(), seed) == 0
 
 
-def test_h14_a_broken_link_deposes_nobody(stock, ours):
+def test_h14_a_broken_link_does_not_depose_the_leader(stock, ours):
     """If one of three links is broken, the stock cluster keeps changing its leader. Ours keeps it."""
 
     def changes(c: Driver) -> int:
@@ -189,7 +189,7 @@ def test_h16_there_is_no_such_answer_on_our_wire():
             decode(msgpack.packb(forged))
 
 
-def test_h19_callers_are_told_when_a_snapshot_passes_their_entry(stock, ours):
+def test_h19_callers_are_notified_when_a_snapshot_passes_their_entry(stock, ours):
     """If a snapshot replaces its entry, a stock caller waits for ever. Ours learns that the outcome is unknown."""
 
     def schedule(c: Driver) -> Told:
@@ -242,7 +242,7 @@ def test_h22_nothing_is_refused_that_then_happens(stock, stock_time, ours):
     assert d.history("A") == []
 
 
-def test_h25_no_thread_whose_end_goes_unnoticed(ours):
+def test_h25_no_thread_exits_unnoticed(ours):
     """The stock thread ends with the thread that created it, but the object still claims to lead."""
     kept = stock_module.monotonicTime
     stock_module.monotonicTime = time.monotonic
@@ -317,7 +317,7 @@ def catch_up(c: Driver, seed: int) -> bool:
     return c.applied("A") > c.applied("C") - 20
 
 
-def test_catching_up_over_slow_links_ends(stock, ours):
+def test_catching_up_over_slow_links_terminates(stock, ours):
     """The stock leader goes back one entry at a time and never catches up. Ours finds the common point at once."""
     assert not any(catch_up(stock(), seed) for seed in range(4))
     assert all(catch_up(ours(), seed) for seed in range(4))

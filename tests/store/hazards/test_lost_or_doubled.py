@@ -42,7 +42,7 @@ def test_h1_snapshot_messages_commit_nothing(stock, ours):
     assert {driver.owner(i, "s") for i in "ABC"} == {"B"}
 
 
-def test_h2a_a_late_append_cuts_nothing(stock, ours):
+def test_h2a_a_late_append_truncates_nothing(stock, ours):
     """A late copy of a heartbeat or an append must not remove acknowledged entries."""
 
     def schedule(c: Driver) -> tuple[Told, Told]:
@@ -102,7 +102,7 @@ def test_h2b_stale_resets_lose_nothing(stock, ours):
     assert schedule(ours(batch_bytes=200)) == []
 
 
-def test_h3_acknowledgements_of_an_older_term_count_nothing(stock, ours):
+def test_h3_acknowledgements_of_an_older_term_do_not_count(stock, ours):
     """A node leads twice. Late answers from its first term must not count for the entries of its second one."""
 
     def schedule(c: Driver) -> tuple[Told, Told]:
@@ -190,7 +190,7 @@ def test_h4_only_members_vote(stock, ours):
     assert raft.role == CANDIDATE
 
 
-def test_h20_an_older_snapshot_rolls_nobody_back(stock, ours):
+def test_h20_an_older_snapshot_rolls_nothing_back(stock, ours):
     """A late request makes the leader send an older snapshot. The follower must keep what it has acknowledged."""
 
     def schedule(c: Driver) -> tuple[Told, Told]:

@@ -104,7 +104,7 @@ class OutOfDescriptors:
         return self.listening.accept()
 
 
-def test_h12_running_out_of_descriptors_closes_the_stock_port_for_ever():
+def test_h12_running_out_of_descriptors_closes_the_stock_port_forever():
     """After one failed accept, nobody can connect any more."""
     poller, made = Poller(), []
     server = TcpServer(poller, "127.0.0.1", 0, made.append)
@@ -184,7 +184,7 @@ async def test_h12_our_port_survives_running_out_of_descriptors():
     await links.close()
 
 
-def test_h26_a_superseded_stock_connection_goes_on_speaking():
+def test_h26_a_superseded_stock_connection_keeps_delivering():
     """If two connections claim the same node id, the stock class accepts messages from both."""
     peer = TCPNode("127.0.0.1:9")
     heard = []
@@ -208,7 +208,7 @@ def test_h26_a_superseded_stock_connection_goes_on_speaking():
     assert heard == [(peer.id, "new"), (peer.id, "old")]
 
 
-async def test_h26_one_connection_of_a_peer_speaks():
+async def test_h26_only_one_connection_of_a_peer_delivers():
     """Our class closes the old connection of a peer when a new one comes, and takes no more messages from it."""
     links, heard = await listening()
     old_reader, old = await dial(links, 1)

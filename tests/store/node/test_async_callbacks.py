@@ -25,7 +25,7 @@ def new_dispatcher() -> Dispatcher:
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
-async def test_each_callback_runs_to_its_end_and_an_error_is_logged(is_wrapped, caplog) -> None:
+async def test_each_callback_runs_to_completion_and_an_error_is_logged(is_wrapped, caplog) -> None:
     dispatcher, heard = new_dispatcher(), asyncio.Queue()
 
     async def hear(first, *_others) -> None:
@@ -45,7 +45,7 @@ async def test_each_callback_runs_to_its_end_and_an_error_is_logged(is_wrapped, 
     assert caplog.text.count("OSError: no such peer") == 5
 
 
-async def test_plain_and_async_callbacks_begin_in_the_order_of_the_news_and_none_waits_for_another() -> None:
+async def test_plain_and_async_callbacks_start_in_event_order_and_none_waits_for_another() -> None:
     dispatcher, heard, done = new_dispatcher(), [], asyncio.Event()
 
     async def hangs(session) -> None:
@@ -97,7 +97,7 @@ async def test_a_late_commit_is_kept_only_if_a_plain_function_returns_true(answe
 
 
 @pytest.mark.parametrize("ends", [True, False])
-async def test_a_node_says_goodbye_only_after_on_fenced_has_ended(ends, monkeypatch) -> None:
+async def test_a_node_says_goodbye_only_after_on_fenced_has_finished(ends, monkeypatch) -> None:
     """Others may serve the client as soon as they hear the goodbye."""
     if ends:
         monkeypatch.setattr(runtime, "STOP_STEP_MS", 20_000)
@@ -136,7 +136,7 @@ def test_a_blocking_node_runs_an_async_callback() -> None:
     assert heard.is_set()
 
 
-def test_what_a_call_would_not_run_is_refused() -> None:
+def test_generators_and_noncallables_are_refused_as_callbacks() -> None:
     def generator(*_news):
         yield
 

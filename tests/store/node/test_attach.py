@@ -24,7 +24,7 @@ PATIENCE_MS = 20_000
 pytestmark = pytest.mark.usefixtures("without_tls")
 
 
-async def test_at_its_owner_a_client_is_bound_anew() -> None:
+async def test_at_its_owner_a_client_is_bound_again() -> None:
     """The first call creates the session. A repeated one changes nothing. An ended session begins again."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
@@ -48,7 +48,7 @@ async def test_at_its_owner_a_client_is_bound_anew() -> None:
 
 @pytest.mark.parametrize("nonce", [None, 1])
 @pytest.mark.plain
-async def test_a_living_owner_releases_the_session_and_hands_it_over(
+async def test_a_live_owner_releases_the_session_and_hands_it_over(
     nonce: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its program has released the session before the other node may act."""
@@ -67,7 +67,7 @@ async def test_a_living_owner_releases_the_session_and_hands_it_over(
         assert nodes["vpn-2"].owns("s", 2) and not nodes["vpn-1"].owns("s")
 
 
-async def test_a_program_without_on_release_hears_that_its_session_is_taken_away(
+async def test_a_program_without_on_release_is_notified_that_its_session_is_taken_away(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It has not asked for that. What it asks for itself, it knows already."""
@@ -94,7 +94,7 @@ async def refusal(node: Node, **arguments: Any) -> Rejected:
     return refused.value
 
 
-async def test_what_speaks_against_a_move_is_found_before_the_release() -> None:
+async def test_obstacles_to_a_move_are_found_before_the_release() -> None:
     """The session is not interrupted at its owner. The refusal names the owner, and when to try again."""
     async with local_cluster(3) as nodes:
         session = await nodes["vpn-1"].attach("s", binding=HOME, nonce=5)
@@ -161,7 +161,7 @@ async def test_a_lost_owner_keeps_the_session_until_its_lease_has_ended() -> Non
         assert session.owner == "vpn-2" and nodes["vpn-2"].owns("s") and not nodes["vpn-1"].owns("s")
 
 
-async def test_a_call_that_fails_halfway_does_not_say_that_nothing_has_happened(
+async def test_a_call_that_fails_halfway_does_not_claim_that_nothing_happened(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """With a nonce the session is created first and bound afterwards. The node begins to stop in between."""
@@ -183,7 +183,7 @@ async def test_a_call_that_fails_halfway_does_not_say_that_nothing_has_happened(
 
 
 @pytest.mark.plain
-async def test_a_client_that_two_nodes_hear_ends_up_at_one(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_that_reaches_two_nodes_ends_up_at_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both ask again and again. Whatever they are told, only one of them acts."""
     monkeypatch.setattr(core, "STAYS_MS", 0)
     async with local_cluster(3) as nodes:
@@ -194,7 +194,7 @@ async def test_a_client_that_two_nodes_hear_ends_up_at_one(monkeypatch: pytest.M
             assert [nodes[node_id].owns("s") for node_id in ("vpn-1", "vpn-2")].count(True) == 1
 
 
-def test_a_client_of_the_api_hears_when_to_try_again() -> None:
+def test_a_client_of_the_api_learns_when_to_retry() -> None:
     """The refusal is the same as at the node."""
     told = Rejected(Reason.OWNERSHIP_CONFLICT, owner="vpn-1", retry_after_ms=1_500)
     with pytest.raises(Rejected) as heard:
@@ -233,7 +233,7 @@ async def test_a_slow_owner_does_not_move_a_session_after_attach_was_refused(lev
 
 @pytest.mark.parametrize("failure", [OutcomeUnknown(OpId("vpn-1", 1, 1), Reason.NO_QUORUM), None])
 @pytest.mark.usefixtures("level")
-async def test_a_move_that_has_stopped_after_the_freeze_is_no_refusal(
+async def test_a_move_that_stops_after_the_freeze_is_not_a_refusal(
     failure: Exception | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The owner does not learn what became of the transfer, or the cluster refuses it."""
@@ -253,7 +253,7 @@ async def test_a_move_that_has_stopped_after_the_freeze_is_no_refusal(
         assert (await other.get("s")).state is not SessionState.ATTACHED
 
 
-async def test_no_reason_is_a_refusal_after_the_session_has_come(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_error_counts_as_a_refusal_after_the_session_has_arrived(monkeypatch: pytest.MonkeyPatch) -> None:
     async def expire(*arguments: Any, **more: Any) -> Session:
         raise Rejected(Reason.REQUEST_EXPIRED)
 

@@ -35,7 +35,7 @@ async def test_without_create_nothing_is_created_or_revived():
             await node.attach("s", binding=HOME, create="no")
 
 
-async def test_a_new_session_gets_the_time_to_live_and_the_policy_of_the_call():
+async def test_a_new_session_gets_the_ttl_and_the_policy_of_the_call():
     """One that exists keeps its own. A counter may begin at 0."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
@@ -52,7 +52,7 @@ async def test_a_new_session_gets_the_time_to_live_and_the_policy_of_the_call():
             await node.attach("t", binding=HOME, ttl_ms=10**12)
 
 
-async def test_the_epoch_is_compared_when_the_call_begins():
+async def test_the_epoch_is_compared_when_the_call_starts():
     """The call's own move does not count. A request for an epoch never creates a session."""
     async with local_cluster(3) as nodes:
         first, second, _ = nodes.values()
@@ -137,7 +137,7 @@ async def test_a_session_that_ends_halfway_is_refused_too(monkeypatch):
         assert (refused.reason, refused.session.state) == (Reason.SESSION_TERMINATED, SessionState.TERMINATED)
 
 
-async def test_an_ended_sticky_session_is_called_so():
+async def test_an_ended_sticky_session_is_reported_as_ended():
     async with local_cluster(1, strategy="sticky") as nodes:
         node = nodes["vpn-1"]
         session = await node.create(binding=HOME)

@@ -60,7 +60,7 @@ async def test_the_higher_nonce_wins(monkeypatch):
 
 
 @pytest.mark.parametrize("at_first", ["elsewhere", "at one of them", "nowhere"])
-async def test_one_request_at_two_nodes_has_one_loser_who_is_told_the_owner(at_first, monkeypatch):
+async def test_one_request_at_two_nodes_has_one_loser_which_learns_the_owner(at_first, monkeypatch):
     async with local_cluster(3, timing=CALM) as nodes:
         first, second, third = nodes.values()
         begin_together([second, third], monkeypatch)
@@ -88,7 +88,7 @@ async def test_of_the_calls_that_wait_for_a_lost_owner_only_the_newest_moves_the
         assert [(type(one), one.reason) for one in (*older, late)] == [(Rejected, Reason.OWNERSHIP_CONFLICT)] * 3
 
 
-async def test_the_higher_nonce_goes_on_when_it_has_lost_the_race_for_a_failover(monkeypatch):
+async def test_the_higher_nonce_continues_when_it_has_lost_the_race_for_a_failover(monkeypatch):
     async with local_cluster(3, timing=CALM) as nodes:
         gone = next(node for node in nodes.values() if node.status()["role"] == "follower")
         faster, slower = (node for node in nodes.values() if node is not gone)
@@ -105,7 +105,7 @@ async def test_the_higher_nonce_goes_on_when_it_has_lost_the_race_for_a_failover
         assert (won.owner, won.epoch, won.binding) == (slower.node_id, 3, address(8))
 
 
-async def test_an_older_call_goes_on_when_the_newer_one_has_given_up():
+async def test_an_older_call_continues_when_the_newer_one_has_given_up():
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
         turns = node._runtime.turns
@@ -134,7 +134,7 @@ async def test_a_request_to_a_silent_owner_is_void_when_its_nonce_is_used_up():
         assert (refused.value.reason, refused.value.owner) == (Reason.OWNERSHIP_CONFLICT, owner.node_id)
 
 
-async def test_a_node_that_has_missed_events_does_not_say_that_a_silent_owner_has_done_nothing():
+async def test_a_node_that_has_missed_events_does_not_claim_that_a_silent_owner_did_nothing():
     """A snapshot does not tell whether the session was frozen on the way to it."""
     async with local_cluster(3, timing=CALM) as nodes:
         owner, other, _ = nodes.values()
@@ -161,7 +161,7 @@ async def test_an_owner_does_not_obey_a_request_for_another_epoch():
 
 
 @pytest.mark.plain
-async def test_a_node_that_stops_does_not_speak_of_a_deadline():
+async def test_a_stopping_node_does_not_report_a_missed_deadline():
     def pending(node):
         return node._call(lambda runtime: list(runtime.core.proposals._pending.values()))
 

@@ -96,7 +96,7 @@ async def test_a_program_knows_what_its_node_owns(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("name", ["detach", "terminate"])
-async def test_a_program_hears_of_a_session_that_its_cancelled_call_has_given_up(name: str) -> None:
+async def test_a_program_is_notified_of_a_session_that_its_cancelled_call_has_given_up(name: str) -> None:
     """No answer tells it. And it may have heard from `attach` or `on_assigned` meanwhile that it has the session."""
     told: list[tuple[str, int, str]] = []
     async with local_cluster(1) as nodes:

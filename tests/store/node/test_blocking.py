@@ -75,7 +75,7 @@ def test_a_thread_that_is_interrupted_leaves_no_call_behind(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("wait", [lambda node: node.wait_failed(), lambda node: next(node.events(after=1_000))])
-def test_a_thread_that_waits_hears_that_the_node_has_stopped(tmp_path: Path, wait: Callable[[Any], object]) -> None:
+def test_a_waiting_thread_learns_that_the_node_has_stopped(tmp_path: Path, wait: Callable[[Any], object]) -> None:
     """A thread that waits for news gets an error when the node stops, and so does each later call."""
     node = blocking_node(config_in(tmp_path))
     node.start()

@@ -82,7 +82,7 @@ def assert_stays(node: BlockingNode, session: Session) -> None:
 
 
 @pytest.mark.usefixtures("short_waits")
-def test_calls_end_while_a_callback_hangs(node: BlockingNode, go_on: threading.Event) -> None:
+def test_calls_return_while_a_callback_hangs(node: BlockingNode, go_on: threading.Event) -> None:
     """A session that cannot be released stays, and the node stops without a goodbye."""
     node.on_release(lambda session: None)
     begin_callback(node, go_on.wait)
@@ -164,7 +164,7 @@ def test_many_callbacks_each_give_up_their_session(node: BlockingNode) -> None:
 
 
 @pytest.mark.usefixtures("short_waits")
-def test_releases_that_nest_without_end_are_refused(node: BlockingNode) -> None:
+def test_releases_that_nest_endlessly_are_refused(node: BlockingNode) -> None:
     """Each `on_release` detaches the next session."""
     sessions = [node.create(f"s{number}", binding=BINDING) for number in range(10)]
     others = iter(sessions[1:])
@@ -174,7 +174,7 @@ def test_releases_that_nest_without_end_are_refused(node: BlockingNode) -> None:
 
 @pytest.mark.usefixtures("short_waits")
 @pytest.mark.parametrize("call", [lambda node, work: ends(work), in_callback], ids=["thread", "callback"])
-def test_a_slow_release_ends_before_the_session_is_assigned_again(
+def test_a_slow_release_finishes_before_the_session_is_assigned_again(
     node: BlockingNode, go_on: threading.Event, call: Any
 ) -> None:
     """Otherwise it would remove the state that `on_assigned` has just set up. The call does not wait for it."""
@@ -189,7 +189,7 @@ def test_a_slow_release_ends_before_the_session_is_assigned_again(
 
 
 @pytest.mark.usefixtures("short_waits")
-def test_a_cancelled_release_ends_before_the_session_is_assigned_again(
+def test_a_cancelled_release_finishes_before_the_session_is_assigned_again(
     node: BlockingNode, go_on: threading.Event
 ) -> None:
     """An `async def` is cancelled when its time is up, but it may take a while to clean up."""
@@ -212,7 +212,7 @@ def test_a_cancelled_release_ends_before_the_session_is_assigned_again(
 
 
 @pytest.mark.usefixtures("short_waits")
-def test_a_release_whose_time_is_up_does_not_begin(node: BlockingNode, go_on: threading.Event) -> None:
+def test_a_release_that_has_timed_out_does_not_start(node: BlockingNode, go_on: threading.Event) -> None:
     """The session has stayed, so the program must go on serving it."""
     heard: list[str] = []
     session = node.create("s", binding=BINDING)
@@ -224,7 +224,7 @@ def test_a_release_whose_time_is_up_does_not_begin(node: BlockingNode, go_on: th
     assert in_callback(node, heard.copy) == ["assigned"]
 
 
-def test_callbacks_begin_in_order_on_one_thread(node: BlockingNode) -> None:
+def test_callbacks_start_in_order_on_one_thread(node: BlockingNode) -> None:
     """That holds for plain functions and coroutines alike, also while one of them waits for the node."""
     heard: list[tuple[int, int]] = []
 
@@ -241,7 +241,7 @@ def test_callbacks_begin_in_order_on_one_thread(node: BlockingNode) -> None:
     assert heard == [(number, thread) for number in range(10)]
 
 
-def test_a_callback_that_exits_ends_no_thread(node: BlockingNode) -> None:
+def test_a_callback_that_exits_kills_no_thread(node: BlockingNode) -> None:
     """The session stays, and later callbacks still run."""
     session = node.create("s", binding=BINDING)
     node.on_release(lambda session: sys.exit())

@@ -57,7 +57,7 @@ def test_a_request_that_raises_does_not_hold_up_the_others() -> None:
     assert done == ["end", "behind", "end"]
 
 
-def test_everyone_hears_that_the_node_s_loop_is_closed() -> None:
+def test_every_caller_learns_that_the_loop_of_the_node_is_closed() -> None:
     """Every caller gets the error, so that nobody waits for a loop that has ended."""
     loop: Any = CountingLoop()
     loop.closed = True
@@ -67,7 +67,7 @@ def test_everyone_hears_that_the_node_s_loop_is_closed() -> None:
             inbox.post(lambda: None)
 
 
-async def test_answers_cross_together_and_skip_who_has_left() -> None:
+async def test_answers_cross_together_and_skip_callers_that_have_left() -> None:
     """Answers that gather wake the caller's loop once. Cancelled futures get none."""
     loop = asyncio.get_running_loop()
     node_loop: Any = CountingLoop()
@@ -83,7 +83,7 @@ async def test_answers_cross_together_and_skip_who_has_left() -> None:
     assert await waits == 2
 
 
-async def test_a_caller_s_loop_that_was_closed_costs_the_node_nothing() -> None:
+async def test_a_closed_caller_loop_does_not_affect_the_node() -> None:
     """The node drops the answers for it."""
     node_loop: Any = CountingLoop()
     caller_loop: Any = CountingLoop()

@@ -32,7 +32,7 @@ def counts(progress):
     return progress["moved"], progress["failed"], progress["remaining"]
 
 
-async def test_many_sessions_leave_with_few_operations_and_the_program_hears_of_each():
+async def test_many_sessions_leave_with_few_operations_and_the_program_is_notified_of_each():
     names = [f"s{number}" for number in range(BULK_SESSIONS_MAX + 50)]
     async with local_cluster(3) as nodes:
         node = await with_sessions(nodes, names)
@@ -47,7 +47,7 @@ async def test_many_sessions_leave_with_few_operations_and_the_program_hears_of_
         assert not node._runtime.owned.giving_up()
 
 
-async def test_a_slow_and_a_failed_release_hold_up_nobody_and_last_values_travel(monkeypatch):
+async def test_a_slow_and_a_failed_release_block_no_others_and_last_values_travel(monkeypatch):
     monkeypatch.setattr("raftstore.store.node.dispatch.RELEASE_MAX_S", 600)
     async with local_cluster(3) as nodes:
         node = await with_sessions(nodes)
@@ -76,7 +76,7 @@ async def test_a_slow_and_a_failed_release_hold_up_nobody_and_last_values_travel
 
 @pytest.mark.parametrize("releases", [False, True])
 @pytest.mark.parametrize("race", ["reconnect", "target"])
-async def test_a_refused_session_moves_by_itself_afterwards(race, releases, monkeypatch):
+async def test_a_refused_session_moves_individually_afterwards(race, releases, monkeypatch):
     async with local_cluster(3) as nodes:
         node = await with_sessions(nodes)
         if releases:

@@ -50,7 +50,9 @@ def a_read() -> Waiting:
 
 @pytest.mark.parametrize("make", [an_answer, news, a_read])
 @pytest.mark.parametrize("turns", TURNS)
-async def test_a_cancellation_that_comes_with_the_news_counts(make: Callable[[], Waiting], turns: int) -> None:
+async def test_a_cancellation_that_coincides_with_the_result_is_not_lost(
+    make: Callable[[], Waiting], turns: int
+) -> None:
     """Unless the task had ended before, it ends as cancelled."""
     work, end = make()
     task = asyncio.ensure_future(work)
@@ -66,7 +68,7 @@ async def test_a_cancellation_that_comes_with_the_news_counts(make: Callable[[],
 
 
 @pytest.mark.parametrize("turns", TURNS)
-async def test_a_dialer_that_is_woken_and_closed_at_once_ends(turns: int) -> None:
+async def test_a_dialer_that_is_woken_and_closed_at_the_same_time_exits(turns: int) -> None:
     """If it did not end, its node could not stop."""
 
     async def resolve(_address: object) -> object:

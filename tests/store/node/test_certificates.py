@@ -3,7 +3,7 @@
 from raftstore import local_cluster
 
 
-async def test_a_node_says_when_its_certificate_ends() -> None:
+async def test_a_node_reports_when_its_certificate_expires() -> None:
     """The status and the readiness check have the date."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
@@ -15,7 +15,7 @@ async def test_a_node_says_when_its_certificate_ends() -> None:
         assert ("certificate", True, f"expires on {end:%Y-%m-%d}") in node.ready()
 
 
-async def test_a_node_says_whom_it_refuses_and_which_line_is_unclear(caplog) -> None:
+async def test_a_node_reports_revoked_names_and_ambiguous_lines(caplog) -> None:
     with caplog.at_level("INFO", "raftstore.transport"):
         async with local_cluster(1) as nodes:
             node = nodes["vpn-1"]

@@ -60,7 +60,7 @@ def test_reads_stay_linearizable_while_the_election_timeout_is_lowered() -> None
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(("before", "after"), [(SLOW, FAST), (FAST, SLOW)])
-def test_other_timeouts_interrupt_nobody(before: dict[str, int], after: dict[str, int], seed: int) -> None:
+def test_changing_other_timeouts_interrupts_nothing(before: dict[str, int], after: dict[str, int], seed: int) -> None:
     """The next heartbeat comes early enough for those who have the new timeouts, and for the others."""
     world = World(seed, config=make_config(timing=before))
     world.start_all()

@@ -56,7 +56,7 @@ async def test_the_sessions_that_are_still_here_come_back_and_no_others():
         assert node.status()["sessions_unserved"] == 0 and node.explain("stays")["unserved"] is None
 
 
-async def test_a_session_that_waits_to_be_resumed_is_named_again():
+async def test_a_session_that_waits_to_be_resumed_is_reported_again():
     """The program could not take it up when it came."""
     async with local_cluster(3, timing=SHORT_LEASE, sessions={"freeze_timeout_ms": 60_000}) as nodes:
         node = a_follower(nodes)
@@ -112,7 +112,7 @@ async def test_a_late_binding_does_not_come_back_while_the_program_decides_about
         assert named == ["stays"] and node.owns("stays") and not node.owns("late")
 
 
-async def test_without_a_program_that_listens_the_operator_is_told():
+async def test_without_a_listening_program_the_operator_is_warned():
     async with local_cluster(3, timing=SHORT_LEASE) as nodes:
         node = a_follower(nodes)
         await node.create("s", binding=HOME)
@@ -167,7 +167,7 @@ def test_a_session_comes_back_only_to_the_process_that_has_bound_it():
     assert not comes_back(incarnation=INCARNATION + 1)
 
 
-def test_nothing_comes_back_when_the_lease_is_lost_again_before_the_sessions_are_named():
+def test_nothing_comes_back_when_the_lease_is_lost_again_before_the_sessions_are_reported():
     """The program would set its data path up for a client whom another node may take over at any moment."""
     assert not comes_back(keeps_lease=False)
 
@@ -190,7 +190,7 @@ async def test_only_unwanted_losses_count_as_fenced():
             assert await until(lambda: node.status()["last_fenced_ms"]) >= before["wall_ms"]
 
 
-async def test_a_session_whose_renewal_is_applied_after_its_time_to_live_comes_back():
+async def test_a_session_whose_renewal_is_applied_after_its_ttl_comes_back():
     async with local_cluster(1) as nodes:
         node, heard = nodes["vpn-1"], []
         node.on_fenced(lambda session_id, epoch, reason: heard.append(reason))

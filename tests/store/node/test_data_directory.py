@@ -66,7 +66,7 @@ def test_another_directory_stops_the_node_and_is_left_alone(config, tmp_path):
 
 
 @pytest.mark.parametrize("in_place", [False, True], ids=["covered", "restored in place"])
-def test_no_node_runs_on_a_copy_until_its_mark_is_deleted(config, tmp_path, in_place):
+def test_no_node_runs_on_a_copy_until_its_marker_is_deleted(config, tmp_path, in_place):
     def put_copy():
         if in_place:  # as tar does
             os.replace(shutil.copy(tmp_path / "first/vpn-1/hard_state", tmp_path), tmp_path / "first/vpn-1/hard_state")
@@ -90,7 +90,7 @@ def test_an_empty_volume_stops_the_node_and_stays_empty(config, tmp_path):
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ESTALE, errno.EACCES, errno.ENOENT])
-async def test_a_passing_error_stops_no_node(config, monkeypatch, number):
+async def test_a_transient_error_stops_no_node(config, monkeypatch, number):
     directory = str(config.node("vpn-1").data_dir)
     failures_left = {"stat": 2, "statvfs": 1}
 
@@ -114,7 +114,7 @@ async def test_a_passing_error_stops_no_node(config, monkeypatch, number):
         await node.create("s", binding=BINDING)
 
 
-async def test_a_volume_that_comes_during_the_start_is_the_one_that_is_used(config, monkeypatch):
+async def test_a_volume_that_is_mounted_during_the_start_is_the_one_that_is_used(config, monkeypatch):
     store_id = make_other(config)
     lock = OsDisk.lock
 

@@ -106,7 +106,7 @@ def test_a_leader_whose_disk_hangs_hands_over_and_comes_back(
 
 @pytest.mark.plain
 @pytest.mark.parametrize("fine", [0, 1])
-def test_leadership_does_not_go_round_when_disks_are_short_of_space(monkeypatch: pytest.MonkeyPatch, fine: int) -> None:
+def test_leadership_does_not_rotate_when_disks_are_short_of_space(monkeypatch: pytest.MonkeyPatch, fine: int) -> None:
     """The only node with enough space becomes the leader. If no node has enough, the leader stays."""
     world = busy_world(monkeypatch, 30, disk_free_min_bytes=1 << 30)
     terms: list[int] = []
@@ -134,7 +134,9 @@ def test_leadership_does_not_go_round_when_disks_are_short_of_space(monkeypatch:
     assert len(set(leaders)) == len(set(terms)) == 1
 
 
-def test_the_operator_learns_that_descriptors_are_missing_and_not_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_operator_learns_that_descriptors_are_short_and_the_disk_is_not_at_fault(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The node reports once when the shortage begins, with the limit to raise, and once when it is over."""
     worker: Any = SimpleNamespace(
         submitted=2, durable=1, backlog_bytes=64, backlog_bytes_max=1_000, is_full=False, failure=None
@@ -154,9 +156,7 @@ def test_the_operator_learns_that_descriptors_are_missing_and_not_the_disk(monke
     assert watch.why_refused() is None and watch.health()[0]
 
 
-async def test_a_snapshot_that_has_failed_is_not_tried_again_at_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_failed_snapshot_is_not_retried_immediately(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a node whose disk is too small would write its whole state twice a second."""
     tries: list[int] = []
 

@@ -18,7 +18,7 @@ from tests.support.node_parts import ME, REQUESTS
 from tests.support.virtual_cluster import BINDING
 
 
-async def test_a_drain_shares_the_sessions_among_the_live_nodes() -> None:
+async def test_a_drain_distributes_the_sessions_among_the_live_nodes() -> None:
     """The node is marked as draining first, so that no new session comes."""
     node = SteppedNode()
     node.create(*"abcdefgh")
@@ -59,7 +59,7 @@ async def test_a_drain_moves_a_session_that_changed_meanwhile() -> None:
 
 
 @pytest.mark.parametrize("step", ["freeze", "transfer"])
-async def test_a_drain_chooses_another_target_if_the_first_begins_to_drain(step: str) -> None:
+async def test_a_drain_chooses_another_target_if_the_first_starts_to_drain(step: str) -> None:
     node = SteppedNode()
     node.create("a", "b")
     node.before[step] = [("vpn-2", ops.drain)]
@@ -122,7 +122,7 @@ async def test_what_a_drain_could_not_move_is_counted_and_named() -> None:
     assert progress["last_problem"] == "a: NOT_RELEASED"
 
 
-async def test_sessions_that_cannot_move_keep_their_time() -> None:
+async def test_sessions_that_cannot_move_keep_their_ttl() -> None:
     """The drain reports how many sessions are left and when the last one ends. It ends none of them earlier."""
     node = SteppedNode()
     node.create("a", "b")
@@ -135,7 +135,7 @@ async def test_sessions_that_cannot_move_keep_their_time() -> None:
     assert (progress["remaining"], progress["empty_in_ms"]) == (2, last_ms - node.machine.clock_ms)
 
 
-async def test_sessions_that_cannot_move_are_ended_at_a_time_that_is_given() -> None:
+async def test_sessions_that_cannot_move_are_ended_at_a_given_time() -> None:
     """The embedding program is told of each. If two times are given, the last one counts."""
     node = SteppedNode()
     names = [f"s{i}" for i in range(SESSIONS_AT_ONCE + 2)]
@@ -152,7 +152,7 @@ async def test_sessions_that_cannot_move_are_ended_at_a_time_that_is_given() -> 
     assert {name: reason for name, _, reason in node.rig.news.fenced_log} == expected
 
 
-async def test_sessions_that_fail_at_once_do_not_hold_up_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sessions_that_fail_immediately_do_not_hold_up_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a node with very many sessions would stall, and lose those that stay."""
     monkeypatch.setattr("raftstore.store.node.session_lists.SESSIONS_AT_ONCE", 1)
     node = SteppedNode()

@@ -89,7 +89,7 @@ def test_the_report_of_a_gateway_that_takes_no_clients_proves_nothing(why):
         node.run()
 
 
-def test_the_drain_of_a_node_that_stops_is_neither_refused_nor_taken_back():
+def test_the_drain_of_a_stopping_node_is_neither_refused_nor_undone():
     node = Gateways(HEALTHY, UNABLE, UNABLE)
     node.drain.note_stop()
     assert node.run()["moved"] == len(NAMES)
@@ -98,7 +98,7 @@ def test_the_drain_of_a_node_that_stops_is_neither_refused_nor_taken_back():
     assert node.is_drained()
 
 
-def test_a_drain_takes_itself_back_when_the_last_fit_gateway_fails():
+def test_a_drain_undoes_itself_when_the_last_fit_gateway_fails():
     node = Gateways(HEALTHY, HEALTHY, UNABLE)
     node.before_release["b"] = lambda: node.report("vpn-2", UNABLE)
     progress = node.run()
@@ -117,7 +117,7 @@ def test_a_drain_chooses_another_target_if_the_first_fails_while_the_session_wai
 
 @pytest.mark.parametrize("step", ["drain", "freeze"])
 @pytest.mark.parametrize("dead", [set(), {"vpn-3"}])
-def test_two_drains_at_once_leave_a_gateway_that_takes_clients(step, dead):
+def test_two_concurrent_drains_leave_a_gateway_that_takes_clients(step, dead):
     node = Gateways(HEALTHY, HEALTHY, UNABLE)
     node.dead = dead
     node.before[step] = [("vpn-2", ops.drain)]
@@ -126,14 +126,14 @@ def test_two_drains_at_once_leave_a_gateway_that_takes_clients(step, dead):
     assert set(node.owners()) == {ME} and not node.is_drained()
 
 
-def test_a_drain_does_not_take_back_an_earlier_one():
+def test_a_drain_does_not_undo_an_earlier_one():
     node = Gateways(HEALTHY, HEALTHY, UNABLE)
     asyncio.run(node.execute(node.requests.make(ops.drain)))
     node.before_release["a"] = lambda: node.report("vpn-2", UNABLE)
     assert node.run()["failed"] == len(NAMES) and node.is_drained()
 
 
-def test_below_level_3_the_clients_stay_and_the_drain_says_that_the_node_is_still_drained():
+def test_below_level_3_the_clients_stay_and_the_drain_reports_that_the_node_is_still_drained():
     node = Gateways(HEALTHY, HEALTHY, UNABLE, level=2)
     node.before["drain"] = [("vpn-2", ops.drain)]
     progress = node.run()
@@ -143,7 +143,7 @@ def test_below_level_3_the_clients_stay_and_the_drain_says_that_the_node_is_stil
 
 @pytest.mark.parametrize("anchor", [None, "a"])
 @pytest.mark.parametrize("end", ["undo", "failure"])
-async def test_a_drain_that_waits_for_fetches_ends_at_once(anchor, end):
+async def test_a_drain_that_waits_for_fetches_ends_immediately(anchor, end):
     node = Gateways(HEALTHY, HEALTHY, UNABLE)
     node.gateway.steering = Steering(anchor, lambda session: True, fetch_timeout_s=3_600)
     stay = len(NAMES) - bool(anchor)
@@ -161,14 +161,14 @@ async def test_a_drain_that_waits_for_fetches_ends_at_once(anchor, end):
     assert not node.is_drained()
 
 
-async def test_a_node_without_a_gateway_is_drained_again_after_a_drain_was_taken_back_at_once():
+async def test_a_node_without_a_gateway_is_drained_again_after_a_drain_was_undone_immediately():
     node = Gateways(None, None, None)
     progress, _ = await asyncio.gather(node.drain.run(node.requests, None), node.drain.undo(node.requests))
     assert progress["failed"] == len(NAMES) and node.kinds == ["drain", "undrain"]
     assert (await node.drain.run(node.requests, None))["moved"] == len(NAMES)
 
 
-async def test_a_drain_goes_on_if_its_undoing_is_refused():
+async def test_a_drain_continues_if_undoing_it_is_refused():
     node = Gateways(None, None, None, level=2)
     running = asyncio.create_task(node.drain.run(node.requests, None))
     await asyncio.sleep(0)
@@ -178,7 +178,7 @@ async def test_a_drain_goes_on_if_its_undoing_is_refused():
 
 
 @pytest.mark.parametrize("is_known", [True, False])
-async def test_a_sticky_node_ends_no_session_after_its_drain_was_taken_back(is_known):
+async def test_a_sticky_node_ends_no_session_after_its_drain_was_undone(is_known):
     node = SteppedNode()
     node.create("s")
     emptying = StickyDrain(node)

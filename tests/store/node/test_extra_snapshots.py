@@ -52,7 +52,7 @@ def stop_and_restart(start, before_stop=lambda _: None):
     return asyncio.run(main())
 
 
-def test_a_graceful_shutdown_writes_a_snapshot_and_cuts_the_log(start, monkeypatch):
+def test_a_graceful_shutdown_writes_a_snapshot_and_compacts_the_log(start, monkeypatch):
     """Without the cut, the log of a node that is restarted often would grow for ever."""
     cuts = []
     monkeypatch.setattr(Store, "drop_through", lambda _, index: cuts.append(index))

@@ -46,7 +46,7 @@ def example_of(kind: str, term: int) -> bytes:
 
 
 @pytest.mark.parametrize("kind", messages.SCHEMAS)
-def test_a_term_that_cannot_be_true_is_refused_and_reported(kind: str) -> None:
+def test_an_impossible_term_is_refused_and_reported(kind: str) -> None:
     """The node stores and forwards nothing of the message, and drops the link. The cluster continues."""
     world = ready_world(5)
     node, peer = world.nodes["vpn-1"], world.nodes["vpn-2"]
@@ -123,9 +123,7 @@ def save(store: Store, index: int, chunks: Iterator[bytes]) -> Any:
 
 
 @pytest.mark.parametrize("chunks", [iter([b"no state"]), machine_at(10**6)], ids=["unreadable", "of a later entry"])
-def test_a_snapshot_that_cannot_be_loaded_never_takes_the_place_of_a_good_one(
-    tmp_path: Path, chunks: Iterator[bytes]
-) -> None:
+def test_a_snapshot_that_cannot_be_loaded_never_replaces_a_good_one(tmp_path: Path, chunks: Iterator[bytes]) -> None:
     """The checksum is right, but no node could start from it. The node stops, and starts from its old one."""
     rig = Receiving(tmp_path)
     assert rig.receive(9, chunks) == [] and rig.failures == ["SNAPSHOT_UNREADABLE"]

@@ -72,7 +72,7 @@ def cluster_id_of(config):
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_the_cluster_begins_by_itself_and_only_once(tmp_path, size):
+def test_the_cluster_bootstraps_itself_and_only_once(tmp_path, size):
     config = init(tmp_path, size)
     assert marked(config) == list(config.node_ids)
     first = cluster_id_of(config)
@@ -121,7 +121,7 @@ def with_fewer_nodes(config):
 @pytest.mark.parametrize(
     "change", [wiped, copied_from_another_node, of_another_format, running_elsewhere, with_fewer_nodes]
 )
-async def test_only_an_operator_begins_a_cluster_unless_all_marks_fit(tmp_path, caplog, change):
+async def test_only_an_operator_bootstraps_a_cluster_unless_all_markers_match(tmp_path, caplog, change):
     caplog.set_level("INFO")
     configs = change(init(tmp_path))
     async with running(*configs) as nodes:
@@ -131,7 +131,7 @@ async def test_only_an_operator_begins_a_cluster_unless_all_marks_fit(tmp_path, 
         await serve(nodes)
 
 
-def test_marks_that_come_back_begin_no_second_cluster(tmp_path):
+def test_markers_that_come_back_bootstrap_no_second_cluster(tmp_path):
     """All marks are there, as after a crash or from a copy. The founder has lost all else, and joins the others."""
     config = init(tmp_path / "c")
     shutil.copytree(tmp_path / "c" / "data", tmp_path / "unused")
@@ -142,7 +142,7 @@ def test_marks_that_come_back_begin_no_second_cluster(tmp_path):
     assert marked(config) == []
 
 
-def test_a_backup_is_restored_beside_the_marks(tmp_path):
+def test_a_backup_is_restored_next_to_the_markers(tmp_path):
     """The founder of cluster.conf has its mark and an empty log, and must join the restored node all the same."""
 
     async def save(config):
@@ -182,12 +182,12 @@ def test_a_second_init_marks_only_unused_directories(tmp_path):
 
 
 @pytest.mark.parametrize("options", [("--strategy", "sticky"), ("--witness", "10.0.0.9")])
-def test_init_leaves_no_marks_for_sticky_nodes_or_several_machines(tmp_path, options):
+def test_init_leaves_no_markers_for_sticky_nodes_or_several_machines(tmp_path, options):
     assert cli("init", str(tmp_path), *options).exit_code == 0
     assert not (tmp_path / "data").exists()
 
 
-async def test_every_kind_of_new_cluster_begins_at_the_highest_level(tmp_path):
+async def test_every_kind_of_new_cluster_starts_at_the_highest_level(tmp_path):
     config = init(tmp_path)
     async with running(config) as nodes:
         await serve(nodes)

@@ -147,7 +147,7 @@ def test_a_process_without_threads_is_refused(tmp_path: Path, start: str, first:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["node._bridge.loop.stop", "sys.exit"])
-def test_the_end_of_the_nodes_thread_fails_all_who_wait(tmp_path: Path, end: str) -> None:
+def test_the_exit_of_the_node_thread_fails_all_waiters(tmp_path: Path, end: str) -> None:
     """Later callers are refused, and a stop returns. Such a node frees nothing, so it gets a process of its own."""
     program = f"""
         import logging, sys

@@ -26,7 +26,7 @@ def test_a_late_binding_that_was_replaced_meanwhile_takes_nothing_from_the_newer
     assert node.owns("s") and node.record("s").state_version == 2
 
 
-def test_a_caller_that_left_takes_a_later_binding_along_only_with_notice() -> None:
+def test_undoing_the_binding_of_a_caller_that_left_never_drops_a_later_one_silently() -> None:
     """The node notices late that a caller has left. If it then also takes a newer binding back, it tells its owner."""
     world = ready_world(8)
     node = world.nodes["vpn-1"]

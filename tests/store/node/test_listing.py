@@ -148,7 +148,7 @@ class CountedIds:
 
 
 @pytest.mark.parametrize("owner", ["a", "b", None])
-async def test_each_turn_of_the_loop_does_one_slice_however_many_list(owner: str | None) -> None:
+async def test_each_loop_iteration_does_one_slice_however_many_callers_list(owner: str | None) -> None:
     """Many callers list at once while sessions are created. In one case the owner has only one session."""
     sessions = Sessions()
     sessions.add(record(f"{n * 7_919 % 6_000:05d}", "b" if n == 5 else "a") for n in range(6_000))
@@ -167,7 +167,7 @@ async def test_each_turn_of_the_loop_does_one_slice_however_many_list(owner: str
     assert 0 < most_looks <= IDS_AT_ONCE and 0 < most_reads <= RECORDS_AT_ONCE
 
 
-async def test_one_listing_too_many_is_refused_with_words_and_leaves_the_others_alone() -> None:
+async def test_a_listing_over_the_limit_is_refused_with_a_reason_and_leaves_the_others_alone() -> None:
     """A cancelled listing makes room for another one."""
     sessions = Sessions()
     sessions["s"] = record("s")
@@ -184,7 +184,7 @@ async def test_one_listing_too_many_is_refused_with_words_and_leaves_the_others_
     assert [len(page) for page in await asyncio.gather(*under_way[1:])] == [1] * (LISTINGS_MAX - 1)
 
 
-async def test_who_lists_no_more_costs_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_finished_listings_cost_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """The sorted ids are dropped when many sessions have come since. The next listing sorts them again."""
     monkeypatch.setattr(sessions_module, "CHANGED_MAX", 3)
     sessions = Sessions()

@@ -63,14 +63,14 @@ def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster_changes, "POLL_S", 0)
 
 
-def test_a_change_is_in_force_when_the_node_has_applied_it() -> None:
+def test_a_change_is_in_effect_when_the_node_has_applied_it() -> None:
     """Until then the leader may be busy, or get lost without an answer."""
     asking = Asking([BUSY], LOST, [BUSY])
     asking.script.append(asking.applies(WANTED))
     assert asking.change() == WANTED and asking.asked == 4
 
 
-def test_a_seat_that_the_leader_gives_at_once_hides_no_change() -> None:
+def test_a_seat_that_the_leader_gives_immediately_hides_no_change() -> None:
     """The node may apply both maps between two looks."""
     seated = WANTED.with_member(Member("c", "c:1", store_id=3))
     asking = Asking([None])
@@ -78,19 +78,19 @@ def test_a_seat_that_the_leader_gives_at_once_hides_no_change() -> None:
     assert asking.change() == seated
 
 
-def test_a_refusal_that_passes_is_no_refusal() -> None:
+def test_a_transient_refusal_is_retried() -> None:
     """A leader that has just been elected does not know yet who is up to date."""
     asking = Asking(["no majority"], ["no majority"])
     asking.script.append(asking.applies(WANTED))
     assert asking.change() == WANTED
 
 
-def test_a_refusal_that_lasts_is_told() -> None:
+def test_a_lasting_refusal_is_reported() -> None:
     with pytest.raises(Unavailable, match="CHANGE_REFUSED: no majority"):
         Asking(["no majority"]).change()
 
 
-def test_whoever_is_slower_hears_it() -> None:
+def test_the_loser_of_a_race_is_refused() -> None:
     """Somebody else has made version 2, so this change can never come into force."""
     other = FIRST.without_member("b")
     asking = Asking([None])
@@ -100,14 +100,14 @@ def test_whoever_is_slower_hears_it() -> None:
 
 
 @pytest.mark.parametrize("later", [["no majority"], [BUSY], LOST])
-def test_a_change_that_was_perhaps_proposed_is_never_called_refused(later: Sequence[str | None]) -> None:
+def test_a_change_that_may_have_been_proposed_is_never_reported_as_refused(later: Sequence[str | None]) -> None:
     """The first leader may have stored it before it was lost. A later leader may still commit it."""
     for first in (LOST, [None]):
         with pytest.raises(ChangeUnknown):
             Asking(first, later).change()
 
 
-def test_a_change_that_somebody_else_has_overtaken_may_have_happened() -> None:
+def test_a_change_that_another_one_has_overtaken_may_have_happened() -> None:
     """Version 3 says nothing about who made version 2."""
     asking = Asking(LOST)
     asking.script.append(asking.applies(WANTED.without_member("b")))
@@ -121,7 +121,7 @@ def test_without_a_leader_nothing_was_changed() -> None:
     assert refused.value.reason is Reason.NO_QUORUM
 
 
-async def test_a_founder_that_was_not_ready_is_told_again_to_begin() -> None:
+async def test_the_bootstrap_request_is_repeated_to_a_node_that_was_not_ready() -> None:
     """It ignores the order until it is connected with all others, and this node cannot know whether it is."""
     node = Asking(LOST)
     orders: list[str] = []
@@ -147,14 +147,14 @@ def without_applied_map(problem: str, *, has_begun: bool, in_log: ClusterMap | N
     return node
 
 
-async def test_a_cluster_begins_only_once() -> None:
+async def test_a_cluster_is_bootstrapped_only_once() -> None:
     """A second order succeeds and orders nothing, even at a node that has no majority since its start."""
     assert await cluster_changes.bootstrap(Asking(LOST).core, "somebody") == FIRST
     node = without_applied_map("it already belongs to a cluster", has_begun=True, in_log=FIRST)
     assert await cluster_changes.bootstrap(node.core, "somebody") == FIRST
 
 
-async def test_a_node_that_is_about_to_hear_of_the_cluster_waits_for_it() -> None:
+async def test_a_node_that_is_about_to_learn_of_the_cluster_waits_for_it() -> None:
     """The founder may have begun a moment ago."""
     node = without_applied_map("a already belongs to a cluster", has_begun=True)
     asyncio.get_running_loop().call_soon(setattr, node.machine, "cluster_map", FIRST)
@@ -162,6 +162,6 @@ async def test_a_node_that_is_about_to_hear_of_the_cluster_waits_for_it() -> Non
 
 
 @pytest.mark.parametrize(("problem", "has_begun"), [("a already belongs to a cluster", True), ("4 votes", False)])
-async def test_a_node_outside_of_any_cluster_says_why_none_can_begin(problem: str, has_begun: bool) -> None:
+async def test_a_node_outside_any_cluster_says_why_it_cannot_bootstrap(problem: str, has_begun: bool) -> None:
     with pytest.raises(Unavailable, match=problem):
         await cluster_changes.bootstrap(without_applied_map(problem, has_begun=has_begun).core, "somebody")

@@ -7,7 +7,7 @@ from raftstore.errors import InvalidArgument
 from tests.support.virtual_cluster import BINDING
 
 
-async def test_every_step_names_whoever_has_asked() -> None:
+async def test_every_step_names_the_requester() -> None:
     """Without a name, the node's own program has asked. A hand-over names the node that wants the session."""
 
     async def main() -> list[tuple[str, str, str | None]]:

@@ -24,7 +24,7 @@ from tests.store.node.one_node import PATIENCE_S, DiskThatFails, blocking_node, 
 from tests.support.virtual_cluster import BINDING
 
 
-async def test_a_session_s_life_through_the_api(tmp_path: Path) -> None:
+async def test_the_life_of_a_session_through_the_api(tmp_path: Path) -> None:
     """Each operation adds one to the version, and `owns` follows the state."""
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
         s = await node.create("s", binding=BINDING, ttl_ms=60_000)
@@ -54,7 +54,7 @@ async def test_a_session_s_life_through_the_api(tmp_path: Path) -> None:
         assert absent.value.reason is Reason.SESSION_NOT_FOUND
 
 
-async def test_what_is_asked_wrongly_names_its_field(tmp_path: Path) -> None:
+async def test_an_invalid_argument_names_its_field(tmp_path: Path) -> None:
     """InvalidArgument names the field, and nothing is proposed."""
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
         asked = {
@@ -87,7 +87,7 @@ async def test_a_binding_whose_caller_was_cancelled_is_detached_again(tmp_path: 
         assert found[0].reason == "LATE_COMMIT" and found[0].state_version == 2
 
 
-async def test_a_caller_that_left_between_the_answer_and_its_hearing_of_it_owns_nothing(tmp_path: Path) -> None:
+async def test_a_caller_that_left_before_it_received_the_answer_owns_nothing(tmp_path: Path) -> None:
     """The node had granted the binding with the answer. It takes the right back at once and detaches the session."""
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False) as node:
         runtime = node._runtime
@@ -100,7 +100,9 @@ async def test_a_caller_that_left_between_the_answer_and_its_hearing_of_it_owns_
         await until(lambda: runtime.machine.sessions["s"].state == SessionState.RECOVERING)
 
 
-async def test_who_attaches_again_after_a_cancelled_call_hears_that_the_session_is_lost(tmp_path: Path) -> None:
+async def test_a_caller_that_attaches_again_after_a_cancelled_call_learns_that_the_session_is_lost(
+    tmp_path: Path,
+) -> None:
     """The second call finds the session bound here, just before the node hears that the first caller has left."""
     told = []
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False) as node:
@@ -129,7 +131,7 @@ async def test_a_late_commit_is_kept_when_the_embedder_confirms_it(tmp_path: Pat
         await until(lambda: asked == [(True, "vpn-1", "s")] and node.owns("s", 1))
 
 
-async def test_an_embedder_that_confirms_a_late_commit_too_late_is_told(tmp_path: Path) -> None:
+async def test_an_embedder_that_confirms_a_late_commit_too_late_is_notified(tmp_path: Path) -> None:
     """It believes that it may act, but the session has changed meanwhile. So `on_fenced` tells it to stop."""
     told = []
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False) as node:
@@ -146,7 +148,7 @@ async def test_an_embedder_that_confirms_a_late_commit_too_late_is_told(tmp_path
         assert told.count(("s", 1, "LATE_COMMIT")) == 1
 
 
-async def test_callbacks_come_in_the_order_of_what_they_tell() -> None:
+async def test_callbacks_come_in_the_order_of_their_events() -> None:
     """If a session is lost and then given back, a program that follows the callbacks must end up with it."""
     news: list[str] = []
     dispatcher = Dispatcher()
@@ -160,7 +162,7 @@ async def test_callbacks_come_in_the_order_of_what_they_tell() -> None:
 
 
 @pytest.mark.parametrize("own_thread", [True, False])
-async def test_a_caller_hears_of_its_binding_before_the_embedder_hears_that_it_is_over(
+async def test_a_caller_gets_its_binding_before_the_embedder_learns_that_it_is_over(
     tmp_path: Path, own_thread: bool
 ) -> None:
     """Otherwise a program could set a session up for its caller after it was told to take it down."""
@@ -233,7 +235,7 @@ def test_threads_share_a_blocking_node(tmp_path: Path) -> None:
     assert not node.owns("s1")
 
 
-async def test_a_later_step_of_a_procedure_never_ends_with_no_effect(tmp_path: Path) -> None:
+async def test_a_later_step_of_a_procedure_never_reports_no_effect(tmp_path: Path) -> None:
     """The node proposes it even while it refuses new callers. If the node has stopped, the outcome is unknown."""
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False) as node:
         session = await node.create("s", binding=BINDING)
@@ -254,7 +256,7 @@ async def test_a_later_step_of_a_procedure_never_ends_with_no_effect(tmp_path: P
 
 
 @pytest.mark.plain
-async def test_a_refusal_that_is_known_already_costs_the_node_s_loop_nothing(
+async def test_a_known_refusal_costs_the_loop_of_the_node_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The caller's own thread refuses and counts it. The caller's other tasks still get their turns."""
@@ -283,7 +285,7 @@ async def turning(turns: list[int]) -> None:
 
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])
-async def test_a_caller_who_is_told_unknown_learns_the_id_that_the_node_made(tmp_path: Path, strategy: str) -> None:
+async def test_a_caller_that_gets_outcome_unknown_learns_the_generated_id(tmp_path: Path, strategy: str) -> None:
     """Nobody else could tell the caller this id. Later `outcome` shows the session."""
     disk, may_go_on = DiskThatFails(), threading.Event()
     config = replace(config_in(tmp_path), strategy=strategy)
@@ -300,7 +302,7 @@ async def test_a_caller_who_is_told_unknown_learns_the_id_that_the_node_made(tmp
         assert (await node.get(session_id)).owner == "vpn-1"
 
 
-async def test_a_sticky_node_begins_no_session_again(tmp_path: Path) -> None:
+async def test_a_sticky_node_revives_no_session(tmp_path: Path) -> None:
     """It makes a new id for each session, and says so."""
     config = replace(config_in(tmp_path), strategy="sticky")
     async with Node(config, "vpn-1", insecure=True) as node:
@@ -312,7 +314,7 @@ async def test_a_sticky_node_begins_no_session_again(tmp_path: Path) -> None:
             assert refused.value.field == "expected_version"
 
 
-async def test_a_session_too_many_is_refused_with_the_limit_and_what_to_do(tmp_path: Path) -> None:
+async def test_a_session_over_the_limit_is_refused_with_the_limit_and_what_to_do(tmp_path: Path) -> None:
     config = config_in(tmp_path)
     config = replace(config, sessions=replace(config.sessions, sessions_max=1))
     async with LocalNode(config, "vpn-1", insecure=True) as node:
@@ -324,7 +326,7 @@ async def test_a_session_too_many_is_refused_with_the_limit_and_what_to_do(tmp_p
         assert refused.value.reason is Reason.LIMIT_EXCEEDED
 
 
-async def test_a_sticky_node_goes_on_after_a_drain_that_was_refused(tmp_path: Path) -> None:
+async def test_a_sticky_node_continues_after_a_drain_that_was_refused(tmp_path: Path) -> None:
     """A refused drain has no effect later on, so sessions can still be renewed."""
     config = replace(config_in(tmp_path), strategy="sticky")
     async with LocalNode(config, "vpn-1", insecure=True, own_thread=False) as node:
@@ -340,7 +342,7 @@ async def test_a_sticky_node_goes_on_after_a_drain_that_was_refused(tmp_path: Pa
         assert refused.value.reason is Reason.NODE_DRAINING
 
 
-async def test_of_its_cluster_map_a_sticky_node_lets_operators_change_the_level_only(tmp_path: Path) -> None:
+async def test_operators_can_change_only_the_level_in_the_map_of_a_sticky_node(tmp_path: Path) -> None:
     """Its own cluster.conf says everything else."""
     config = replace(config_in(tmp_path), strategy="sticky")
     async with LocalNode(config, "vpn-1", insecure=True, own_thread=False) as node:
@@ -371,7 +373,7 @@ def test_an_embedded_node_serves_the_api_of_cluster_conf(tmp_path: Path) -> None
         asyncio.run(ask())
 
 
-async def test_a_stall_between_a_binding_and_its_answer_is_told_last(tmp_path: Path) -> None:
+async def test_a_stall_between_a_binding_and_its_answer_is_reported_last(tmp_path: Path) -> None:
     """The watchdog's thread may be faster than the answer. The program must not end up believing that it has it."""
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
         heard: list[str] = []

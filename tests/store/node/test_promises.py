@@ -94,7 +94,7 @@ async def test_a_program_that_keeps_asking_cannot_keep_the_session():
         assert await first_moment_at(other) >= until_ns
 
 
-async def test_a_promise_that_comes_between_the_look_and_the_proposal_is_kept(monkeypatch):
+async def test_a_promise_that_comes_between_the_check_and_the_proposal_is_kept(monkeypatch):
     """A program without `on_release` proposes directly, after a look from its own thread."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]

@@ -82,7 +82,7 @@ async def test_a_read_that_no_majority_confirms_is_refused_in_time(tmp_path: Pat
 
 
 @pytest.mark.plain
-async def test_what_waits_as_the_node_s_loop_ends_is_told_so(tmp_path: Path) -> None:
+async def test_pending_calls_fail_when_the_loop_of_the_node_stops(tmp_path: Path) -> None:
     """This concerns a read that came at the last moment, and unfinished work on that loop."""
     node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
     await node.start()
@@ -103,9 +103,7 @@ async def test_what_waits_as_the_node_s_loop_ends_is_told_so(tmp_path: Path) -> 
 
 
 @pytest.mark.plain
-async def test_a_call_does_not_wait_for_ever_for_a_node_that_stands_still(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_call_does_not_wait_forever_for_a_stalled_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error says how long the call has waited, and the function is not called later.
 
     A TimeoutError of the called function itself is passed on.
@@ -127,7 +125,7 @@ async def test_a_call_does_not_wait_for_ever_for_a_node_that_stands_still(
         node._bridge.inbox.post = post  # type: ignore[method-assign]
 
 
-async def test_a_node_that_stands_still_takes_a_bounded_number_of_requests(tmp_path: Path) -> None:
+async def test_a_stalled_node_accepts_a_bounded_number_of_requests(tmp_path: Path) -> None:
     """Operations, coroutines and quick questions count alike. The node takes requests again when its loop turns."""
     stands, may_go_on = threading.Event(), threading.Event()
 

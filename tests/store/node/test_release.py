@@ -106,7 +106,7 @@ async def test_a_session_that_is_not_released_stays(
         assert not node.status()["unreleased"]
 
 
-async def test_a_released_session_that_stays_is_taken_up_again() -> None:
+async def test_a_released_session_that_stays_is_resumed() -> None:
     """The cluster refuses the move. The node acts for the session again, and the program hears that."""
     async with serving(3) as (nodes, node, gateway):
         await until(lambda: [row["live"] for row in nodes["vpn-2"].status()["nodes"]] == [True] * 3)
@@ -119,7 +119,7 @@ async def test_a_released_session_that_stays_is_taken_up_again() -> None:
 
 
 @pytest.mark.parametrize("releases", [False, True])
-async def test_an_outdated_version_interrupts_nobody(releases: bool) -> None:
+async def test_an_outdated_version_interrupts_no_client(releases: bool) -> None:
     """The cluster will certainly refuse it. So the node goes on, and the program need not release the session."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
@@ -134,7 +134,7 @@ async def test_an_outdated_version_interrupts_nobody(releases: bool) -> None:
         assert node.owns("s") and not heard
 
 
-async def test_two_moves_at_once_wait_for_one_release() -> None:
+async def test_two_concurrent_moves_wait_for_one_release() -> None:
     """Otherwise the second one would be proposed while the program still releases the session for the first one."""
     async with serving(3) as (nodes, node, gateway):
         gateway.may_end.clear()
@@ -243,7 +243,7 @@ async def test_a_callers_version_still_guards_against_a_write_from_outside_on_re
             await move
 
 
-async def test_on_release_cannot_wait_for_its_own_end():
+async def test_on_release_cannot_wait_for_itself():
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
 
@@ -257,7 +257,7 @@ async def test_on_release_cannot_wait_for_its_own_end():
         node._runtime.dispatcher.on_release.clear()
 
 
-async def test_a_program_without_on_release_hears_that_a_move_has_failed():
+async def test_a_program_without_on_release_is_notified_that_a_move_has_failed():
     """`owns` was false in between, so the program may have skipped the client."""
     async with local_cluster(3) as nodes:
         node, named = nodes["vpn-1"], []

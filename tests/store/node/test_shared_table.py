@@ -44,7 +44,7 @@ def test_a_full_table_says_what_to_do(tmp_path: Path, monkeypatch: pytest.Monkey
         assert node.read_table() == node.table() == Table()
 
 
-async def test_a_gateway_is_told_the_table_at_its_start_and_after_each_change(tmp_path: Path) -> None:
+async def test_a_gateway_gets_the_table_at_startup_and_after_each_change(tmp_path: Path) -> None:
     """At the next start it does not hear of old tables, although the node goes through all old entries."""
     told: list[Table] = []
     for version in (0, 2):
@@ -84,7 +84,7 @@ def test_sticky_nodes_share_no_table(tmp_path: Path) -> None:
 MANY = {f"client-{number}": b"x" * 100 for number in range(200)}
 
 
-async def test_every_node_takes_a_large_change_if_entries_have_room_for_it() -> None:
+async def test_every_node_accepts_a_large_change_if_entries_have_room_for_it() -> None:
     async with local_cluster(3) as nodes:
         for version, node in enumerate(nodes.values()):
             assert await node.change_table(version, MANY) == version + 1

@@ -62,13 +62,13 @@ def test_timeouts_that_would_split_the_votes_are_refused():
     assert "would campaign at the same time" in refusal
 
 
-def test_a_slow_cluster_takes_every_change_that_shortens_no_timeout():
+def test_a_slow_cluster_accepts_every_change_that_shortens_no_timeout():
     world = distant_world(50)
     assert asked(world, "vpn-1", with_timing(world, {"heartbeat_interval_ms": 50})) is None
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_short_timeouts_can_be_taken_back_when_the_network_has_become_slow(seed, caplog):
+def test_short_timeouts_can_be_reverted_when_the_network_has_become_slow(seed, caplog):
     world = ready_world(seed)
     short = {"election_timeout_min_ms": 50, "election_timeout_max_ms": 100, "heartbeat_interval_ms": 15}
     bring_into_force(world, short)

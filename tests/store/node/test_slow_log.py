@@ -133,7 +133,7 @@ async def test_the_programs_configuration_applies(
     assert (record.msg, record.threadName) == ("test root", "raftstore-vpn-1")
 
 
-async def test_a_handler_that_raises_does_not_end_the_log(
+async def test_a_handler_that_raises_does_not_stop_logging(
     tmp_path: Path, handler: Gated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broken = logging.getLogger("raftstore.transport")

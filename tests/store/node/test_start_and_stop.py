@@ -61,7 +61,7 @@ async def test_a_node_does_not_leave_while_its_embedder_may_still_act(
         assert not runtime.machine.nodes["vpn-1"].left
 
 
-async def test_a_node_starts_once_and_stops_as_often_as_one_likes(tmp_path: Path) -> None:
+async def test_a_node_starts_once_and_stops_any_number_of_times(tmp_path: Path) -> None:
     """A second start is refused and does no harm. After a stop the node refuses everything."""
     node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
     await node.stop()
@@ -185,7 +185,7 @@ async def test_an_op_posted_as_the_loop_ends_is_answered(tmp_path: Path) -> None
         await caller
 
 
-async def test_a_disk_that_fails_during_a_stop_is_reported_and_stops_nobody(tmp_path: Path) -> None:
+async def test_a_disk_that_fails_during_a_stop_is_reported_and_does_not_block_it(tmp_path: Path) -> None:
     """Everything acknowledged is durable already. So the node ends, frees its directory and reports the failure."""
     disk = DiskThatFails()
     node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True, environment=Environment(disk=lambda: disk))
@@ -201,7 +201,7 @@ async def test_a_disk_that_fails_during_a_stop_is_reported_and_stops_nobody(tmp_
         assert (await again.get("s")).state_version == 1
 
 
-async def test_a_disk_that_hangs_during_a_stop_keeps_nobody_from_stopping(
+async def test_a_disk_that_hangs_during_a_stop_does_not_block_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The directory stays locked, because the write that hangs may still complete."""
@@ -221,7 +221,7 @@ async def test_a_disk_that_hangs_during_a_stop_keeps_nobody_from_stopping(
         answers.set()
 
 
-async def test_readers_of_audit_files_that_hang_keep_nobody_from_stopping(
+async def test_hanging_readers_of_audit_files_do_not_block_a_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They wait for one thread of their own, and leave those to the node that its event loop has."""
@@ -249,7 +249,7 @@ async def test_readers_of_audit_files_that_hang_keep_nobody_from_stopping(
 
 
 @pytest.mark.parametrize("own_thread", [True, False])
-async def test_readers_of_events_hear_that_the_node_has_stopped(tmp_path: Path, own_thread: bool) -> None:
+async def test_readers_of_events_learn_that_the_node_has_stopped(tmp_path: Path, own_thread: bool) -> None:
     """One of them waits for an event at that moment. The other one is busy, and asks again later."""
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=own_thread) as node:
         waiting, busy = asyncio.ensure_future(anext(node.events(after=1_000))), node.events()
@@ -276,7 +276,7 @@ async def test_a_failed_node_that_is_stopped_ends_no_more_sessions(tmp_path: Pat
 
 
 @pytest.mark.plain
-async def test_a_node_that_cannot_look_after_its_files_stops_serving(tmp_path: Path) -> None:
+async def test_a_node_that_cannot_maintain_its_files_stops_serving(tmp_path: Path) -> None:
     """It would go on without snapshots otherwise, until its memory or its disk is full, and nobody would know."""
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
         node._runtime.persistence.tick = lambda: {}["missing"]  # type: ignore[method-assign]

@@ -33,7 +33,7 @@ async def owners(node: Node) -> dict[str, Session]:
     return {session.session_id: session for session in await node.list_sessions()}
 
 
-async def test_the_living_nodes_take_over_by_themselves() -> None:
+async def test_the_live_nodes_take_over_automatically() -> None:
     """Clients that were attached stay attached. The programs hear first that a node is gone, and then what they got."""
     async with local_cluster(3, takeover="auto", timing=TIMING) as nodes:
         heard: dict[str, list[tuple[str, str]]] = {"vpn-1": [], "vpn-2": []}
@@ -91,7 +91,7 @@ async def test_sessions_that_follow_an_anchor_come_in_few_operations(entry_bytes
         assert len({event["seq"] for event in events}) == 1 + operations
 
 
-async def test_an_operator_orders_the_takeover_of_all_sessions() -> None:
+async def test_an_operator_requests_the_takeover_of_all_sessions() -> None:
     """Until then nobody takes them. All living nodes share them, although only one was asked."""
     async with local_cluster(3, timing=TIMING) as nodes:
         await fill(nodes["vpn-3"])
@@ -119,7 +119,7 @@ async def test_an_operator_orders_the_takeover_of_all_sessions() -> None:
         assert askers == {("vpn-1", "alice"), ("vpn-2", "alice")}
 
 
-async def test_an_order_needs_no_second_try_because_somebody_has_changed_the_table() -> None:
+async def test_a_takeover_request_survives_a_concurrent_change_of_the_table() -> None:
     """The order removes what a node without a gate has reported there, and other gateways report at that moment."""
     async with local_cluster(3, timing={"lease_ttl_ms": 1_200}) as nodes:
         first, second, gone = nodes.values()
@@ -141,7 +141,7 @@ async def test_an_order_needs_no_second_try_because_somebody_has_changed_the_tab
         assert GATEWAYS + "vpn-3" not in first.table().entries
 
 
-async def test_an_order_that_tries_again_leaves_the_report_of_a_node_that_is_back() -> None:
+async def test_a_retried_takeover_request_keeps_the_report_of_a_node_that_is_back() -> None:
     """Without the report, others would take its clients after its next outage, although it has no gate."""
     async with local_cluster(3) as nodes:
         gone = next(node for node in nodes.values() if node.status()["role"] == "follower")
@@ -174,7 +174,7 @@ async def test_an_order_that_tries_again_leaves_the_report_of_a_node_that_is_bac
         assert GATEWAYS + gone.node_id in first.table().entries
 
 
-async def test_what_the_chosen_node_does_not_take_another_one_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_another_node_takes_what_the_chosen_node_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
     """Here vpn-2 holds its lease and never takes anything."""
     take = Takeovers._take
 
@@ -192,7 +192,7 @@ async def test_what_the_chosen_node_does_not_take_another_one_takes(monkeypatch:
 
 
 @pytest.mark.plain
-async def test_a_program_hears_of_a_session_before_it_hears_of_its_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_program_learns_of_a_session_before_it_learns_of_its_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     """Here the new owner loses its lease in the moment in which it gets the session."""
     tell_lost = Replica._report_lost
 

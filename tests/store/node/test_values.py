@@ -50,7 +50,7 @@ async def test_a_value_follows_its_session_to_the_end(caplog):
         assert "ValueChanged" in str(told) and "secret" not in f"{told} {caplog.text}"
 
 
-async def test_a_session_that_begins_again_has_only_the_value_of_that_call():
+async def test_a_revived_session_has_only_the_value_of_that_call():
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
         session = await node.attach("s", binding=HOME, value=KEY)
@@ -85,7 +85,7 @@ async def test_a_value_needs_level_3(level):
 
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])
-async def test_a_refusal_tells_where_clients_reach_the_owner(strategy):
+async def test_a_refusal_says_where_clients_reach_the_owner(strategy):
     tables = {"a": {"public_address": "a.example:4500"}, "b": {}, "c": {}}
     async with local_cluster(tables, strategy=strategy) as nodes:
         a, b, _ = nodes.values()

@@ -6,7 +6,7 @@ from raftstore.store.node.environment import Watchdog
 from tests.support.node_parts import MS, FakeClock
 
 
-def test_the_watchdog_tells_of_each_stall_once() -> None:
+def test_the_watchdog_reports_each_stall_once() -> None:
     """It reports a stall once it lasts longer than the bound, and then only the next one."""
     clock, stalls = FakeClock(), []
     pulse_ns = clock.ns
@@ -26,7 +26,7 @@ def test_the_watchdog_tells_of_each_stall_once() -> None:
     assert stalls == [101, 101]
 
 
-def test_the_watchdog_looks_from_a_thread_of_its_own() -> None:
+def test_the_watchdog_checks_from_its_own_thread() -> None:
     """It works while the loop's thread stands still, and ends on request."""
     told = threading.Event()
     watchdog = Watchdog(

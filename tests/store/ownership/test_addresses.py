@@ -20,7 +20,7 @@ def remote_after(driver, node, op, *fields):
     return newest(driver)["remote"]
 
 
-def test_events_have_the_field_from_the_entry_on_that_raises_the_level(driver):
+def test_events_have_the_field_starting_with_the_entry_that_raises_the_level(driver):
     driver.change_map(level=1)
     driver.do("a", ops.create, "s", HOME, 600_000)
     assert len(driver.applied.events[0]) == 18 and "remote" not in newest(driver)
@@ -29,7 +29,7 @@ def test_events_have_the_field_from_the_entry_on_that_raises_the_level(driver):
     assert remote_after(driver, "a", ops.renew, 1, 600_000) == HOME.remote
 
 
-def test_each_change_tells_the_address_that_holds_after_it(driver):
+def test_each_change_records_the_resulting_address(driver):
     driver.change_map(level=2)
     assert remote_after(driver, "a", ops.create, HOME, 600_000) == HOME.remote
     assert remote_after(driver, "a", ops.reattach, 1, AWAY) == AWAY.remote
@@ -56,7 +56,7 @@ def test_each_change_tells_the_address_that_holds_after_it(driver):
         HOME._replace(transport_id="refused-by vpn-1", proto=DIALLED),
     ],
 )
-def test_a_placeholder_of_a_gateway_is_no_address(driver, placeholder):
+def test_a_placeholder_of_a_gateway_is_not_an_address(driver, placeholder):
     driver.change_map(level=2)
     assert remote_after(driver, "a", ops.create, placeholder, 600_000) is None
     assert remote_after(driver, "a", ops.renew, 1, 600_000) is None

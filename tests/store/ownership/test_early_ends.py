@@ -26,7 +26,7 @@ def lease_of(driver, node_id="a"):
     return driver.machine.nodes[node_id].lease_index
 
 
-def test_an_early_end_frees_the_sessions_at_once_and_only_once(short):
+def test_an_early_end_frees_the_sessions_immediately_and_only_once(short):
     lease = lease_of(short)
     assert short.do("b", ops.failover, "s", 1, B1)[0] == "OWNER_STILL_LIVE"
     assert short.do("b", ops.end_lease, "a", lease)[0] == "OK"
@@ -42,7 +42,7 @@ def test_a_renewal_in_the_same_millisecond_is_another_lease(short):
     assert short.do("b", ops.end_lease, "nobody", lease)[0] == "VERSION_MISMATCH"
 
 
-def test_the_lease_of_a_former_process_still_runs_out(short):
+def test_the_lease_of_a_previous_process_still_runs_out(short):
     assert short.do("a", ops.join, inc=999)[0] == "OK"
     assert short.do("b", ops.end_lease, "a", lease_of(short))[0] == "OK"
     assert short.do("b", ops.failover, "s", 1, B1)[0] == "OWNER_STILL_LIVE"
@@ -57,7 +57,7 @@ def test_the_lease_of_a_former_process_still_runs_out(short):
         ({"reattach_window_ms": 1_000}, "OK"),
     ],
 )
-def test_after_a_change_of_the_seats_or_the_terms_the_running_leases_are_firm(short, change, answer):
+def test_after_a_change_of_the_seats_or_the_settings_the_running_leases_are_firm(short, change, answer):
     short.change_map(level=3, **{"short_lease_ms": 500, **change})
     short.pass_ms(LEASE_MS - 1, alive="ab")
     assert short.do("b", ops.end_lease, "a", lease_of(short))[0] == answer

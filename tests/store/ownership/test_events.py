@@ -99,7 +99,7 @@ def test_an_auditor_recomputes_the_chain_from_json_lines_alone(new_driver):
     assert head == driver.machine.head
 
 
-def test_an_event_names_whoever_the_node_asked_for(driver):
+def test_an_event_names_the_requester(driver):
     """The name stands around the operation. The next operation of the same group does not inherit it."""
     named = pack_op(ops.create, 91, FAR_MS, ("s", B1, 600_000, None), "alice")
     refused = pack_op(ops.renew, 92, FAR_MS, ("s", 7, 600_000), "local:root")
@@ -115,7 +115,7 @@ def test_an_event_names_whoever_the_node_asked_for(driver):
 
 
 @pytest.mark.parametrize("name", ["", "a" * 65, "two words", "\n", 7, None])
-def test_an_impossible_name_spoils_its_operation_only(driver, name):
+def test_an_invalid_name_fails_only_its_operation(driver, name):
     """A node that lies can put nothing else into the trail, and `apply` goes on."""
     op = [ops.renew.number, 91, FAR_MS, "s", 1, 600_000]
     driver.session("attached")
@@ -127,7 +127,7 @@ def test_an_impossible_name_spoils_its_operation_only(driver, name):
     ]
 
 
-def test_a_batch_without_events_leaves_the_head(driver):
+def test_a_batch_without_events_leaves_the_head_unchanged(driver):
     """Lease renewals and empty batches are no events. A refused renewal is one, so it extends the chain."""
     head = driver.machine.head
     driver.do("a", ops.renew_lease)
@@ -141,7 +141,7 @@ def test_a_batch_without_events_leaves_the_head(driver):
     assert driver.machine.head == driver.applied.head != head
 
 
-def test_a_refusal_names_the_op_the_actor_and_the_session_as_it_stands(driver):
+def test_a_refusal_names_the_op_the_actor_and_the_current_session(driver):
     """The event of a refusal says who asked for what, when, and why the answer was no."""
     driver.session("attached")
     driver.do("b", ops.reattach, "s", 1, B1)
@@ -168,14 +168,14 @@ def test_a_refusal_names_the_op_the_actor_and_the_session_as_it_stands(driver):
     }
 
 
-def test_a_refusal_before_the_session_is_looked_at_still_names_it(driver):
+def test_a_refusal_before_the_session_lookup_still_names_it(driver):
     """So all refusals can be found by session, even those of late operations and fenced processes."""
     for kwargs in ({"deadline": 1}, {"inc": 9}):
         driver.do("a", ops.reattach, "s", 1, B1, **kwargs)
         assert event_as_dict(driver.applied.events[0])["session_id"] == "s"
 
 
-def test_a_change_of_owner_says_by_what(driver):
+def test_a_change_of_owner_records_its_cause(driver):
     """The event says whether the owner changed by TRANSFER or by FAILOVER."""
     driver.session("transferred")
     shown = event_as_dict(driver.applied.events[0])
@@ -196,7 +196,7 @@ def test_an_undecodable_batch_is_one_event_and_changes_nothing_else(driver):
     assert (records_of(driver.machine), driver.machine.nodes, driver.machine.clock_ms) == before
 
 
-def test_a_stamp_years_ahead_does_not_move_cluster_time(driver):
+def test_a_timestamp_years_ahead_does_not_move_cluster_time(driver):
     """Cluster time never goes back, so after such a leap every later operation would miss its deadline."""
     before = driver.machine.clock_ms
     for stamp_ms in (2**53 - 1, before + STAMP_LEAP_MAX_MS + 1):
@@ -220,7 +220,7 @@ def test_a_malformed_op_is_refused_alone(driver):
 
 
 @pytest.mark.parametrize("field", FIELDS)
-def test_nonsense_is_no_event(driver, field):
+def test_an_invalid_line_is_not_an_event(driver, field):
     """`event_of` refuses a line in which a field is missing or has another type."""
     driver.change_map(level=2)
     driver.session("attached")
@@ -232,7 +232,7 @@ def test_nonsense_is_no_event(driver, field):
     assert LEVEL_2.event_of(shown) is None
 
 
-def test_a_record_says_since_which_entry_its_owner_owns_it(driver):
+def test_a_record_has_the_index_at_which_its_owner_got_it(driver):
     """Only creation and a change of owner set `owned_since` to the index of their log entry."""
     driver.do("a", ops.create, "s", B1, 600_000, None)
     created = driver.index

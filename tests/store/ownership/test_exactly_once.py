@@ -63,7 +63,7 @@ def test_low_seq_forgets_results_and_never_goes_back(driver):
     assert driver.batch(("a", 101, 3, [create(50, "x")])).groups[0][2][0][1][0] == Reason.REQUEST_EXPIRED
 
 
-def test_a_huge_leap_of_low_seq_costs_no_more_than_what_is_kept(driver):
+def test_a_huge_jump_of_low_seq_costs_no_more_than_the_stored_results(driver):
     """The machine goes through the results that it remembers, not through every number of the leap."""
     driver.batch(("a", 101, ops.SEQ_MAX, []))
     assert driver.machine.remembered["a"].results == {}
@@ -78,7 +78,7 @@ def test_low_seq_of_an_older_incarnation_is_ignored(driver):
     assert driver.machine.remembered["a"].low_seq == low
 
 
-def test_a_new_incarnation_counts_anew(driver):
+def test_a_new_incarnation_restarts_its_numbering(driver):
     """A new incarnation may use numbers that an older one has used."""
     driver.batch(("a", 101, 0, [create(50, "x")]))
     driver.batch(("a", 111, 0, [pack(ops.join, 1, FAR_MS), create(50, "y")]))

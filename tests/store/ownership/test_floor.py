@@ -30,7 +30,7 @@ def jump_to(driver, now_ms):
         driver.do(node.node_id, ops.renew_lease, inc=node.incarnation)
 
 
-def test_an_ended_session_begins_again_above_its_last_version_and_epoch(driver):
+def test_an_ended_session_is_revived_above_its_last_version_and_epoch(driver):
     """It belongs to whoever asked, and the nonces that it has seen stay used."""
     driver.do("a", ops.create, "s", B1, 600_000, "terminate")
     driver.do("a", ops.reattach, "s", 1, B1, 7)
@@ -44,7 +44,7 @@ def test_an_ended_session_begins_again_above_its_last_version_and_epoch(driver):
     assert driver.do("b", ops.reattach, "s", 4, B1, 7)[0] == "REPLAY_DETECTED"
 
 
-def test_only_an_ended_session_can_begin_again_and_only_at_its_version(driver):
+def test_only_an_ended_session_can_be_revived_and_only_at_its_version(driver):
     """Whoever does not name the version that stands gets the session, and changes nothing."""
     assert revive(driver, "a", 1) == ("SESSION_NOT_FOUND", None)
     driver.session("attached")
@@ -160,7 +160,7 @@ def test_the_machine_forgets_an_id_as_soon_as_its_last_owner_has_stopped(driver,
     assert sweep(driver, node="c")
 
 
-def test_nobody_waits_for_an_owner_that_ended_the_session_itself_or_has_left(driver):
+def test_there_is_no_wait_for_an_owner_that_ended_the_session_itself_or_has_left(driver):
     """It stopped before it asked."""
     driver.session("terminated")
     assert revive(driver, "b", 2)[0] == "OK"
@@ -191,7 +191,7 @@ def test_no_resume_of_cluster_time_ends_the_wait(driver, told_ms, jump_ms):
 # -- forgetting -------------------------------------------------------------------------------------------------------
 
 
-def test_a_forgotten_id_begins_anew_above_everything_that_was_forgotten(driver):
+def test_a_forgotten_id_restarts_above_everything_that_was_forgotten(driver):
     """Also when a snapshot was restored in between."""
     driver.session("terminated", "old")
     for version in range(1, 9):
@@ -250,7 +250,7 @@ def test_the_index_offers_a_tombstone_until_it_is_forgotten_and_no_other(driver)
     assert index.due(driver.now_ms, 9) == []
 
 
-def test_a_new_index_offers_an_old_tombstone_at_once(driver):
+def test_a_new_index_offers_an_old_tombstone_immediately(driver):
     """A node makes a new index when it has loaded a snapshot."""
     driver.change_map(tombstone_keep_ms=1_000)
     driver.do("a", ops.create, "s", B1, 600_000)
@@ -259,7 +259,7 @@ def test_a_new_index_offers_an_old_tombstone_at_once(driver):
     assert DueIndex(driver.machine).due(driver.now_ms, 9) == [("s", 2)]
 
 
-def test_the_index_finds_a_session_that_began_again_and_is_due_later_than_its_tombstone(driver):
+def test_the_index_finds_a_revived_session_that_is_due_later_than_its_tombstone(driver):
     driver.change_map(tombstone_keep_ms=1_000)
     index = DueIndex(driver.machine)
     assert index.due(driver.now_ms, 9) == []  # Its first call goes through all sessions, and later ones do not.

@@ -60,7 +60,7 @@ def test_the_sweep_finds_the_session_after_its_owner_is_back_and_the_id_waits_fo
     assert driver.do("b", ops.revive, "s", BINDING, 9_000, None, 2)[0] == "OK"
 
 
-def test_a_session_that_arrives_after_the_loss_lives(driver):
+def test_a_session_that_arrives_after_the_loss_survives(driver):
     lose_a(driver)
     driver.do("a", ops.renew_lease)
     driver.do("b", ops.create, "moved", BINDING, 600_000, "terminate")
@@ -69,7 +69,7 @@ def test_a_session_that_arrives_after_the_loss_lives(driver):
     assert driver.do("a", ops.resume, "moved", 3, BINDING)[0] == "OK"
 
 
-def test_a_restart_within_the_lease_is_no_loss(driver):
+def test_a_restart_within_the_lease_is_not_a_loss(driver):
     driver.change_map(level=4)
     create(driver)
     driver.do("a", ops.join, inc=111)

@@ -159,14 +159,14 @@ def test_the_machine_takes_its_parameters_from_the_settings_of_cluster_conf():
     }
 
 
-def test_a_setting_that_is_missing_or_impossible_has_its_default(driver):
+def test_a_missing_or_invalid_setting_gets_its_default(driver):
     """The machine must have an answer for whatever the log holds. The other settings of the same map count."""
     for name, value in (("nope", 1), ("lease_ttl_ms", 0), ("lease_ttl_ms", "3"), ("partition_policy", "guess")):
         driver.change_map(**{"sessions_max": 5, name: value})
         assert driver.machine.params == {**DEFAULTS, "sessions_max": 5}
 
 
-def test_a_new_lease_length_counts_from_the_next_renewal(driver):
+def test_a_new_lease_length_applies_from_the_next_renewal(driver):
     """A lease that runs keeps its end. Its holder still counts on it, so a renewal must not shorten it either."""
     before = driver.machine.nodes["a"].lease_until_ms
     assert driver.change_map(lease_ttl_ms=100).node_changed
@@ -198,7 +198,7 @@ def test_the_audit_trail_says_what_a_map_has_changed_and_who_asked(driver):
     ]
 
 
-def test_a_map_moves_cluster_time_on_but_never_back(driver):
+def test_a_map_moves_cluster_time_forward_but_never_back(driver):
     """A map entry has the time of its leader, like every other entry."""
     driver.now_ms = 5_000
     assert driver.change_map().now_ms == driver.machine.clock_ms == 5_000

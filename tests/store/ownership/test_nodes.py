@@ -11,7 +11,7 @@ B1 = ("t1", "udp", "198.51.100.7:51820")
 LEASE_MS = 3_030  # 3000 ms and one percent of drift
 
 
-def test_nobody_acts_before_a_join(new_driver):
+def test_no_node_acts_before_it_joins(new_driver):
     """An op of a node that never joined is NODE_NOT_LIVE."""
     driver = new_driver("a")
     assert driver.do("b", ops.create, "s", B1, 1_000)[0] == "NODE_NOT_LIVE"
@@ -72,7 +72,7 @@ def test_a_restarted_owner_binds_nothing_before_the_older_lease_has_lapsed(drive
     assert driver.do("a", *own_ops[0], inc=111)[1].owner_inc == 111
 
 
-def test_a_restarted_owner_creates_and_serves_new_sessions_at_once(driver):
+def test_a_restarted_owner_creates_and_serves_new_sessions_immediately(driver):
     """The fence concerns the older process's sessions only."""
     assert driver.do("a", ops.join, inc=111)[0] == "OK"
     assert driver.do("a", ops.create, "new", B1, 60_000, inc=111)[0] == "OK"
@@ -99,7 +99,7 @@ def test_a_third_incarnation_inherits_the_fence_of_the_first(driver):
     assert driver.do("a", ops.reattach, "s", 1, B1, inc=112)[0] == "OWNER_STILL_LIVE"
 
 
-def test_a_process_that_left_is_out_at_once_and_for_good(driver):
+def test_a_process_that_left_is_out_immediately_and_permanently(driver):
     """Other nodes can take its sessions over at once. The same process can neither act nor join again."""
     driver.session("attached")
     assert driver.do("a", ops.leave)[0] == "OK"
@@ -123,7 +123,7 @@ def test_a_second_join_of_the_same_incarnation_changes_nothing_but_the_lease(dri
 
 
 @pytest.mark.parametrize(("level", "answer"), [(2, "MALFORMED"), (3, "OK")])
-def test_from_level_3_on_a_node_takes_its_drain_back_and_nothing_else_changes(driver, level, answer):
+def test_from_level_3_on_a_node_can_undo_its_drain_and_nothing_else_changes(driver, level, answer):
     driver.change_map(level=level)
     before = driver.machine.nodes["b"]
     assert driver.do("b", ops.drain)[0] == "OK"
@@ -132,7 +132,7 @@ def test_from_level_3_on_a_node_takes_its_drain_back_and_nothing_else_changes(dr
     assert driver.do("b", ops.create, "s", B1, 1_000)[0] == ("OK" if answer == "OK" else "NODE_DRAINING")
 
 
-def test_a_former_process_cannot_take_back_the_drain_of_the_present_one(driver):
+def test_a_previous_process_cannot_undo_the_drain_of_the_current_one(driver):
     driver.change_map(level=3)
     former = driver.machine.nodes["b"].incarnation
     assert driver.do("b", ops.join, inc=222)[0] == driver.do("b", ops.drain, inc=222)[0] == "OK"
@@ -147,7 +147,7 @@ def test_a_new_incarnation_no_longer_drains(driver):
     assert driver.do("b", ops.create, "s", B1, 1_000, inc=222)[0] == "OK"
 
 
-def test_former_incarnations_are_bounded(driver):
+def test_previous_incarnations_are_bounded(driver):
     """The machine remembers a bounded number of older incarnations. One fence covers them all."""
     for inc in range(1_000, 1_000 + 2 * nodes.FORMER_INCARNATIONS_MAX):
         assert driver.do("a", ops.join, inc=inc)[0] == "OK"
@@ -172,7 +172,7 @@ def test_cluster_time_never_goes_back(driver):
     assert driver.machine.clock_ms == 1_000
 
 
-def test_a_clock_resume_jumps_and_arms_every_running_lease_again(driver):
+def test_a_clock_resume_jumps_and_rearms_every_running_lease(driver):
     """After a stop of the whole cluster, TTLs count the time of the stop. Leases that ran before it start anew."""
     driver.session("attached")
     driver.do("c", ops.leave)
@@ -186,7 +186,7 @@ def test_a_clock_resume_jumps_and_arms_every_running_lease_again(driver):
     assert driver.do("b", ops.failover, "s", 1, B1)[0] == "OWNER_STILL_LIVE"
 
 
-def test_a_clock_resume_arms_fences_of_older_incarnations_too(driver):
+def test_a_clock_resume_rearms_fences_of_older_incarnations_too(driver):
     """After the stop nobody knows how much is left of an older process's lease either, so its fence starts anew."""
     driver.session("attached")
     assert driver.do("a", ops.join, inc=111)[0] == "OK"
@@ -194,7 +194,7 @@ def test_a_clock_resume_arms_fences_of_older_incarnations_too(driver):
     assert driver.machine.nodes["a"].fence_until_ms == 51_000 + LEASE_MS
 
 
-def test_a_resume_without_a_jump_arms_leases_as_well(driver):
+def test_a_resume_without_a_jump_rearms_leases_as_well(driver):
     """A leader that cannot tell how long the stop was gives every node a full lease."""
     driver.now_ms += LEASE_MS - 30
     applied = driver.batch(jump=0)
@@ -208,7 +208,7 @@ def test_what_had_lapsed_before_the_jump_stays_lapsed(driver):
     assert driver.machine.nodes["a"].lease_until_ms == 1_000 + LEASE_MS
 
 
-def test_the_stamp_of_a_resume_lapses_no_lease(driver):
+def test_the_timestamp_of_a_resume_expires_no_lease(driver):
     """The leader does not know how much time passed, so leases are judged by the time before this entry."""
     driver.now_ms += 100_000
     driver.batch(jump=0)
@@ -228,7 +228,7 @@ def test_two_resumes_do_not_count_the_same_stop_twice(driver):
     assert driver.batch(jump=60_500, wall_ms=1_060_500).now_ms == 61_500
 
 
-def test_a_negative_jump_is_refused_whole(driver):
+def test_a_negative_jump_fails_the_whole_batch(driver):
     """Cluster time cannot go back, so the whole batch is malformed."""
     applied = driver.raw(b"\x95\x01\xcd\x03\xe8\x00\xff\x90")
     assert (applied.resumed, driver.machine.clock_ms) == (False, 1_000)

@@ -92,7 +92,7 @@ GOOD: list[tuple[ops.Field, list[Any]]] = [
 
 
 @pytest.mark.parametrize(("field", "values"), BAD, ids=lambda value: getattr(value, "name", ""))
-def test_a_value_out_of_bounds_is_refused_by_the_name_of_its_field(field: ops.Field, values: list[Any]) -> None:
+def test_a_value_out_of_bounds_is_refused_with_the_name_of_its_field(field: ops.Field, values: list[Any]) -> None:
     """Fields convert no types: `True` is not a number, and bytes are not text."""
     for value in values:
         with pytest.raises(InvalidArgument) as caught:
@@ -133,7 +133,7 @@ def test_joining_packed_groups_gives_the_batch_that_packing_all_at_once_would(co
     assert batches.is_well_formed_group(group, "a", 2**64 - 1, 70_000) == count
 
 
-def test_a_group_must_be_its_senders_and_within_the_bound():
+def test_a_group_must_come_from_its_sender_and_be_within_the_bound():
     """A leader refuses a group that names another sender, is too large, is cut short or has bytes behind its end."""
     group = batches.pack_group("a", 7, 0, [pack(ops.join, 1, 9)] * 3)
     assert batches.is_well_formed_group(group, "a", 7, 3) == 3

@@ -49,7 +49,7 @@ def test_only_level_4_writes_packed_sessions(driver, level, version, kind):
     assert (data_format(chunks[0]), msgpack.unpackb(chunks[1])[0]) == (version, kind)
 
 
-def test_a_backup_has_the_lowest_format_also_after_a_restart(filled):
+def test_a_backup_has_the_lowest_format_even_after_a_restart(filled):
     restarted = restore(chunks_of(filled.machine))
     for machine in (filled.machine, restarted):
         backup = list(FrozenState(machine).backup_chunks())
@@ -108,7 +108,7 @@ FORGERIES = {
 
 
 @pytest.mark.parametrize("name", FORGERIES)
-def test_forged_sessions_are_refused_although_the_checksum_fits(filled, name):
+def test_forged_sessions_are_refused_although_the_checksum_matches(filled, name):
     restore(forged(filled.machine, lambda *_: None))
     with pytest.raises(ValueError, match="the snapshot holds") as refusal:
         restore(forged(filled.machine, FORGERIES[name]))

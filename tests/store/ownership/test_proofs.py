@@ -25,7 +25,7 @@ def reconnect(driver, *, nonce=None, token=None, ttl_ms=None, value=None, node="
     return driver.do(node, ops.reconnect, "s", driver.version(), BINDING, nonce, token, ttl_ms, value)
 
 
-def test_one_transition_spends_the_token_and_replaces_value_and_time_to_live(driver):
+def test_one_transition_spends_the_token_and_replaces_value_and_ttl(driver):
     _, record = reconnect(driver, token=token(1), ttl_ms=9_000, value=b"next")
     assert (record.state_version, record.value, record.expires_at_ms) == (2, b"next", driver.now_ms + 9_000)
     assert reconnect(driver, token=token(1), ttl_ms=5_000, value=b"replayed") == ("REPLAY_DETECTED", record)
@@ -94,7 +94,7 @@ def test_the_first_event_of_level_4_begins_an_audit_file_of_version_5(driver):
     assert layout_of_batch(driver.applied.events, LEVEL_3).version == 5
 
 
-def test_level_3_knows_neither_operation(new_driver):
+def test_level_3_supports_neither_operation(new_driver):
     driver = new_driver()
     driver.change_map(level=3)
     driver.session("attached")

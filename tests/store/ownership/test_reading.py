@@ -19,7 +19,7 @@ def test_nodes_are_shown_with_leases_and_counts(driver):
     assert nodes["a"].lease_until_ms == 4_030
 
 
-def test_explain_says_what_a_reattach_would_be_told(driver):
+def test_explain_predicts_the_answer_to_a_reattach(driver):
     """`explain` gives the reason that the machine gives when the node really asks."""
     driver.session("attached")
     driver.session("frozen", "f")

@@ -27,20 +27,20 @@ def test_events_come_back_as_they_were() -> None:
 
 @pytest.mark.parametrize("after", range(8))
 @pytest.mark.parametrize("limit", [1, 2, 3, 100])
-def test_what_follows_a_number_over_batches_of_any_size(after: int, limit: int) -> None:
+def test_reading_after_a_number_works_over_batches_of_any_size(after: int, limit: int) -> None:
     """Some batches have no events, and a reader may begin in the middle of one."""
     found = filled(1, 0, 3, 2, 1).after(after, limit)
     assert found == [event(number) for number in range(after + 1, 8)][:limit]
 
 
-def test_nothing_is_told_where_something_would_be_missing() -> None:
+def test_nothing_is_returned_if_events_would_be_missing() -> None:
     """The reader then gets the events from the files."""
     assert RecentEvents().after(0, 10) is None
     assert filled(2, first=5).after(3, 10) is None
     assert filled(2, first=5).after(4, 10) == [event(5), event(6)]
 
 
-def test_the_oldest_batches_go_while_enough_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oldest_batches_are_dropped_while_enough_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "RECENT_EVENTS_MAX", 4)
     it = filled(3, 3, 1)
     assert it.after(2, 10) is None and it.after(3, 10) == [event(n) for n in (4, 5, 6, 7)]

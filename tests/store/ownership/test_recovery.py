@@ -22,7 +22,7 @@ def restored(driver, **settings):
     driver.now_ms = driver.machine.clock_ms
 
 
-def test_nobody_joins_before_every_former_lease_has_ended(driver):
+def test_no_node_joins_before_every_old_lease_has_expired(driver):
     """Otherwise a session could be created or taken over while a node of the former cluster still acts for it."""
     driver.session("attached")
     restored(driver)
@@ -54,7 +54,7 @@ def test_a_file_from_before_the_first_join_delays_the_new_cluster_too(new_driver
     assert driver.do("a", ops.join, inc=9)[0] == "OWNER_STILL_LIVE"
 
 
-def test_the_wait_begins_anew_when_the_cluster_serves(driver):
+def test_the_wait_restarts_when_the_cluster_serves(driver):
     """Nobody has counted the time between the restore and the first leader."""
     restored(driver)
     driver.now_ms += 3_000
@@ -75,7 +75,7 @@ def test_clients_reattach_at_the_owner_for_a_whole_window(driver, state):
     assert (answer, record.owner, record.reason) == ("OK", owner, None)
 
 
-def test_the_former_numbers_are_refused(driver):
+def test_the_old_numbers_are_refused(driver):
     """A late request from before the restore names an old version."""
     driver.session("attached")
     restored(driver)

@@ -45,9 +45,7 @@ STEPS = st.lists(st.tuples(st.sampled_from(WHAT), st.sampled_from(IDS)), max_siz
 
 @settings(deadline=None, derandomize=True)
 @given(steps=STEPS, kept=st.integers(0, 3))
-def test_it_is_a_dict_whatever_was_packed_and_whoever_reads_a_frozen_state(
-    steps: list[tuple[str, str]], kept: int
-) -> None:
+def test_it_behaves_like_a_dict_whatever_is_packed_or_frozen(steps: list[tuple[str, str]], kept: int) -> None:
     """After every step the store has the content of a plain dict, and frozen states still have their old content.
 
     Its sum is that of a new store with the same content.
@@ -83,7 +81,7 @@ def test_it_is_a_dict_whatever_was_packed_and_whoever_reads_a_frozen_state(
 
 
 @pytest.mark.usefixtures("small")
-def test_a_session_that_changed_by_itself_is_found_when_a_snapshot_is_written() -> None:
+def test_a_corrupted_session_is_detected_when_a_snapshot_is_written() -> None:
     """One bit flips in a packed session that nobody touches."""
     sessions = Sessions()
     for session_id in IDS:
@@ -116,7 +114,7 @@ def test_records_stay_in_the_order_of_their_creation_when_some_are_unpacked() ->
 
 
 @pytest.mark.usefixtures("small")
-def test_a_quick_look_finds_state_and_owner_in_packed_and_recent_alike() -> None:
+def test_a_quick_check_finds_state_and_owner_in_packed_and_recent_records() -> None:
     """`in_state` and `may_match` find sessions whether or not their records are packed."""
     sessions = Sessions()
     sessions["a"] = record("a", state=FROZEN)
@@ -136,7 +134,7 @@ def test_a_quick_look_finds_state_and_owner_in_packed_and_recent_alike() -> None
     assert [found.session_id for found in sessions.in_state(FROZEN)] == ["a", "c", "d"]
 
 
-def test_many_are_put_in_at_once_but_none_twice() -> None:
+def test_records_are_added_in_bulk_but_none_twice() -> None:
     """`add` takes the records of a snapshot. It refuses a second record with the same id."""
     sessions = Sessions()
     assert sessions.add([record("a")[:], record("b")[:]])
@@ -165,7 +163,7 @@ class Watched(dict[str, Any]):
         return found
 
 
-def test_what_changed_last_stays_unpacked_and_what_came_before_is_packed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recent_changes_stay_unpacked_and_older_ones_are_packed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The store keeps the newest few records unpacked. It packs the oldest first, several at a time."""
     monkeypatch.setattr(module, "UNPACKED_KEPT", 3)
     monkeypatch.setattr(module, "PACK_MIN", 2)
@@ -239,7 +237,7 @@ def test_another_thread_finds_a_removed_session_as_it_was_last_or_not_at_all(is_
 
 
 @pytest.mark.usefixtures("small")
-def test_what_changes_while_a_frozen_state_is_read_is_no_work_for_the_garbage_collector() -> None:
+def test_changes_while_a_frozen_state_is_read_add_no_work_for_the_garbage_collector() -> None:
     """Meanwhile the store packs changed records separately. It merges them later, a few at a time."""
     sessions = Sessions()
     for session_id in IDS:

@@ -32,7 +32,7 @@ def test_of_two_changes_that_are_based_on_the_same_version_one_succeeds(driver):
     assert driver.machine.table == Table(1, {"alice": b"10.0.0.2"})
 
 
-def test_several_entries_change_at_once_and_none_removes(driver):
+def test_several_entries_change_atomically_and_none_removes_an_entry(driver):
     """Nobody can see a part of the change, because an older table stays as it was."""
     change(driver, 0, alice=b"1", bob=b"2")
     before = driver.machine.table
@@ -54,7 +54,7 @@ def test_each_change_has_an_audit_event_that_names_no_values(driver):
     assert event_as_dict(driver.applied.events[0])["reason"] == "VERSION_MISMATCH"
 
 
-def test_a_full_table_takes_no_more_names(driver, monkeypatch):
+def test_a_full_table_accepts_no_more_names(driver, monkeypatch):
     """An entry can still be replaced or removed."""
     monkeypatch.setattr(nodes, "TABLE_ENTRIES_MAX", 2)
     assert change(driver, 0, a=b"", b=b"") == "OK"
@@ -93,7 +93,7 @@ def test_nodes_notice_that_their_tables_differ(driver):
     assert state_sum(driver.machine) != right
 
 
-def test_a_restored_cluster_keeps_the_table_above_every_former_version(driver):
+def test_a_restored_cluster_keeps_the_table_above_every_previous_version(driver):
     """The former cluster may have made changes that are lost. Whoever has seen them must look again."""
     change(driver, 0, alice=b"1")
     driver.machine.cluster_map = map_with()
@@ -149,7 +149,7 @@ OWN_ENTRIES = {"gateway/a": b"{}", "wireguard-key": b"key"}
 
 @pytest.mark.parametrize(("level", "answer"), [(3, "LIMIT_EXCEEDED"), (4, "OK")])
 @pytest.mark.parametrize("name", OWN_ENTRIES)
-def test_from_level_4_on_a_full_table_takes_the_entries_of_the_cluster(driver, monkeypatch, name, level, answer):
+def test_from_level_4_on_a_full_table_accepts_the_entries_of_the_cluster(driver, monkeypatch, name, level, answer):
     """Below that level, a replica of an earlier release refuses the same operation."""
     monkeypatch.setattr(nodes, "TABLE_ENTRIES_MAX", 2)
     assert change(driver, 0, a=b"", b=b"") == "OK"
@@ -157,7 +157,7 @@ def test_from_level_4_on_a_full_table_takes_the_entries_of_the_cluster(driver, m
     assert change(driver, 1, **{name: OWN_ENTRIES[name]}) == answer
 
 
-def test_a_table_beyond_its_limit_takes_all_that_needs_no_room_and_the_reserve_is_bounded(driver, monkeypatch):
+def test_a_table_over_its_limit_accepts_changes_that_need_no_room_and_the_reserve_is_bounded(driver, monkeypatch):
     monkeypatch.setattr(nodes, "TABLE_ENTRIES_MAX", 2)
     monkeypatch.setattr(nodes, "TABLE_RESERVE", 2)
     driver.change_map(level=4)

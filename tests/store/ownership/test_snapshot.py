@@ -46,7 +46,7 @@ def test_cluster_time_never_outgrows_what_a_snapshot_can_hold(driver):
     assert restore(list(FrozenState(driver.machine).chunks())).clock_ms == ops.NUMBER_MAX
 
 
-def test_a_restored_machine_is_the_same_and_goes_on_alike(driver):
+def test_a_restored_machine_is_identical_and_stays_identical(driver):
     """The copy equals the original, remembered results included. Applying the same entries to both keeps them equal."""
     history(driver)
     twin = restore(list(FrozenState(driver.machine).chunks()))
@@ -122,7 +122,7 @@ def test_a_snapshot_has_a_header_its_parts_and_their_counts(driver):
     assert [len(chunks[0]), chunks[0][:3]] == [7, [0, "raftstore-ownership", 3]]
 
 
-def test_a_snapshot_whose_sum_does_not_fit_is_refused(driver):
+def test_a_snapshot_whose_checksum_does_not_match_is_refused(driver):
     """The state that `restore` has built is another one than that which was written."""
     driver.do("a", ops.join)
     *chunks, trailer = FrozenState(driver.machine).chunks()

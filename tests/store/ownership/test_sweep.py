@@ -124,7 +124,7 @@ def test_an_older_incarnations_lease_keeps_a_lost_owners_sessions(driver):
     assert swept(driver).reason == "OWNER_LOST"
 
 
-def test_a_stale_candidate_is_passed_over_in_silence(driver):
+def test_a_stale_candidate_is_skipped_silently(driver):
     """A sweep that names a session in an old version changes nothing and gives no event."""
     driver.do("a", ops.create, "s", B1, 3_000)
     driver.do("a", ops.renew, "s", 1, 3_000)
@@ -188,7 +188,7 @@ def test_a_candidate_is_offered_again_until_the_machine_changed_it(driver):
     assert find(index, driver.now_ms) == []
 
 
-def test_a_session_that_was_prolonged_is_found_at_its_new_time(driver):
+def test_an_extended_session_is_found_at_its_new_time(driver):
     """The index learns of an earlier due time at once, and of a later one when the old time comes."""
     index = DueIndex(driver.machine)
     driver.do("a", ops.create, "s", B1, 3_000)
@@ -217,7 +217,7 @@ def test_the_index_finds_sessions_of_restarted_and_lost_owners(driver):
     assert ("bound", 1) in find(index, driver.now_ms)
 
 
-def test_the_index_looks_at_a_bounded_number_per_call(driver, monkeypatch):
+def test_the_index_examines_a_bounded_number_per_call(driver, monkeypatch):
     """However much is due, each call stays short, and later calls bring the rest."""
     monkeypatch.setattr(sweeping, "VISITS_MAX", 4)
     for number in range(10):
@@ -232,7 +232,7 @@ def test_the_index_looks_at_a_bounded_number_per_call(driver, monkeypatch):
     assert sorted(set(found)) == [(f"s{number}", 1) for number in range(10)]
 
 
-def test_the_index_hears_of_whatever_may_be_due_earlier_or_has_ended_and_of_no_more(driver):
+def test_the_index_is_notified_only_of_sessions_that_may_be_due_earlier_or_have_ended(driver):
     """Most changes of a session make it due no earlier, so they cost the index nothing."""
     steps = (
         (ops.create, (B1, 9_000), True),
@@ -250,7 +250,7 @@ def test_the_index_hears_of_whatever_may_be_due_earlier_or_has_ended_and_of_no_m
         assert driver.applied.due_earlier == (driver.applied.changed if told else []), op
 
 
-def test_sessions_that_were_there_before_the_index_are_filed_some_at_a_time(driver, monkeypatch):
+def test_sessions_that_predate_the_index_are_added_a_few_at_a_time(driver, monkeypatch):
     """The index finds all sessions of a restored machine in the end, without going through all of them at once."""
     monkeypatch.setattr(sweeping, "VISITS_MAX", 2)
     for name in "vwxyz":
@@ -266,7 +266,7 @@ def test_sessions_that_were_there_before_the_index_are_filed_some_at_a_time(driv
     assert sorted(name for name, _ in find(index, driver.now_ms)) == list("vwxyz")
 
 
-def test_a_session_that_ends_before_it_is_filed_is_offered_once(driver):
+def test_a_session_that_ends_before_it_is_indexed_is_offered_once(driver):
     """The index hears of the end first, and finds the session among the older ones afterwards."""
     driver.change_map(tombstone_keep_ms=1_000)
     driver.do("a", ops.create, "s", B1, 3_000)
@@ -278,7 +278,7 @@ def test_a_session_that_ends_before_it_is_filed_is_offered_once(driver):
     assert index.due(driver.now_ms, 10) == [("s", 2)]
 
 
-def test_ids_that_wait_to_be_looked_at_are_forgotten_by_the_garbage_collector(driver, monkeypatch):
+def test_ids_that_wait_to_be_examined_are_not_tracked_by_the_garbage_collector(driver, monkeypatch):
     """A restarted follower keeps a list of all ids, which would make each full pass slow."""
     monkeypatch.setattr(sweeping, "VISITS_MAX", 1)
     for name in "xyz":

@@ -49,7 +49,7 @@ BY_OWNER = {
 }
 
 
-def test_every_row_is_tried_here() -> None:
+def test_every_row_is_tested_here() -> None:
     """Whoever adds an operation must say here what the machine answers to it."""
     assert {make(1)[0].number for make in OPS.values()} == {*TABLE, ops.create.number}
 
@@ -164,7 +164,7 @@ def test_detach_opens_the_reattach_window(driver):
     assert (s.state, to_session(s).binding, s.reattach_by_ms, s.reason) == (RECOVERING, None, 121_000, "NO_DELIVERY")
 
 
-def test_the_last_binding_is_known_until_another_one_or_the_end(driver):
+def test_the_last_binding_is_kept_until_the_next_one_or_the_end(driver):
     """So the new owner of a session can call its client."""
     driver.session("attached")
     assert to_session(driver.machine.sessions["s"]).last_binding == B1
@@ -183,7 +183,7 @@ def test_the_last_binding_is_known_until_another_one_or_the_end(driver):
 
 
 @pytest.mark.parametrize("state", ["attached", "recovering"])
-def test_renew_changes_the_time_to_live_and_nothing_else(driver, state):
+def test_renew_changes_the_ttl_and_nothing_else(driver, state):
     """A renewal changes only the expiry and the version."""
     driver.session(state)
     before = driver.machine.sessions["s"]
@@ -293,7 +293,7 @@ def test_a_draining_node_takes_no_sessions_but_serves_those_it_has(driver):
     assert driver.do("b", ops.reattach, "mine", 1, B2)[0] == "OK"
 
 
-def test_a_session_is_expired_at_the_very_millisecond_whatever_the_sweep_did(driver):
+def test_a_session_is_expired_at_the_exact_millisecond_whatever_the_sweep_did(driver):
     """One millisecond before the end of its TTL a session can still be used. At the end it cannot."""
     assert driver.do("a", ops.create, "s", B1, 2_000)[0] == "OK"
     assert driver.do("a", ops.create, "t", B1, 2_000)[0] == "OK"

@@ -8,7 +8,7 @@ from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport, e
 from raftstore.store.ownership.table_journal import TableJournal
 
 
-def test_it_and_the_reports_without_a_gate_follow_random_changes(driver, monkeypatch):
+def test_the_journal_and_the_reports_without_a_gate_follow_random_changes(driver, monkeypatch):
     monkeypatch.setattr(table_journal, "JOURNAL_CHANGES_MAX", 5)
     machine = driver.machine
     machine.table_journal = TableJournal()
@@ -28,7 +28,7 @@ def test_it_and_the_reports_without_a_gate_follow_random_changes(driver, monkeyp
             assert names is None or different <= set(names)
 
 
-def test_it_knows_nothing_of_the_changes_that_a_snapshot_has_replaced():
+def test_the_journal_does_not_cover_changes_that_a_snapshot_has_replaced():
     journal = TableJournal()
     assert journal.between(6, 7) is None
     journal.note(1, ["old"])

@@ -43,7 +43,7 @@ def is_forgotten(driver):
 
 
 @pytest.mark.parametrize("automatic", [False, True])
-def test_a_failover_and_a_new_session_wait_for_the_order(driver, automatic):
+def test_a_failover_and_a_new_session_wait_for_the_takeover_request(driver, automatic):
     begin(driver)
     assert driver.do("b", ops.create, "while-it-lives", B1, 60_000)[0] == "OK"
     driver.pass_ms(9_000, alive="b")
@@ -54,7 +54,7 @@ def test_a_failover_and_a_new_session_wait_for_the_order(driver, automatic):
     assert driver.do("b", ops.create, "new", B1, 60_000)[0] == "OK"
 
 
-def test_nobody_waits_for_a_gateway_that_has_left(driver):
+def test_there_is_no_wait_for_a_gateway_that_has_left(driver):
     begin(driver)
     driver.do("a", ops.leave)
     assert driver.do("b", ops.failover, "s", 1, B1)[0] == "OK"
@@ -62,7 +62,7 @@ def test_nobody_waits_for_a_gateway_that_has_left(driver):
 
 
 @pytest.mark.parametrize(("alive", "refusal"), [("ab", "OWNER_STILL_LIVE"), ("b", "OWNERSHIP_CONFLICT")])
-def test_a_session_that_somebody_else_has_ended_stays_until_it_is_released(driver, alive, refusal):
+def test_a_session_that_another_node_has_ended_stays_until_it_is_released(driver, alive, refusal):
     begin(driver)
     end_by_operator(driver)
     fence_ms = driver.machine.sessions["s"].fence_until_ms
@@ -90,7 +90,7 @@ def test_what_the_gateway_has_ended_itself_is_free(driver):
     assert revive(driver) == "OK"
 
 
-def test_the_gateway_may_begin_its_own_session_again(driver):
+def test_the_gateway_may_revive_its_own_session(driver):
     begin(driver)
     end_by_operator(driver)
     driver.pass_ms(9_000, alive="ab")
@@ -98,7 +98,7 @@ def test_the_gateway_may_begin_its_own_session_again(driver):
 
 
 @pytest.mark.parametrize("level", [1, 2])
-def test_a_report_of_an_earlier_run_holds_no_session_of_a_node_that_is_no_gateway_now(driver, level):
+def test_a_report_of_an_earlier_run_holds_no_session_of_a_node_that_is_no_longer_a_gateway(driver, level):
     begin(driver, level)
     write(driver, "a", UNGATED._replace(run=f"{100:016x}").encode())
     end_by_operator(driver)
@@ -126,7 +126,7 @@ def test_at_level_1_the_machine_decides_as_earlier_releases_do(driver):
     assert UNGATED.encode() == b'{"run":"0000000000000065","well_since_ms":0,"has_gate":false,"clients":""}'
 
 
-def test_at_level_1_a_gateway_that_lives_on_for_long_has_released_the_session(driver):
+def test_at_level_1_a_gateway_that_stays_live_long_enough_has_released_the_session(driver):
     begin(driver, level=1)
     end_by_operator(driver)
     driver.pass_ms(RELEASE_TIMEOUT_MS - 1, alive="ab")
@@ -135,7 +135,7 @@ def test_at_level_1_a_gateway_that_lives_on_for_long_has_released_the_session(dr
     assert not is_held(driver.machine, driver.machine.sessions["s"])
 
 
-def test_at_level_1_a_stop_of_the_whole_cluster_is_no_time_to_release(driver):
+def test_at_level_1_a_full_cluster_stop_does_not_count_as_time_to_release(driver):
     """Cluster time jumps over the stop, but the gateway's node did not run then."""
     begin(driver, level=1)
     end_by_operator(driver)
@@ -146,7 +146,7 @@ def test_at_level_1_a_stop_of_the_whole_cluster_is_no_time_to_release(driver):
 
 
 @pytest.mark.parametrize(("alive", "stays_held"), [("ab", False), ("b", True)])
-def test_at_level_1_only_a_living_gateway_has_released_a_session_that_nobody_has_bound(driver, alive, stays_held):
+def test_at_level_1_only_a_live_gateway_has_released_an_unbound_session(driver, alive, stays_held):
     """A gateway that is lost may never have heard that the binding is gone."""
     begin(driver, level=1)
     driver.do("a", ops.detach, "s", 1, "DETACHED")
@@ -157,7 +157,7 @@ def test_at_level_1_only_a_living_gateway_has_released_a_session_that_nobody_has
 
 
 @pytest.mark.parametrize("entry", [b"", b"10.0.0.53", b"[]", b'"text"', b"null", b"\xff", b"[" * 500 + b"]" * 500])
-def test_a_damaged_report_proves_no_gate_and_a_stray_entry_is_no_gateway(driver, entry):
+def test_a_damaged_report_proves_no_gate_and_a_stray_entry_is_not_a_gateway(driver, entry):
     write(driver, "dns", entry)
     write(driver, "c", entry)
     write(driver, "removed", UNGATED.encode()[:-1])

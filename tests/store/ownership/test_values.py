@@ -67,7 +67,7 @@ def test_every_transition_keeps_the_value_until_the_end(with_values):
     assert driver.machine.remembered["a"].results and KEY not in b"".join(chunks_of(driver.machine))
 
 
-def test_the_trail_tells_that_a_value_has_changed_and_no_more(with_values):
+def test_the_trail_records_only_that_a_value_has_changed(with_values):
     assert with_values.do("a", ops.set_value, "s", 1, b"next-secret")[1].value == b"next-secret"
     [event] = map(event_as_dict, with_values.applied.events)
     assert (event["event"], event["op"], event["state_version"]) == ("ValueChanged", "set_value", 2)
@@ -94,7 +94,7 @@ def test_a_snapshot_with_a_changed_value_is_refused(with_values, value, problem)
 
 
 @pytest.mark.parametrize(("end_sessions", "value"), [(False, KEY), (True, None)])
-def test_a_restored_cluster_has_the_values_of_living_sessions(with_values, end_sessions, value):
+def test_a_restored_cluster_has_the_values_of_live_sessions(with_values, end_sessions, value):
     former = with_values.machine
     machine = begin_again(former, former.cluster_map, wall_ms=1_700_000_000_000, end_sessions=end_sessions)
     assert restore(chunks_of(machine)).sessions["s"].value == value

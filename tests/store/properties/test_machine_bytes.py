@@ -177,7 +177,7 @@ def test_equal_input_gives_equal_bytes_in_every_process():
     assert int(told.pop().split()[3]) > 500
 
 
-def test_a_random_history_meets_every_outcome():
+def test_a_random_history_reaches_every_outcome():
     """Proves that the random histories of this file reach every answer of the machine."""
     machine, seen = StateMachine(), set()
     for index, data in enumerate(entries(2, OPS, StateMachine()), 1):
@@ -207,7 +207,7 @@ def mutated(rng: random.Random, data: bytes) -> bytes:
 
 
 @pytest.mark.timeout(120 + FUZZ_STRINGS // 1_000)
-def test_whatever_the_bytes_apply_answers_and_the_table_alone_changes_sessions():
+def test_apply_answers_any_bytes_and_only_the_table_changes_sessions():
     """Applies damaged and random entries. The machine never raises, and each change is one step of its table."""
     understood = transitions = 0
     rounds = some_of(range(FUZZ_STRINGS // FUZZ_ROUND))

@@ -440,7 +440,7 @@ MachineAgainstModel.TestCase.settings = settings(
 TestMachineAgainstModel = MachineAgainstModel.TestCase
 
 
-def test_a_frozen_session_is_overdue_only_while_its_owner_lives():
+def test_a_frozen_session_is_overdue_only_while_its_owner_is_live():
     """Few random runs come this far."""
     both = MachineAgainstModel()
     both.create("b", "s", None, 600_000, None)

@@ -20,7 +20,7 @@ SEEDS = range(9, 21)
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_random_schedules_are_safe_and_end_well(mode):
+def test_random_schedules_are_safe_and_converge(mode):
     """Each term has one leader, logs match, and no committed entry is lost or changed. In the end all nodes agree."""
     committed = leaders = reads = wiped = 0
     for count, seed in enumerate(SEEDS, 1):
@@ -35,7 +35,7 @@ def test_random_schedules_are_safe_and_end_well(mode):
     pytest.fail(f"the schedules did too little: {committed=}, {leaders=}, {reads=}, {wiped=}")
 
 
-def test_the_same_seed_is_the_same_run():
+def test_the_same_seed_gives_the_same_run():
     """So every failure can be repeated."""
     one, two = run(11, "wipe-late-5"), run(11, "wipe-late-5")
     assert one.checker.committed == two.checker.committed
@@ -119,7 +119,7 @@ def test_the_checker_sees_a_map_that_changes_two_seats(monkeypatch):
     assert fails_within(60, "change", "change-wipe", first=16)
 
 
-def test_the_checker_sees_a_read_lease_that_counts_anybody():
+def test_the_checker_sees_a_read_lease_that_counts_anyone():
     """Some followers do not have the new map yet, so they promise less than the leader believes."""
 
     class Trusting(HardenedSyncObj):
@@ -154,7 +154,7 @@ def test_the_checker_sees_voters_that_forget_their_leader_in_a_restart():
     assert fails_within(120, "lease", first=5, node_class=Forgetful)
 
 
-def test_the_checker_sees_a_founding_that_does_not_wait_for_all():
+def test_the_checker_sees_a_bootstrap_that_does_not_wait_for_all():
     """A node that was not asked yet can still belong to another founding."""
 
     class Hasty(HardenedSyncObj):

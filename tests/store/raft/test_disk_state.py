@@ -15,7 +15,7 @@ def elected(seed: int):
     return cluster, leader, [m for m in cluster.members.values() if m is not leader]
 
 
-def test_a_follower_whose_disk_cannot_follow_takes_no_entry_and_catches_up_by_itself():
+def test_a_follower_whose_disk_cannot_keep_up_accepts_no_entry_and_catches_up_on_its_own():
     """The others commit without it. When its disk has room again, it needs neither a restart nor a snapshot."""
     cluster, leader, (slow, other) = elected(seed=1)
     held = slow.journal.last_index
@@ -32,7 +32,7 @@ def test_a_follower_whose_disk_cannot_follow_takes_no_entry_and_catches_up_by_it
     assert cluster.payloads(slow.id) == cluster.payloads(leader.id)
 
 
-def test_a_member_whose_disk_stands_still_leaves_the_election_to_others():
+def test_a_member_whose_disk_is_stalled_leaves_the_election_to_others():
     """It could raise its term only in memory. Later that would make a healthy leader step down."""
     cluster, leader, (stalled, other) = elected(seed=2)
     stalled.storage.disk = DiskState.STALLED
@@ -43,7 +43,7 @@ def test_a_member_whose_disk_stands_still_leaves_the_election_to_others():
 
 
 @pytest.mark.parametrize("state", [DiskState.SHORT, DiskState.STALLED, DiskState.FULL])
-def test_nobody_hands_leadership_to_a_member_whose_disk_is_in_trouble(state):
+def test_leadership_is_never_handed_to_a_member_whose_disk_is_unhealthy(state):
     """This holds with and without a named target. If no other disk is fine, the leader stays."""
     cluster, leader, (one, two) = elected(seed=3)
     one.storage.disk = state
@@ -66,7 +66,7 @@ def test_a_member_that_has_gone_silent_is_not_asked_to_lead():
     assert leader.raft.transfer_leadership(silent.id) is None
 
 
-def test_a_leader_whose_disk_cannot_follow_proposes_nothing():
+def test_a_leader_whose_disk_cannot_keep_up_proposes_nothing():
     """So a bounded amount waits for its disk, even if nobody else can lead."""
     _, leader, _ = elected(seed=5)
     leader.storage.disk = DiskState.FULL

@@ -29,7 +29,7 @@ def test_a_vote_outlives_a_restart():
     assert granted(node.hear("c", request_vote(5))) == [False]
 
 
-def test_no_vote_leaves_before_it_is_on_disk():
+def test_no_vote_is_sent_before_it_is_on_disk():
     """If the member crashes before the write, nobody has seen its vote."""
     node = Alone()
     node.take()
@@ -43,7 +43,7 @@ def test_no_vote_leaves_before_it_is_on_disk():
 @pytest.mark.parametrize(
     ("last", "expected"), [((1, 2), False), ((3, 1), False), ((2, 2), True), ((3, 2), True), ((1, 3), True)]
 )
-def test_votes_only_for_logs_at_least_as_good(last, expected):
+def test_votes_only_for_logs_at_least_as_up_to_date(last, expected):
     """The log with the later last term is better. If the terms are equal, the longer one is (section 5.4.1)."""
     node = Alone()
     node.hear("b", append(2, entries=[entry(1, 1), entry(2, 2)]))
@@ -97,7 +97,7 @@ def test_a_candidate_raises_its_term_only_after_a_majority_would_vote():
 
 
 @pytest.mark.parametrize("message", [request_vote(9, (99, 9)), pre_vote(9, (99, 9))])
-def test_who_hears_a_leader_helps_no_candidate(message):
+def test_a_member_that_hears_from_a_leader_supports_no_candidate(message):
     """For the minimum election timeout after a leader's message, a member votes for nobody and keeps its term."""
     node = Alone()
     node.hear("b", heartbeat(1))
@@ -108,7 +108,7 @@ def test_who_hears_a_leader_helps_no_candidate(message):
     assert granted(node.hear("c", message)) == [True]
 
 
-def test_a_transfer_passes_stickiness():
+def test_a_transfer_overrides_stickiness():
     """If the leader itself asked for the election, a member votes although it has just heard from the leader."""
     node = Alone()
     node.hear("b", heartbeat(1))
@@ -116,7 +116,7 @@ def test_a_transfer_passes_stickiness():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_rejoining_node_deposes_nobody(seed):
+def test_a_rejoining_node_does_not_depose_the_leader(seed):
     """A member that was cut off for long finds the same leader in the same term."""
     cluster = Cluster(seed=seed)
     leader = cluster.elect()
@@ -154,7 +154,7 @@ def test_a_leader_that_slept_steps_down_before_it_serves():
     assert leader.raft.role == FOLLOWER
 
 
-def test_a_higher_term_is_adopted_at_once():
+def test_a_higher_term_is_adopted_immediately():
     """A member that learns of a higher term becomes a follower (section 5.1)."""
     node = Alone()
     node.lead()

@@ -28,14 +28,14 @@ def test_a_new_log_starts_at_a_base_of_zero():
     assert (log.base_index, log.term_at(log.base_index), log.last_index, log.durable_index, len(log)) == (0, 0, 0, 0, 1)
 
 
-def test_entries_must_follow():
+def test_entries_must_be_consecutive():
     """A gap in the log is a bug of the caller."""
     log = journal(2)
     with pytest.raises(IndexError):
         log.add(b"x", 5, 1)
 
 
-def test_both_ends_are_those_of_the_list_after_every_change():
+def test_both_ends_match_the_list_after_every_change():
     """The log keeps the first and last index separately, because they are read far more often than they change."""
     log = journal(6, base=10)
     changes = [
@@ -66,7 +66,7 @@ def test_the_durable_mark_follows_the_jobs():
     assert log.durable_index == 3
 
 
-def test_a_cut_lowers_the_durable_mark():
+def test_a_truncation_lowers_the_durable_mark():
     """Removed entries are not durable any more, and their replacements are only after their own write."""
     log = journal()
     add(log, *[entry(i, 1) for i in range(1, 6)])
@@ -80,7 +80,7 @@ def test_a_cut_lowers_the_durable_mark():
     assert log.durable_index == 4
 
 
-def test_a_cut_is_submitted_after_what_it_cuts():
+def test_a_truncation_is_submitted_after_the_entries_that_it_removes():
     """The storage gets appends and cuts in the order in which they happened."""
     log = journal()
     add(log, entry(1, 1), entry(2, 1))
@@ -156,7 +156,7 @@ def test_the_newest_entries_stay_within_both_bounds(last, entries_max, bytes_max
 
 
 @pytest.mark.parametrize("last", [1, 7, 20])
-def test_a_cut_that_lies_before_the_base_keeps_it(last):
+def test_a_compaction_before_the_base_keeps_the_base(last):
     """A newer snapshot was installed while the node wrote its own, so there is nothing left to cut."""
     log = journal(3, base=20)
     assert log.base_that_keeps(last, 2, 1000) == 20

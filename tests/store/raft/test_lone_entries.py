@@ -63,7 +63,7 @@ def test_a_follower_that_is_served_later_does_not_count():
 
 
 @pytest.mark.parametrize("slow", ["follower", "own disk"])
-def test_everybody_is_asked_when_the_first_are_slow(slow):
+def test_all_followers_are_asked_when_the_first_are_slow(slow):
     """If the first follower or the leader's own disk is slow, the others get the entry after a moment."""
     node = Leader()
     index = node.propose()
@@ -98,7 +98,7 @@ def test_the_fastest_follower_is_asked_first():
         node.member.sync()
 
 
-def test_a_follower_where_somebody_waits_is_asked_first_and_hears_at_once():
+def test_a_follower_with_a_waiting_caller_is_asked_first_and_notified_immediately():
     """That follower needs the entry anyway, so the leader does not have to wake another one."""
     for waits in "bc":
         node = Leader()
@@ -112,7 +112,7 @@ def test_a_follower_where_somebody_waits_is_asked_first_and_hears_at_once():
 
 
 @pytest.mark.parametrize("payloads", [[b"x", b"y"], [b"x" * TIMING.lone_entry_bytes_max]])
-def test_everybody_gets_several_or_large_entries_at_once(payloads):
+def test_all_followers_get_several_or_large_entries_immediately(payloads):
     """Under load it costs little to ask all followers, and a commit does not depend on a single one."""
     node = Leader()
     for payload in payloads:

@@ -45,7 +45,7 @@ def version(node: Alone) -> int:
 
 
 # --- which map is in force --------------------------------------------------------------------------------------
-def test_a_map_is_in_force_from_the_append():
+def test_a_map_is_in_effect_from_the_append():
     """Nobody waits for the commit. Otherwise two leaders could count by different maps for any time."""
     node = Alone()
     node.hear("b", append(1, entries=[entry(1, 1), map_entry(2, 1, SLOW), map_entry(3, 1, SMALL)]))
@@ -54,7 +54,7 @@ def test_a_map_is_in_force_from_the_append():
     assert node.raft.timing.election_timeout_min_ns == 900 * MS
 
 
-def test_the_map_before_is_back_when_the_log_is_cut():
+def test_the_previous_map_is_restored_when_the_log_is_truncated():
     """Another leader has replaced the entry, so this map has never come true."""
     node = Alone()
     node.hear("b", append(1, entries=[entry(1, 1), map_entry(2, 1, SLOW), map_entry(3, 1, SMALL)]))
@@ -76,7 +76,7 @@ def test_a_snapshot_brings_its_map():
     assert (version(node), node.raft.peer_ids) == (3, ("b",))
 
 
-def test_a_newer_map_behind_a_snapshot_stays_in_force():
+def test_a_newer_map_after_a_snapshot_stays_in_effect():
     """The snapshot holds an older map than the entries that this log keeps behind it."""
     node = Alone()
     entries = [map_entry(1, 1, SLOW), *(entry(i, 1) for i in range(2, 10)), map_entry(10, 1, SMALL)]
@@ -123,7 +123,7 @@ def test_an_empty_directory_counts_for_nothing_until_it_has_its_seat():
     commit(cluster, b"z")
 
 
-def test_a_directory_that_comes_back_has_its_seat_still():
+def test_a_directory_that_comes_back_still_has_its_seat():
     """For example, a volume was mounted late, and the node began with an empty directory."""
     cluster = founded()
     leader = cluster.elect()
@@ -171,7 +171,7 @@ def test_a_directory_is_up_to_date_only_if_its_answers_would_count():
     assert node.raft.caught_up() == {("a", 1), ("b", 2)}
 
 
-def test_a_new_leader_knows_at_once_who_is_up_to_date():
+def test_a_new_leader_knows_immediately_who_is_up_to_date():
     """Otherwise it would refuse an operator's change for a moment, as if the others were away."""
     cluster = founded()
     cluster.crash("a")
@@ -192,7 +192,7 @@ def test_a_silent_member_is_not_up_to_date():
     assert "would lose its majority" in leader.change_map(leader.journal.map.without_member(other))
 
 
-def test_a_new_member_is_fed_first_and_gets_its_seat_then():
+def test_a_new_member_catches_up_first_and_then_gets_its_seat():
     """While it catches up, nobody waits for it."""
     cluster = founded()
     for number in range(20):
@@ -225,7 +225,7 @@ def test_a_new_disk_gets_its_seat_under_load(is_read):
     cluster.run_until(work, step_ms=2)
 
 
-def test_a_removed_member_is_not_fed_any_more():
+def test_a_removed_member_no_longer_gets_entries():
     """It would learn that it was removed before that is certain, and could not help the others to a leader."""
     cluster = founded()
     leader = cluster.elect()
@@ -242,7 +242,7 @@ def test_a_removed_member_is_not_fed_any_more():
     assert cluster.leaders() == [leader.id], "and it disturbs nobody"
 
 
-def test_a_leader_with_the_only_seat_feeds_the_others():
+def test_a_leader_with_the_only_seat_replicates_to_the_others():
     """Nobody has to answer before it commits."""
     cluster = founded("ab")
     leader = cluster.elect()
@@ -301,7 +301,7 @@ def test_a_new_map_ends_the_read_lease_until_a_majority_has_it():
     assert holds(node)
 
 
-def test_only_who_has_an_entry_of_the_leaders_term_counts_for_the_read_lease():
+def test_only_members_with_an_entry_of_the_leaders_term_count_for_the_read_lease():
     """Others may still hold a map of an earlier leader behind what both logs share, with a shorter timeout."""
     node = Alone("abcde", timing=LEASED)
     node.hear("b", append(1, entries=[map_entry(1, 1, first_map("abcde").with_settings({"x": 1}))]))
@@ -320,7 +320,7 @@ def test_only_who_has_an_entry_of_the_leaders_term_counts_for_the_read_lease():
 
 
 @pytest.mark.parametrize("message", [append(1, entries=[map_entry(1, 1, SLOW)]), *chunks([], 9, 1, 1000, SLOW)])
-def test_who_acknowledges_a_longer_timeout_promises_it_at_once(message):
+def test_a_member_that_acknowledges_a_longer_timeout_promises_it_immediately(message):
     """The leader counts by the new map from this answer on."""
     node = Alone()
     node.hear("b", message)
@@ -353,7 +353,7 @@ def clusters(cluster: Cluster) -> set[str]:
 
 @pytest.mark.parametrize("who", "abc")
 @pytest.mark.parametrize("steps", range(18))
-def test_an_interrupted_founding_goes_on(who, steps):
+def test_an_interrupted_bootstrap_continues(who, steps):
     """A node crashes at some moment, and comes back with its directory."""
     cluster = Cluster(new=True)
     cluster.connect_all()
@@ -367,7 +367,7 @@ def test_an_interrupted_founding_goes_on(who, steps):
 
 @pytest.mark.parametrize("who", "abc")
 @pytest.mark.parametrize("steps", range(18))
-def test_a_directory_that_is_lost_during_the_founding_makes_no_second_cluster(who, steps):
+def test_a_directory_that_is_lost_during_the_bootstrap_makes_no_second_cluster(who, steps):
     """Either the cluster has begun, or nobody leads until all nodes begin with an empty directory."""
     cluster = Cluster(new=True)
     cluster.connect_all()
@@ -385,7 +385,7 @@ def test_a_directory_that_is_lost_during_the_founding_makes_no_second_cluster(wh
         assert len(clusters(cluster)) == 1
 
 
-def test_a_founding_never_takes_a_vote_back():
+def test_a_bootstrap_never_revokes_a_vote():
     """The term and the vote of a node stay when it learns of its cluster."""
     cluster = Cluster(new=True, auto_sync=False)
     node = cluster["b"]
@@ -406,7 +406,7 @@ def test_the_first_map_may_arrive_twice():
     assert (node.raft.cluster_id, node.raft.journal.last_index) == ("c" * 32, 1)
 
 
-def test_nobody_else_leads_a_cluster_that_has_not_begun():
+def test_no_other_node_leads_a_cluster_that_is_not_bootstrapped():
     """The others have stored the first map, but they do not know whether everybody has."""
     cluster = Cluster(new=True)
     cluster.connect_all()
@@ -418,7 +418,7 @@ def test_nobody_else_leads_a_cluster_that_has_not_begun():
     assert {cluster[i].raft.term for i in "bc"} == {1}
 
 
-def test_a_node_of_another_cluster_is_not_heard():
+def test_a_node_of_another_cluster_is_ignored():
     """It has the same name, because somebody has founded two clusters with one configuration."""
     node = Alone()
     node.raft.peer_connected("b", 2, "d" * 32)

@@ -53,7 +53,7 @@ def test_a_leaders_stream_does_not_wait_for_its_own_log():
     assert sent == [("b", "append_entries")]
 
 
-def test_order_is_kept_among_what_waits():
+def test_waiting_messages_keep_their_order():
     """Messages leave in the order in which they were sent."""
     log, box, sent = make()
     for index in (1, 2, 3):
@@ -80,7 +80,7 @@ def test_a_lost_link_drops_what_waits_for_it():
     assert sent == [("c", "next_node_idx")]
 
 
-def test_what_waits_is_bounded(monkeypatch):
+def test_waiting_messages_are_bounded(monkeypatch):
     """If the disk finishes nothing, the oldest messages are dropped and counted."""
     monkeypatch.setattr(messages, "HELD_MESSAGES_MAX", 3)
     log, box, sent = make()
@@ -121,7 +121,7 @@ def test_impossible_messages_are_malformed(bad):
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x90", b"\x91\x63", b"\x92\x01\x01", b"\x80\x05K.", b"\xff" * 40])
-def test_bytes_that_are_no_message_are_malformed(data):
+def test_bytes_that_are_not_a_message_are_malformed(data):
     """Tries bytes that are not msgpack, an unknown kind, missing fields and a pickle."""
     with pytest.raises(MalformedMessage):
         decode(data)
@@ -145,7 +145,7 @@ def test_a_new_message_waits_for_its_level(monkeypatch):
         assert sent == expected
 
 
-def test_entries_leave_before_the_leaders_own_disk_is_asked():
+def test_entries_are_sent_before_the_leader_writes_its_own_disk():
     """Otherwise the thread that writes the log would delay the messages to the followers."""
     done = []
     log = HardenedJournal(MemoryStorage())

@@ -19,7 +19,7 @@ def test_a_rejection_that_an_acknowledgement_overtook_changes_nothing() -> None:
     assert (progress.match, progress.next, progress.state) == (10, 11, REPLICATE)
 
 
-def test_a_rejection_never_takes_back_what_was_acknowledged() -> None:
+def test_a_rejection_never_undoes_what_was_acknowledged() -> None:
     """Whatever the follower suggests, the leader continues behind the last acknowledged entry."""
     progress = caught_up(10)
     progress.sent(14, 100)

@@ -27,7 +27,7 @@ def holds(node: Alone) -> bool:
     return node.raft.holds_read_lease()
 
 
-def test_it_counts_from_the_sending_of_what_was_answered():
+def test_the_lease_runs_from_when_the_acknowledged_message_was_sent():
     """The voter's promise begins with its answer, so the leader counts from its own earlier message."""
     node = leading()
     sent = sent_now(node)
@@ -41,7 +41,7 @@ def test_it_counts_from_the_sending_of_what_was_answered():
     assert not holds(node)
 
 
-def test_a_read_within_it_is_answered_at_once_and_one_beyond_it_asks_a_majority():
+def test_a_read_within_it_is_answered_immediately_and_one_beyond_it_asks_a_majority():
     """Without the lease the read has no answer yet."""
     node = leading()
     node.hear("b", ack(1, 1, sent_ns=sent_now(node)))
@@ -52,7 +52,7 @@ def test_a_read_within_it_is_answered_at_once_and_one_beyond_it_asks_a_majority(
     assert node.raft.read_index(answers.append) and answers == [1]
 
 
-def test_there_is_none_before_an_entry_of_the_own_term_is_committed():
+def test_there_is_no_lease_before_an_entry_of_the_current_term_is_committed():
     """Before that, the leader does not know everything that earlier leaders committed."""
     node = leading()
     node.hear("b", ack(1, 0, sent_ns=sent_now(node)))
@@ -87,7 +87,7 @@ def test_it_ends_with_the_leadership():
     assert not holds(node)
 
 
-def test_nobody_is_told_of_a_commit_that_is_not_applied_here_while_it_runs():
+def test_there_is_no_lease_while_a_commit_is_not_applied_here():
     """Another node could answer its caller before this leader could show the result. So it has no lease meanwhile."""
     node = leading()
     node.raft.timing = replace(LEASED, apply_entries_max=1)
@@ -105,7 +105,7 @@ def test_nobody_is_told_of_a_commit_that_is_not_applied_here_while_it_runs():
     assert behind and holds(node)
 
 
-def test_who_asked_for_a_transfer_has_none_for_the_rest_of_its_term():
+def test_a_leader_that_requested_a_transfer_has_no_lease_for_the_rest_of_its_term():
     """The request may arrive at any time, and from then on the voters may elect another leader."""
     node = leading()
     node.hear("b", ack(1, 1, sent_ns=sent_now(node)))
@@ -128,7 +128,7 @@ def test_who_asked_for_a_transfer_has_none_for_the_rest_of_its_term():
 
 
 @pytest.mark.parametrize("question", [request_vote(9, (1, 1)), pre_vote(9, (1, 1))])
-def test_who_restarts_helps_no_candidate_against_a_leader_that_it_may_have_answered(question):
+def test_a_restarted_member_supports_no_candidate_against_a_leader_that_it_may_have_answered(question):
     """It waits for the minimum election timeout after its start, unless no leader can have relied on it."""
     node = Alone()
     node.restart()
@@ -143,7 +143,7 @@ def test_who_restarts_helps_no_candidate_against_a_leader_that_it_may_have_answe
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_leader_that_is_cut_off_has_none_when_another_one_leads(seed):
+def test_a_leader_that_is_cut_off_has_no_lease_when_another_one_leads(seed):
     """Each seed has other election timeouts."""
     cluster = Cluster(seed=seed, timing=LEASED)
     old = cluster.elect()

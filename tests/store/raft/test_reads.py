@@ -22,7 +22,7 @@ def reading() -> tuple[Alone, list[int | None], int]:
     return node, answers, round_before + 1
 
 
-def test_a_majority_must_answer_a_round_that_began_after_the_read():
+def test_a_majority_must_answer_a_round_that_started_after_the_read():
     """Answers to older heartbeats and appends do not confirm it."""
     node, answers, number = reading()
     answer_probe(node, "b", number - 1)
@@ -32,7 +32,7 @@ def test_a_majority_must_answer_a_round_that_began_after_the_read():
     assert answers == [1]
 
 
-def test_an_answer_to_a_former_process_of_the_leader_confirms_nothing():
+def test_an_answer_to_a_previous_process_of_the_leader_confirms_nothing():
     """That process may have had higher round numbers and a later clock, so its late answers could look new."""
     follower = Alone(who="b")
     follower.hear("a", heartbeat(2))
@@ -68,7 +68,7 @@ def test_five_members_need_two_answers():
     assert answers == [None]
 
 
-def test_no_read_before_an_entry_of_the_own_term_is_committed():
+def test_no_read_before_an_entry_of_the_current_term_is_committed():
     """Before that, a new leader does not know everything that earlier ones committed."""
     node = Alone()
     node.lead()
@@ -77,7 +77,7 @@ def test_no_read_before_an_entry_of_the_own_term_is_committed():
     assert node.raft.read_index(lambda index: None)
 
 
-def test_a_leader_that_nobody_answers_steps_down_while_it_is_asked_for_reads():
+def test_a_leader_that_gets_no_answers_steps_down_while_it_is_asked_for_reads():
     """Each read sends heartbeats. That must not delay the check for a lost majority."""
     cluster = Cluster()
     leader = cluster.elect()
@@ -98,7 +98,7 @@ def test_reads_fail_when_leadership_is_lost():
     assert answers == [None]
 
 
-def test_a_read_from_within_the_failure_is_refused():
+def test_a_read_from_within_the_failure_callback_is_refused():
     """If a callback starts another read, it is refused and does not wait for ever."""
     node = Alone()
     node.lead()

@@ -19,7 +19,7 @@ def test_appends_only_after_a_matching_entry():
     assert [(m["success"], m["rejected"], m["next_node_idx"]) for m in out] == [(False, 5, 1)]
 
 
-def test_a_late_append_cuts_nothing_that_matches():
+def test_a_late_append_truncates_nothing_that_matches():
     """A repeated shorter append does not shorten the log. The follower acknowledges only what was verified (H2a)."""
     node = Alone()
     node.hear("b", append(1, entries=[entry(i, 1) for i in (1, 2, 3)]))
@@ -28,7 +28,7 @@ def test_a_late_append_cuts_nothing_that_matches():
     assert answers(out) == [(True, 1)]
 
 
-def test_a_conflict_is_cut_and_replaced():
+def test_a_conflict_is_truncated_and_replaced():
     """If an entry has another term, it is removed together with all that follow it (section 5.3)."""
     node = Alone()
     node.hear("b", append(1, entries=[entry(i, 1) for i in (1, 2, 3)]))
@@ -55,7 +55,7 @@ def test_the_hint_skips_a_whole_term():
     assert answers(out) == [(False, 1)]
 
 
-def test_stale_leaders_are_told_the_term():
+def test_stale_leaders_get_the_current_term():
     """A follower refuses an append of an older term and answers with the newer one."""
     node = Alone()
     node.hear("b", heartbeat(5))
@@ -130,7 +130,7 @@ def test_the_stream_to_followers_does_not_wait_for_the_leaders_disk():
     assert node.member.storage.jobs
 
 
-def test_entries_of_older_terms_commit_only_below_one_of_the_own():
+def test_entries_of_older_terms_commit_only_below_one_of_the_current_term():
     """An old entry on a majority is committed only together with a newer one of the current term (figure 8)."""
     node = Alone()
     node.hear("b", append(1, entries=[entry(1, 1), entry(2, 1)]))
@@ -207,7 +207,7 @@ def test_lost_appends_are_sent_again():
 
 
 @pytest.mark.parametrize("seed", range(0, 150, 7))
-def test_catching_up_always_ends(seed):
+def test_catching_up_always_terminates(seed):
     """An old leader with uncommitted entries catches up quickly, even over slow links."""
     cluster = Cluster(seed=seed, delay_ms=50, timing=RaftTiming())
     old = cluster.elect()
@@ -243,7 +243,7 @@ def test_applies_in_order_once_and_in_bounded_steps():
     assert [index for index, _, _ in node.member.applied] == list(range(1, total + 1))
 
 
-def test_a_backlog_of_large_entries_is_applied_in_steps_as_small():
+def test_a_backlog_of_large_entries_is_applied_in_equally_small_steps():
     """The size of entries counts too, so that the event loop does not stand still after a restart."""
     node = Alone()
     large = node.raft.timing.apply_bytes_max // 2
@@ -279,7 +279,7 @@ def test_a_slow_follower_disk_costs_no_quorum():
     cluster.run_until(lambda: leader.raft.commit_index >= index, 1000)
 
 
-def test_whoever_waits_for_an_entry_hears_of_its_commit_at_once():
+def test_a_follower_that_waits_for_an_entry_learns_of_its_commit_immediately():
     """The others learn of it with the next heartbeat, which saves a busy leader work."""
     node = Alone()
     node.lead()
@@ -303,7 +303,7 @@ def test_whoever_waits_for_an_entry_hears_of_its_commit_at_once():
 
 
 @pytest.mark.parametrize("lost", [1, 4, 100])
-def test_a_follower_whose_disk_lost_the_end_of_its_log_is_fed_again(lost, caplog):
+def test_a_follower_whose_disk_lost_the_end_of_its_log_gets_it_again(lost, caplog):
     """It asks for entries that it once acknowledged. After a new connection the leader sends them again."""
     world = Cluster()
     leader = world.elect()

@@ -36,7 +36,7 @@ def test_a_restored_node_leads_when_all_others_know_its_cluster() -> None:
     assert [cluster.payloads(node) for node in cluster.ids] == [[b"kept", b"new"]] * 3
 
 
-def test_nobody_leads_if_two_nodes_were_restored() -> None:
+def test_no_node_leads_if_two_nodes_were_restored() -> None:
     """Otherwise each would have a cluster with owners of its own."""
     cluster = Cluster(new=True)
     put_back(cluster, "a")
@@ -46,7 +46,7 @@ def test_nobody_leads_if_two_nodes_were_restored() -> None:
     assert cluster.leaders() == []
 
 
-def test_a_recovered_node_leads_alone_and_feeds_the_others() -> None:
+def test_a_recovered_node_leads_alone_and_replicates_to_the_others() -> None:
     """Somebody has said that the others are gone. They come back with empty directories, one by one."""
     cluster = Cluster(new=True)
     put_back(cluster, "c", version=2)

@@ -17,7 +17,7 @@ NAMES = {
 
 
 @pytest.mark.parametrize(("ours", "stock"), NAMES.items())
-def test_both_names_lead_to_the_same_place(ours, stock):
+def test_both_names_refer_to_the_same_attribute(ours, stock):
     """If stock code or ours writes one of the names, the other one changes too."""
     raft = Alone().raft
     for written, read in ((ours, "_SyncObj__" + stock), ("_SyncObj__" + stock, ours)):

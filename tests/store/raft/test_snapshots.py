@@ -17,7 +17,7 @@ def offsets(answers):
     return [m["offset"] for m in answers if m["type"] == "snapshot_response"]
 
 
-def test_installs_what_arrived_whole_and_then_acknowledges():
+def test_installs_a_complete_snapshot_and_then_acknowledges():
     """The follower acknowledges the snapshot only after it has checked and synced all of it."""
     node = Alone()
     parts = chunks(STATE, 9)
@@ -73,7 +73,7 @@ def test_a_damaged_snapshot_is_discarded_and_not_acknowledged():
     assert node.member.state == STATE
 
 
-def test_entries_behind_the_snapshot_are_kept():
+def test_entries_after_the_snapshot_are_kept():
     """This holds if the log has the snapshot's last entry (section 7, figure 13)."""
     node = Alone()
     node.hear("b", append(1, entries=[entry(i, 1) for i in range(1, 13)]))
@@ -84,7 +84,7 @@ def test_entries_behind_the_snapshot_are_kept():
     assert (node.member.journal.base_index, node.raft.journal.last_index) == (9, 12)
 
 
-def test_a_log_that_differs_is_dropped_whole():
+def test_a_log_that_differs_is_dropped_entirely():
     """The log does not have the snapshot's last entry, so all of its entries may be wrong."""
     node = Alone()
     node.hear("b", append(1, entries=[entry(i, 1) for i in range(1, 13)]))
@@ -154,7 +154,7 @@ def test_a_follower_behind_the_log_gets_the_snapshot():
     assert cluster.payloads(away) == cluster.payloads(leader.id)
 
 
-def test_a_transfer_goes_on_where_the_link_broke():
+def test_a_transfer_resumes_where_the_link_broke():
     """After a reconnect the leader sends only the missing parts."""
     cluster, leader, away = behind()
     cluster.sent = []
@@ -214,7 +214,7 @@ def test_a_bad_copy_is_sent_again_from_the_start():
     cluster.run_until(lambda: cluster[away].raft.last_applied == leader.raft.last_applied, 3000)
 
 
-def test_the_log_is_cut_only_under_a_durable_snapshot():
+def test_the_log_is_compacted_only_up_to_a_durable_snapshot():
     """Cutting is refused without a snapshot, and beyond the last applied entry."""
     node = Alone()
     node.hear("b", append(1, entries=[entry(i, 1) for i in range(1, 5)], commit=4))
@@ -246,7 +246,7 @@ def test_a_deposed_leaders_chunk_is_answered_with_the_term():
     assert [(m["term"], m["match"], m["offset"]) for m in out] == [(5, 0, 0)]
 
 
-def test_a_follower_that_can_take_nothing_is_not_flooded():
+def test_a_follower_that_can_store_nothing_is_not_flooded():
     """Its disk is full, so it answers that it has nothing. The leader tries again, but only slowly."""
     cluster, leader, away = behind()
     cluster[away].storage.receive = lambda snapshot, offset, data: 0
@@ -259,7 +259,7 @@ def test_a_follower_that_can_take_nothing_is_not_flooded():
     cluster.run_until(lambda: cluster[away].raft.last_applied == leader.raft.last_applied, 3000)
 
 
-def test_chunks_keep_the_bound_of_appends():
+def test_chunks_respect_the_bound_for_appends():
     """If messages are configured to be small, the parts of a snapshot are small too."""
     cluster, leader, away = behind()
     leader.raft.timing = RaftTiming(append_bytes_max=50)

@@ -17,7 +17,7 @@ def test_hands_over_to_the_chosen_member_quickly():
     assert cluster.payloads(leader.id) == [b"x", b"last", b"y"]
 
 
-def test_chooses_the_member_that_is_furthest():
+def test_chooses_the_member_that_is_furthest_ahead():
     """Without a named target, the follower with the longest log is chosen."""
     cluster = Cluster(seed=1)
     leader = cluster.elect()
@@ -38,7 +38,7 @@ def test_refuses_proposals_while_it_hands_over():
     assert leader.raft.propose(b"x") is None
 
 
-def test_goes_on_leading_when_the_target_does_not_take_over():
+def test_keeps_leading_when_the_target_does_not_take_over():
     """The leader refuses proposals for one election timeout and then continues."""
     cluster = Cluster(seed=2)
     leader = cluster.elect()
@@ -63,7 +63,7 @@ def test_asks_the_target_once_per_heartbeat():
     assert 3 <= asked <= 5
 
 
-def test_nobody_to_hand_over_to():
+def test_no_transfer_without_an_eligible_target():
     """The target must be a connected voter, and only a leader can transfer its leadership."""
     cluster = Cluster(seed=3)
     leader = cluster.elect()
@@ -74,7 +74,7 @@ def test_nobody_to_hand_over_to():
     assert leader.raft.transfer_leadership(other.id) is None
 
 
-def test_only_the_own_leader_can_ask():
+def test_only_the_current_leader_can_request_a_transfer():
     """A member ignores a request to lead from anybody else, or from an old term."""
     cluster = Cluster(seed=4)
     leader = cluster.elect()

@@ -100,7 +100,7 @@ def test_a_lock_has_one_holder(place: tuple[Disk, str]) -> None:
     disk.lock(f"{folder}/lock")()
 
 
-def test_a_lock_ends_with_its_process(tmp_path: Path) -> None:
+def test_a_lock_is_released_when_its_process_dies(tmp_path: Path) -> None:
     """The error names the process that holds the lock. When that process is killed, the lock is free."""
     code = (
         "import sys; from raftstore.system.disk import OsDisk; "
@@ -155,7 +155,7 @@ def test_a_directory_of_a_process_that_was_killed_becomes_durable(
     assert synced == [str(tmp_path)]
 
 
-def test_a_file_that_cannot_be_looked_at_is_not_taken_for_missing(tmp_path: Path) -> None:
+def test_a_file_that_cannot_be_examined_is_not_mistaken_for_missing(tmp_path: Path) -> None:
     """A node that wrongly believed that it has no stored vote could vote twice in one term."""
     (tmp_path / "hard_state").symlink_to(tmp_path / "hard_state")  # The link points to itself.
     with pytest.raises(OSError, match="Too many levels"):

@@ -87,7 +87,7 @@ def test_a_segment_of_another_version(data, version, release, is_unfinished):
     assert_refused(data, path, version, f"format version {version}.*use the {release} release")
 
 
-def test_a_dump_does_not_pass_over_a_segment_of_another_version(data):
+def test_a_dump_does_not_skip_a_segment_of_another_version(data):
     segment(data).write_bytes(with_version(segment(data).read_bytes(), 3, wal_format._SEGMENT.size))
     with pytest.raises(FormatError, match="format version 3"):
         list(inspect.dump(DISK, str(data)))
@@ -144,7 +144,7 @@ def test_a_hard_state_of_another_version(data, copies, version, words):
     assert_refused(data, data / "hard_state", version, words)
 
 
-def test_a_received_snapshot_of_another_version_is_not_asked_for_again(data):
+def test_a_received_snapshot_of_another_version_is_not_requested_again(data):
     store, _ = open_store(DISK, str(data))
     content = snapshot_of(6, index=9)
     receiver = store.begin_receiving(SnapshotInfo(9, 1, len(content), bytes(32)))

@@ -75,7 +75,7 @@ def test_the_only_good_copy_is_not_touched_before_the_other_is_good() -> None:
     assert [change.offset for change in disk.names[PATH].unsynced] == [SLOT_BYTES]
 
 
-def test_two_bad_copies_refuse_the_start() -> None:
+def test_two_bad_copies_prevent_the_start() -> None:
     """Without a good copy the vote is unknown, and a node that does not know its vote must not vote."""
     disk = FakeDisk()
     voted(disk)
@@ -86,7 +86,7 @@ def test_two_bad_copies_refuse_the_start() -> None:
     assert REMEDY in str(refusal.value)
 
 
-def test_a_lost_write_refuses_the_start() -> None:
+def test_a_lost_write_prevents_the_start() -> None:
     """Copy 0 is always written first. If it is older than copy 1, the disk lost a write that it had confirmed."""
     disk = FakeDisk()
     store, _ = open_store(disk)
@@ -99,7 +99,7 @@ def test_a_lost_write_refuses_the_start() -> None:
         open_store(disk.copy())
 
 
-def test_a_missing_file_refuses_the_start_once_there_is_a_log() -> None:
+def test_a_missing_file_prevents_the_start_once_there_is_a_log() -> None:
     """A node that has a log but no stored vote has forgotten its vote."""
     disk = FakeDisk()
     store = ready_store(disk)
@@ -110,7 +110,7 @@ def test_a_missing_file_refuses_the_start_once_there_is_a_log() -> None:
         open_store(disk.copy())
 
 
-def test_a_hard_state_older_than_the_log_refuses_the_start() -> None:
+def test_a_hard_state_older_than_the_log_prevents_the_start() -> None:
     """The term is stored before any entry of that term, so it cannot be behind."""
     disk = FakeDisk()
     store = ready_store(disk, term=2)
@@ -123,7 +123,7 @@ def test_a_hard_state_older_than_the_log_refuses_the_start() -> None:
         open_store(disk.copy())
 
 
-def test_power_loss_shows_the_old_vote_or_the_new_one_whole() -> None:
+def test_power_loss_leaves_the_old_vote_or_the_new_one_intact() -> None:
     """After a power loss in any call, the next start finds either the old vote or the new one."""
     for call in range(1, 5):
         for seed in range(60):

@@ -60,7 +60,7 @@ def test_what_is_written_is_read_back(strategy: str) -> None:
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_the_other_strategy_is_refused_with_the_way_to_change(strategy: str) -> None:
+def test_the_other_strategy_is_refused_with_instructions_for_changing_it(strategy: str) -> None:
     """The error is one line that says what to do. The refused start changes no byte and leaves no lock."""
     disk = FakeDisk()
     used_directory(disk, strategy)
@@ -120,7 +120,7 @@ def test_a_store_that_names_no_strategy_is_shared() -> None:
         Store.open(used, DATA, cluster="c", node_id="n1")
 
 
-def test_a_foreign_directory_is_foreign_first() -> None:
+def test_a_foreign_directory_is_reported_as_foreign_first() -> None:
     """The error about the owner comes before the one about the strategy, which advises to use an empty directory."""
     disk = FakeDisk()
     ready_store(disk).close()
@@ -128,7 +128,7 @@ def test_a_foreign_directory_is_foreign_first() -> None:
         open_store(disk, node_id="n2", strategy="sticky")
 
 
-def test_a_setup_that_was_cut_short_never_mixes_strategies() -> None:
+def test_an_interrupted_setup_never_mixes_strategies() -> None:
     """Wherever the first start loses power, the directory then is sticky or still has no identity."""
     crashes = 0
     for call in range(1, 100):

@@ -27,7 +27,7 @@ def levels(disk: FakeDisk) -> set[str]:
     return {finding.level for finding in verify(disk, DATA)}
 
 
-def test_a_sound_directory_is_found_sound() -> None:
+def test_a_healthy_directory_is_reported_as_healthy() -> None:
     """The findings mention every part of the directory, and none of them is a note or a problem."""
     disk = worked()
     findings = list(verify(disk, DATA))
@@ -54,7 +54,7 @@ def test_verifying_changes_nothing_and_needs_no_lock() -> None:
     assert disk.calls == calls
 
 
-def test_each_damage_is_found_where_it_is() -> None:
+def test_damage_is_reported_with_its_location() -> None:
     """A flipped byte in any part gives a finding that names the file."""
     for part, level in (("identity", BAD), ("hard_state", NOTE), ("wal/0", BAD), (".snap", BAD)):
         disk = worked()
@@ -77,7 +77,7 @@ def test_an_unfinished_tail_is_a_note() -> None:
     assert open_store(disk.copy())[1].entries[-1] == entries(21, 21, term=2)[0]
 
 
-def test_what_is_no_data_directory_is_said_to_be_none() -> None:
+def test_a_directory_that_is_not_a_data_directory_is_reported() -> None:
     """An empty directory gives a finding and no exception."""
     disk = FakeDisk()
     disk.makedirs(DATA)
@@ -98,7 +98,7 @@ def test_dump_shows_the_records_as_they_were_written() -> None:
     assert views[0].payload == entries(1, 1, size_bytes=900)[0][0]
 
 
-def test_dump_goes_on_behind_damage() -> None:
+def test_dump_continues_after_damage() -> None:
     """Only the damaged group is missing."""
     disk = worked()
     path = sorted(path for path in disk.names if path.endswith(".wal"))[0]

@@ -67,7 +67,7 @@ def test_the_newest_two_are_kept_and_leftovers_removed() -> None:
 
 
 @pytest.mark.slow
-def test_every_flipped_byte_of_the_only_snapshot_refuses_the_start() -> None:
+def test_every_flipped_byte_of_the_only_snapshot_prevents_the_start() -> None:
     """The node never uses a damaged snapshot. The error names the file and says what to do."""
     disk = FakeDisk()
     store = ready_store(disk)
@@ -83,7 +83,7 @@ def test_every_flipped_byte_of_the_only_snapshot_refuses_the_start() -> None:
         assert REMEDY in str(refusal.value)
 
 
-def test_a_shortened_or_lengthened_snapshot_refuses_the_start() -> None:
+def test_a_truncated_or_extended_snapshot_prevents_the_start() -> None:
     """Missing bytes and additional bytes are damage too."""
     disk = FakeDisk()
     store = ready_store(disk)
@@ -242,7 +242,7 @@ def test_a_full_disk_costs_the_snapshot_and_nothing_else() -> None:
 
 
 @pytest.mark.parametrize("received", [False, True])
-def test_a_snapshot_that_does_not_fit_leaves_the_log_its_next_file(received: bool) -> None:
+def test_a_snapshot_that_does_not_fit_leaves_room_for_the_next_log_file(received: bool) -> None:
     """A log that cannot go on would stop the node. So the snapshot has to fail first, whoever has written it."""
     disk = FakeDisk()
     store = ready_store(disk)
@@ -264,7 +264,7 @@ def test_a_snapshot_that_does_not_fit_leaves_the_log_its_next_file(received: boo
     assert "reserved for the log" in str(problem) and len(disk.listdir(f"{DATA}/wal")) == 2
 
 
-def test_a_received_snapshot_that_the_disk_refuses_begins_anew() -> None:
+def test_a_received_snapshot_that_the_disk_refuses_starts_over() -> None:
     """A failed write or sync discards what was received and says why. A new receiver then begins from 0."""
     announced, data = sender()
     problems = 0

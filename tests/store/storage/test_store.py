@@ -32,7 +32,7 @@ def test_a_new_directory_holds_nothing_until_something_is_promised() -> None:
     assert open_store(disk)[1] == StoredState(HardState(0, None), None, [], [], first.store_id)
 
 
-def test_the_real_disk_keeps_it_all(tmp_path: Path) -> None:
+def test_the_real_disk_keeps_everything(tmp_path: Path) -> None:
     """Log, term and snapshot come back from a real file system."""
     directory = str(tmp_path / "new" / "data")
     store = ready_store(OsDisk(), directory)
@@ -92,7 +92,7 @@ def test_a_directory_that_lost_a_part_is_refused(lost: str, why: str) -> None:
     assert REMEDY in str(refusal.value)
 
 
-def test_a_log_that_begins_behind_the_snapshot_is_refused() -> None:
+def test_a_log_that_starts_after_the_snapshot_is_refused() -> None:
     """Entries are lost if neither the snapshot nor the log holds them, so the node does not start."""
     disk = FakeDisk()
     store = ready_store(disk)
@@ -165,7 +165,7 @@ def test_a_failed_call_poisons_the_store() -> None:
         open_store(disk.kill())
 
 
-def test_a_failed_publication_of_a_snapshot_is_final() -> None:
+def test_a_failed_publication_of_a_snapshot_is_fatal() -> None:
     """If the rename of a snapshot fails, nobody knows what the directory holds, so the store stops."""
     disk = FakeDisk()
     store = ready_store(disk)

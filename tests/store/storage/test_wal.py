@@ -87,7 +87,7 @@ def test_a_conflict_voids_entries_without_touching_them() -> None:
         ([entry(2, size_bytes=2001)], "record_bytes_max"),
     ],
 )
-def test_what_cannot_come_next_is_refused_whole(bad: list[Entry], why: str) -> None:
+def test_an_invalid_append_is_refused_entirely(bad: list[Entry], why: str) -> None:
     """If one entry has a wrong index, term or size, the caller has a bug, and the log takes none of the entries."""
     disk = FakeDisk()
     store = ready_store(disk)
@@ -133,7 +133,7 @@ def test_a_recovered_log_knows_which_segments_are_still_needed() -> None:
     assert recovered(disk) == entries(13, 40, size_bytes=900)
 
 
-def test_damage_before_a_segment_that_was_only_begun_is_refused() -> None:
+def test_damage_before_a_newly_started_segment_is_refused() -> None:
     """A new segment begins only when all before it is durable, so the damage is no torn write."""
     disk = FakeDisk()
     store = ready_store(disk)
@@ -148,7 +148,7 @@ def test_damage_before_a_segment_that_was_only_begun_is_refused() -> None:
         open_store(disk.copy())
 
 
-def test_a_segment_that_is_shorter_than_it_was_made_is_refused() -> None:
+def test_a_segment_that_is_shorter_than_its_allocated_size_is_refused() -> None:
     """A segment's length is durable before its first group, so no crash can shorten it."""
     disk = FakeDisk()
     store = ready_store(disk)
@@ -277,7 +277,7 @@ def test_damage_in_any_segment_but_the_last_is_refused() -> None:
         open_store(damaged.copy())
 
 
-def test_a_segment_of_another_log_is_not_taken_for_ours() -> None:
+def test_a_segment_of_another_log_is_not_mistaken_for_ours() -> None:
     """A segment of an earlier log of this node has the right name, but does not fit the one before it."""
     first, second = FakeDisk(), FakeDisk()
     for disk, seed in ((first, 1), (second, 2)):
@@ -318,7 +318,7 @@ def test_a_payload_that_looks_like_a_group_is_only_a_payload() -> None:
     assert recovered(torn) == [entry(1)]
 
 
-def test_reordered_bytes_of_the_unsynced_group_never_refuse_a_start() -> None:
+def test_reordered_bytes_of_the_unsynced_group_never_prevent_a_start() -> None:
     """A crash may leave any mixture of the last write's bytes. The log cuts them off and does not call them damage."""
     for seed in range(300):
         disk = FakeDisk()
@@ -343,7 +343,7 @@ def test_the_end_of_the_content_is_found_across_blocks() -> None:
             assert content_end(bytes(data)) == last + 1
 
 
-def test_groups_are_bound_to_their_place() -> None:
+def test_groups_are_bound_to_their_position() -> None:
     """A group is valid only at the offset and in the segment for which it was written."""
     records = [Record(1, 1, 1, b"payload")]
     home = bytes(64) + encode_group(records, 1, 64, b"a" * 16)
@@ -372,7 +372,7 @@ def test_a_record_larger_than_a_segment_gets_a_segment_of_its_own_size() -> None
     store.close()
 
 
-def test_a_closed_store_takes_nothing_more() -> None:
+def test_a_closed_store_accepts_nothing_more() -> None:
     """Using a closed store is a bug, so it raises ValueError."""
     store: Store = ready_store(FakeDisk())
     store.close()

@@ -101,7 +101,7 @@ def test_nothing_is_reported_before_its_sync(scene: Scene) -> None:
     assert not any(lost)
 
 
-def test_what_gathers_while_it_syncs_shares_one_sync(scene: Scene) -> None:
+def test_jobs_that_queue_up_during_a_sync_share_the_next_one(scene: Scene) -> None:
     """The worker makes all queued jobs durable with one write and one sync, and reports them together."""
     gate = gated(scene.worker)
     before, first = scene.disk.calls, scene.worker.submitted + 1
@@ -115,7 +115,7 @@ def test_what_gathers_while_it_syncs_shares_one_sync(scene: Scene) -> None:
     assert scene.disk.calls - before <= 2 + 1 + 2, "one group, the mark, and what an orderly end adds"
 
 
-def test_the_log_is_marked_once_nothing_comes_any_more() -> None:
+def test_the_log_is_marked_once_the_worker_is_idle() -> None:
     """The mark proves later that the last group was durable. Nobody waits for it, so the worker writes it when idle."""
     scene, marked = Scene(), threading.Event()
     mark = scene.store.mark
@@ -147,7 +147,7 @@ def test_the_backlog_is_counted_and_bounded() -> None:
     scene.finish()
 
 
-def test_a_large_job_that_fills_the_backlog_is_taken_and_leaves_room() -> None:
+def test_a_large_job_that_fills_the_backlog_is_accepted_and_leaves_room() -> None:
     """All entries of one turn of the event loop become one job, and each was accepted while there was room."""
     scene = Scene(backlog_bytes_max=1000)
     worker = scene.worker
@@ -180,7 +180,7 @@ def test_a_bug_in_a_job_stops_the_worker_too(scene: Scene) -> None:
     assert scene.durable == []
 
 
-def test_free_space_is_asked_once_at_a_time(scene: Scene) -> None:
+def test_free_space_is_queried_once_at_a_time(scene: Scene) -> None:
     """Several requests at once get one answer. After that the node can ask again."""
     gate = gated(scene.worker)
     before = scene.worker.submitted
@@ -194,7 +194,7 @@ def test_free_space_is_asked_once_at_a_time(scene: Scene) -> None:
     assert scene.space == [scene.disk.free_bytes("/")] * 2
 
 
-def test_a_snapshot_is_written_while_the_log_goes_on(scene: Scene) -> None:
+def test_a_snapshot_is_written_while_the_log_continues(scene: Scene) -> None:
     """The worker makes entries durable between two chunks of a snapshot. Afterwards it can shorten the log."""
     worker, done = scene.worker, list[SnapshotInfo | Exception | None]()
     worker.append(entries(1, 3))
@@ -239,7 +239,7 @@ def test_a_received_snapshot_is_finished_in_the_background_and_installed_in_orde
     assert (found.snapshot, found.entries) == (info, entries(10, 10))
 
 
-def test_a_disk_that_hangs_holds_one_place_however_much_of_a_snapshot_comes() -> None:
+def test_a_hanging_disk_holds_one_slot_however_much_of_a_snapshot_arrives() -> None:
     """Pieces beyond a bound are not taken: the peer sends them again. Nothing of that stops the node."""
     store, _ = open_store(FakeDisk(), limits=replace(SMALL, snapshot_unsynced_bytes_max=100))
     store.set_hard_state(HardState(1, None))
@@ -270,7 +270,7 @@ def sent_by(store: Store) -> tuple[SnapshotInfo, bytes]:
     return info, store.snapshot_reader().read(info, 0, info.size_bytes)
 
 
-def test_a_snapshot_without_room_is_reported_and_the_log_goes_on(scene: Scene) -> None:
+def test_a_snapshot_without_room_is_reported_and_the_log_continues(scene: Scene) -> None:
     """A full disk prevents the snapshot, but the worker goes on."""
     worker, done = scene.worker, list[SnapshotInfo | Exception | None]()
     scene.disk.capacity_bytes = scene.disk.capacity_bytes - scene.disk.free_bytes("/") + 300
@@ -282,7 +282,7 @@ def test_a_snapshot_without_room_is_reported_and_the_log_goes_on(scene: Scene) -
     assert scene.failures == []
 
 
-def test_a_snapshot_that_is_given_up_leaves_nothing_behind(scene: Scene) -> None:
+def test_an_abandoned_snapshot_leaves_nothing_behind(scene: Scene) -> None:
     """If the chunks raise a StorageError, the worker reports it and removes the file. The next snapshot works."""
     worker, done = scene.worker, list[SnapshotInfo | Exception | None]()
 
@@ -300,7 +300,7 @@ def test_a_snapshot_that_is_given_up_leaves_nothing_behind(scene: Scene) -> None
     assert scene.failures == []
 
 
-def test_a_bug_in_what_makes_the_chunks_stops_the_worker(scene: Scene) -> None:
+def test_a_bug_in_the_chunk_generator_stops_the_worker(scene: Scene) -> None:
     """Any other exception from the chunks is a bug, so the node stops."""
 
     def chunks() -> Iterator[bytes]:
@@ -338,7 +338,7 @@ def test_closing_finishes_what_is_queued() -> None:
     assert open_store(scene.disk.copy())[1].entries == entries(1, 50)
 
 
-def test_one_job_of_any_size_is_taken_when_nothing_waits() -> None:
+def test_one_job_of_any_size_is_accepted_when_nothing_waits() -> None:
     """A leader may send more entries at once than the bound of a follower, whose disk then has nothing else to do."""
     scene = Scene(backlog_bytes_max=200)
     last = scene.worker.append(entries(1, 1, size_bytes=500))

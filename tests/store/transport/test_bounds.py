@@ -86,7 +86,7 @@ def test_a_peer_that_pings_and_never_reads_is_dropped(run: Run, pki: Pki) -> Non
     run(main)
 
 
-def test_a_burst_below_the_bound_drops_nobody(run: Run, pki: Pki) -> None:
+def test_a_burst_below_the_bound_drops_no_peer(run: Run, pki: Pki) -> None:
     """Many megabytes sent at once reach a peer that reads."""
 
     async def main() -> None:
@@ -119,7 +119,7 @@ def test_one_frame_larger_than_the_queue_reaches_a_peer_that_reads(run: Run, pki
     run(main)
 
 
-def test_a_peer_that_says_nothing_is_dropped_as_idle(run: Run, pki: Pki) -> None:
+def test_a_silent_peer_is_dropped_as_idle(run: Run, pki: Pki) -> None:
     """A half-open connection stays open and silent. The node closes it after the idle timeout."""
 
     async def main() -> None:
@@ -157,7 +157,7 @@ def test_a_link_that_keeps_stalling_after_its_hello_names_the_mtu(
     run(main)
 
 
-def test_an_idle_link_between_living_nodes_stays(run: Run, pki: Pki) -> None:
+def test_an_idle_link_between_live_nodes_stays_up(run: Run, pki: Pki) -> None:
     """Heartbeats alone keep a link up, and the handler does not see them."""
 
     async def main() -> None:
@@ -172,7 +172,7 @@ def test_an_idle_link_between_living_nodes_stays(run: Run, pki: Pki) -> None:
     run(main)
 
 
-def test_a_frozen_process_is_found_and_comes_back(run: Run, pki: Pki, tmp_path: Path) -> None:
+def test_a_frozen_process_is_detected_and_comes_back(run: Run, pki: Pki, tmp_path: Path) -> None:
     """A stopped process keeps its sockets open. The node drops it as idle and links it again when it continues."""
 
     async def main() -> None:
@@ -268,7 +268,7 @@ def test_a_hanging_name_server_delays_nothing_else(run: Run, pki: Pki, monkeypat
     run(main)
 
 
-def test_a_hanging_name_server_does_not_keep_a_process_from_ending() -> None:
+def test_a_hanging_name_server_does_not_keep_a_process_from_exiting() -> None:
     """The process does not wait for lookups that it has begun."""
     code = """
         import asyncio, socket, time
@@ -301,7 +301,7 @@ def test_a_hanging_name_server_does_not_keep_a_process_from_ending() -> None:
     assert (done.returncode, done.stdout) == (0, "closed\n"), done.stderr
 
 
-def test_strangers_are_bounded_and_members_still_get_in(run: Run, pki: Pki) -> None:
+def test_unauthenticated_connections_are_bounded_and_members_still_get_in(run: Run, pki: Pki) -> None:
     """When too many unauthenticated connections are open, the node closes the oldest. So a member still gets in."""
 
     async def main() -> None:
@@ -325,7 +325,7 @@ def test_strangers_are_bounded_and_members_still_get_in(run: Run, pki: Pki) -> N
     run(main)
 
 
-def test_a_flood_of_connections_is_taken_at_a_bounded_pace(run: Run, pki: Pki) -> None:
+def test_a_flood_of_connections_is_accepted_at_a_bounded_rate(run: Run, pki: Pki) -> None:
     """The node accepts a few connections at a time and pauses in between."""
 
     async def main() -> None:
@@ -343,7 +343,7 @@ def test_a_flood_of_connections_is_taken_at_a_bounded_pace(run: Run, pki: Pki) -
     run(main)
 
 
-def test_a_listening_socket_that_fails_is_made_anew_on_its_port(run: Run, pki: Pki) -> None:
+def test_a_listening_socket_that_fails_is_reopened_on_its_port(run: Run, pki: Pki) -> None:
     """The node notices and replaces the dead socket. Existing links stay."""
 
     async def main() -> None:
@@ -368,7 +368,7 @@ def test_a_listening_socket_that_fails_is_made_anew_on_its_port(run: Run, pki: P
     run(main)
 
 
-def test_running_out_of_descriptors_passes_by_itself(pki: Pki) -> None:
+def test_a_node_recovers_from_running_out_of_descriptors(pki: Pki) -> None:
     """Meanwhile the node closes new connections and logs that once. Later, members link again."""
     code = """
         import asyncio, logging, os, resource, socket, sys

@@ -125,7 +125,7 @@ def test_both_releases_must_speak_the_level_of_the_newer_map(
     assert refusal is None or f"install a release on {who} that speaks level" in refusal.detail
 
 
-def test_another_protocol_version_is_told_from_garbage() -> None:
+def test_another_protocol_version_is_distinguished_from_garbage() -> None:
     """The refusal names the other version, even if the rest of the hello cannot be understood."""
     refusal = decode_hello(msgpack.packb(["raftstore", 2, {"all": "new"}]))
     assert isinstance(refusal, Refusal)
@@ -171,7 +171,7 @@ def test_deeply_nested_bytes_are_refused() -> None:
     assert isinstance(decode_hello(b"\x91" * 4096), Refusal)
 
 
-def test_a_refusal_is_cut_and_made_printable() -> None:
+def test_a_refusal_is_truncated_and_made_printable() -> None:
     """Words of the other side cannot forge lines in our log, nor fill it."""
     refusal = Refusal(RefusalReason.REMOVED, "a\nb\x1b[2J" + "x" * 10_000, 12)
     heard = decode_refusal(encode_refusal(refusal))

@@ -113,7 +113,7 @@ def test_a_restarted_peer_is_linked_again(run: Run, pki: Pki) -> None:
     run(main)
 
 
-def test_a_newer_connection_supersedes_the_former(run: Run, pki: Pki) -> None:
+def test_a_newer_connection_supersedes_the_previous_one(run: Run, pki: Pki) -> None:
     """The old connection ends before the new one begins, and the handler gets none of its later frames."""
 
     async def main() -> None:
@@ -367,7 +367,7 @@ def test_what_was_sent_before_close_still_arrives(run: Run, pki: Pki) -> None:
     run(main)
 
 
-async def test_backoff_doubles_to_its_bound_and_starts_anew_after_a_lasting_link() -> None:
+async def test_backoff_doubles_to_its_bound_and_resets_after_a_lasting_link() -> None:
     """While links fail or break soon, a node dials more and more rarely."""
     dialer = Dialer(make(None, "a", AB, limits=LinkLimits(backoff_min_ms=50, backoff_max_ms=1_000)).links, "b", ())
     for bound in (50, 100, 200, 400, 800, 1_000, 1_000):

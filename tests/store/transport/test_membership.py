@@ -40,7 +40,7 @@ def test_the_node_with_the_larger_id_dials_if_the_other_one_does_not(run: Run, p
     run(main)
 
 
-def test_nodes_that_dial_each_other_at_once_keep_one_connection(run: Run, pki: Pki) -> None:
+def test_nodes_that_dial_each_other_simultaneously_keep_one_connection(run: Run, pki: Pki) -> None:
     """Each of them may end one connection that the other one has opened, and then both stay with the same."""
 
     async def main() -> None:
@@ -120,7 +120,7 @@ def test_each_address_is_tried_until_the_peer_answers(run: Run, pki: Pki) -> Non
     run(main)
 
 
-def test_after_greeting_again_nothing_of_the_former_connections_arrives(run: Run, pki: Pki) -> None:
+def test_after_a_new_hello_nothing_from_the_previous_connections_arrives(run: Run, pki: Pki) -> None:
     """Not even what came together with the message that gave the cluster id. The handler is told after that message."""
 
     async def main() -> None:
@@ -157,7 +157,7 @@ def test_after_greeting_again_nothing_of_the_former_connections_arrives(run: Run
 
 
 @pytest.mark.parametrize("removed", AB)
-def test_a_removed_node_hears_by_which_map(run: Run, pki: Pki, removed: str) -> None:
+def test_a_removed_node_learns_which_map_removed_it(run: Run, pki: Pki, removed: str) -> None:
     """Whichever of the two nodes has dialed. Here only a does."""
 
     async def main() -> None:
@@ -188,7 +188,7 @@ def test_a_new_node_keeps_trying_until_it_is_a_member(run: Run, pki: Pki) -> Non
     run(main)
 
 
-def test_only_so_many_unknown_nodes_are_connected(run: Run) -> None:
+def test_the_number_of_connected_unknown_nodes_is_bounded(run: Run) -> None:
     """Nodes with a newer map are accepted, and beyond the bound the oldest of them gives way. Members stay."""
 
     async def main() -> None:

@@ -44,7 +44,7 @@ def notices(timers: Timers) -> Notices:
     return Notices(logging.getLogger("test.notices"), timers.later)
 
 
-def test_strangers_with_many_addresses_fill_no_log(
+def test_unauthenticated_peers_with_many_addresses_do_not_flood_the_log(
     notices: Notices, timers: Timers, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Each period has a bounded number of lines. Its last line says how many were left out."""
@@ -58,7 +58,7 @@ def test_strangers_with_many_addresses_fill_no_log(
     assert [line.partition(" (")[0] for line in (caplog.messages[LINES_MAX], caplog.messages[-1])] == [summary] * 2
 
 
-def test_what_was_left_out_is_news_in_the_next_period(
+def test_a_suppressed_message_is_logged_in_the_next_period(
     notices: Notices, timers: Timers, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A message that was left out is logged as soon as there is room again."""
@@ -79,7 +79,7 @@ def test_a_quiet_period_ends_without_a_line(notices: Notices, timers: Timers, ca
     assert caplog.messages == ["link to vpn-2: cannot reach it"]
 
 
-def test_strangers_do_not_hide_the_troubles_of_the_node(
+def test_unauthenticated_peers_do_not_hide_the_problems_of_the_node(
     run: Callable[[Callable[[], Any]], None],
     pki: Pki,
     monkeypatch: pytest.MonkeyPatch,

@@ -38,7 +38,7 @@ def about_listening(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [line for line in caplog.messages if line.startswith("listening")]
 
 
-def test_a_node_listens_anew_when_its_name_gets_another_address(host, pki: Pki, addresses, caplog) -> None:
+def test_a_node_rebinds_when_its_name_gets_another_address(host, pki: Pki, addresses, caplog) -> None:
     async def main() -> None:
         address("add", FIRST)
         addresses.append(FIRST)
@@ -54,7 +54,9 @@ def test_a_node_listens_anew_when_its_name_gets_another_address(host, pki: Pki, 
 
 
 @pytest.mark.parametrize("bind", [NAMED, Endpoint(FIRST, PORT)])
-def test_a_node_says_that_its_address_is_lost_and_back(host, pki: Pki, addresses, caplog, bind: Endpoint) -> None:
+def test_a_node_reports_when_its_address_is_lost_and_when_it_is_back(
+    host, pki: Pki, addresses, caplog, bind: Endpoint
+) -> None:
     async def main() -> None:
         address("add", FIRST)
         addresses.append(FIRST)
@@ -68,7 +70,7 @@ def test_a_node_says_that_its_address_is_lost_and_back(host, pki: Pki, addresses
     host.inside(lambda: asyncio.run(main()))
 
 
-def test_a_node_keeps_its_socket_while_its_name_leads_elsewhere(host, pki: Pki, addresses, caplog) -> None:
+def test_a_node_keeps_its_socket_while_its_name_resolves_elsewhere(host, pki: Pki, addresses, caplog) -> None:
     """Other machines may still know the former address."""
 
     async def main() -> None:

@@ -39,7 +39,7 @@ def refusal(files):
 
 
 @pytest.mark.slow
-def test_harmless_changes_change_nothing(files):
+def test_harmless_edits_have_no_effect(files):
     clean = meaning(files)
     texts = {path: path.read_text() for path in (files.ca, files.cert, files.key)}
     for encoding, seed in itertools.product(ENCODINGS, range(5)):
@@ -147,7 +147,7 @@ def test_a_key_with_the_length_of_another_kind_is_damaged(files):
     assert "vpn-1.key: line 1: this private key is damaged" in refusal(files)
 
 
-def test_openssl_gets_the_key_from_memory_which_is_given_back(files, monkeypatch):
+def test_openssl_gets_the_key_from_memory_that_is_then_freed(files, monkeypatch):
     seen = []
     load = ssl.SSLContext.load_cert_chain
 

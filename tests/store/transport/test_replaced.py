@@ -46,7 +46,7 @@ def test_an_id_names_the_two_clusters_before_it() -> None:
 
 @BOTH_WAYS
 @pytest.mark.parametrize("successor", [SECOND, THIRD])
-def test_a_former_node_is_told_whichever_side_dials(
+def test_a_node_of_the_old_cluster_is_notified_whichever_side_dials(
     run: Run, pki: Pki, old_id: str, new_id: str, successor: str
 ) -> None:
     """The former cluster has led too, and that does nothing to its successor."""
@@ -83,7 +83,7 @@ def test_other_clusters_are_only_refused(
 @pytest.mark.parametrize(
     "caller", ["node", "revoked node", "operator", "other authority", "other name", "other id", "released node"]
 )
-def test_only_a_valid_certificate_of_a_node_is_believed(run: Run, tmp_path: Path, caller: str) -> None:
+def test_only_a_valid_certificate_of_a_node_is_trusted(run: Run, tmp_path: Path, caller: str) -> None:
     """Each caller greets as a node of the successor, and sends its refusal without waiting for an answer."""
     pki = Pki(tmp_path / "ours")
     files = pki.node("a")

@@ -21,7 +21,7 @@ def read(directory, data):
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_harmless_changes_change_nothing(tmp_path, seed):
+def test_harmless_edits_have_no_effect(tmp_path, seed):
     rng = random.Random(seed)
     lines = []
     for line in CLEAN:
@@ -37,13 +37,13 @@ def test_harmless_changes_change_nothing(tmp_path, seed):
 @pytest.mark.parametrize(
     "line", ["bob alice", "alice, bob", "bob;alice", '"alice"', "Alice", "alice.pem", "- alice", "bob 2026-12-22 alice"]
 )
-def test_an_unclear_line_is_reported_and_refuses_each_name_in_it(tmp_path, line):
+def test_an_ambiguous_line_is_reported_and_refuses_each_name_in_it(tmp_path, line):
     found = read(tmp_path, f"carol\n{line}\n".encode())
     (problem,) = found.problems
     assert found.before["alice"] == math.inf and "revoked: line 2: " in problem
 
 
-def test_a_remark_behind_a_time_lets_the_newer_certificate_in(tmp_path):
+def test_a_comment_after_a_time_lets_the_newer_certificate_in(tmp_path):
     found = read(tmp_path, b"bob 2026-12-22T10:00:00Z lost laptop\n")
     assert (found.before["bob"], len(found.problems)) == (MEANS["bob"], 1)
 
@@ -73,7 +73,7 @@ def test_a_printed_time_is_read_back_or_refuses_all(tmp_path, zone):
         assert (found.before["bob"], len(found.problems)) == ((math.inf, 1) if "CST" in zone else (moment_s, 0))
 
 
-def test_a_time_that_is_understood_in_part_refuses_all_certificates(tmp_path, zone):
+def test_a_partly_parsed_time_refuses_all_certificates(tmp_path, zone):
     """Its beginning alone is an earlier time, which would let the stolen certificate in."""
     forms = ["2026-12-22 10.30", "2026-12-22 10:30 CST", "2026-12-22 10 pm", "2026-12-22 noon", "2026-12-22 25:00"]
     forms += ["2026-12-22 10:30 UTC -8", "22.12.2026", "yesterday", "now", "2h", "10:30", "20261222s", "1797933600"]
@@ -95,7 +95,7 @@ def test_lines_are_added_to_a_file_in_any_encoding(tmp_path):
     assert (found.before, found.problems) == (MEANS, [])
 
 
-def test_the_file_and_what_is_told_of_it_are_bounded(tmp_path, monkeypatch):
+def test_the_file_and_the_reports_about_it_are_bounded(tmp_path, monkeypatch):
     data = "".join(f"a{number},\n" for number in range(100)).encode()
     found = read(tmp_path, data)
     assert found.shown_names()[-1] == found.shown_problems()[-1] == "and 80 more"
@@ -105,7 +105,7 @@ def test_the_file_and_what_is_told_of_it_are_bounded(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("line", ["bob\n", "bob 2026-12-22T10:00:00Z\n\n"])
-def test_a_line_in_another_encoding_still_counts_when_the_file_is_written_anew(tmp_path, line):
+def test_a_line_in_another_encoding_still_counts_when_the_file_is_rewritten(tmp_path, line):
     """Read as UTF-16, the line is a few Chinese letters."""
     before = read(tmp_path, "alice\n".encode("utf-16") + line.encode()).before
     assert read(tmp_path, with_lines(tmp_path / "ca.pem", [])).before["bob"] == before["bob"]

@@ -67,7 +67,7 @@ async def tls_stranger(address: Endpoint, made: ssl.SSLContext) -> None:
             await writer.wait_closed()
 
 
-def test_without_our_certificate_or_with_older_tls_nobody_gets_in(run: Run, pki: Pki, tmp_path: Path) -> None:
+def test_no_peer_gets_in_without_our_certificate_or_with_older_tls(run: Run, pki: Pki, tmp_path: Path) -> None:
     """Tries no certificate, TLS 1.2, an expired certificate, one of a foreign authority, and one of an API client."""
 
     async def main() -> None:
@@ -109,7 +109,7 @@ def test_a_member_cannot_speak_for_another(run: Run, pki: Pki) -> None:
     run(main)
 
 
-def test_revoking_a_certificate_ends_its_connection_at_once(run: Run, tmp_path: Path) -> None:
+def test_revoking_a_certificate_closes_its_connection_immediately(run: Run, tmp_path: Path) -> None:
     """The other node does not come back before it has a new certificate."""
 
     async def main() -> None:
@@ -206,7 +206,7 @@ def test_a_foreign_server_is_not_talked_to(run: Run, pki: Pki, tmp_path: Path) -
         ({}, "bc", RefusalReason.NOT_A_MEMBER),
     ],
 )
-def test_a_disagreement_is_refused_on_both_sides_and_said_once(
+def test_a_disagreement_is_refused_on_both_sides_and_logged_once(
     run: Run,
     pki: Pki,
     caplog: pytest.LogCaptureFixture,
@@ -234,7 +234,7 @@ def test_a_disagreement_is_refused_on_both_sides_and_said_once(
     run(main)
 
 
-def test_nodes_that_refuse_each_other_say_so_once(run: Run, pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
+def test_nodes_that_refuse_each_other_log_it_once(run: Run, pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
     """Both dial. So each node refuses the other one and is refused by it, in turn."""
 
     async def main() -> None:
@@ -249,7 +249,7 @@ def test_nodes_that_refuse_each_other_say_so_once(run: Run, pki: Pki, caplog: py
     run(main)
 
 
-def test_a_node_that_dials_itself_is_told_so(run: Run) -> None:
+def test_a_node_that_dials_itself_reports_it(run: Run) -> None:
     """If a peer's address leads back to the node itself, the refusal says so."""
 
     async def main() -> None:
@@ -307,7 +307,7 @@ def test_pickled_objects_run_nothing(run: Run, tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_garbage_of_any_kind_ends_its_own_connection_only(run: Run, pki: Pki) -> None:
+def test_garbage_of_any_kind_closes_only_its_own_connection(run: Run, pki: Pki) -> None:
     """After random bytes at every stage of a connection, the node can still link its members."""
 
     async def main() -> None:
@@ -344,7 +344,7 @@ def test_a_hello_beyond_the_small_bound_is_cut_off(run: Run, pki: Pki) -> None:
     run(main)
 
 
-def test_silence_and_dribble_end_at_the_handshake_timeout(run: Run, pki: Pki) -> None:
+def test_silent_and_slow_peers_hit_the_handshake_timeout(run: Run, pki: Pki) -> None:
     """The node closes a silent stranger, and a member that never finishes its hello."""
 
     async def main() -> None:
@@ -360,7 +360,7 @@ def test_silence_and_dribble_end_at_the_handshake_timeout(run: Run, pki: Pki) ->
     run(main)
 
 
-def test_the_handler_hears_of_a_node_of_data_format_1(run: Run, pki: Pki) -> None:
+def test_the_handler_is_notified_of_a_node_of_data_format_1(run: Run, pki: Pki) -> None:
     """The connection is refused for its version, and not as malformed."""
 
     async def main() -> None:

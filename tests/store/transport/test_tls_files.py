@@ -115,7 +115,7 @@ def test_a_clock_set_back_by_a_day_accepts_a_certificate_made_today(pki: Pki) ->
     check_files(pki.node("vpn-1"), CLUSTER, "vpn-1", now=datetime.now(UTC) - timedelta(days=1))
 
 
-def test_a_certificate_near_its_end_is_said(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_certificate_near_expiry_is_reported(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
     """A month before a certificate expires, the log asks for a new one."""
     check_files(pki.node("vpn-1"), CLUSTER, "vpn-1", now=datetime.now(UTC) + timedelta(days=690))
     assert caplog.text == ""
@@ -170,7 +170,7 @@ def test_the_advice_for_the_next_certificate_keeps_name_and_role(pki: Pki) -> No
         assert renewal_of(x509.load_pem_x509_certificate(made.cert_pem)) == command
 
 
-def test_a_key_that_others_may_read_is_said(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_key_that_others_can_read_is_reported(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
     """The node uses the key, but logs a warning."""
     files = pki.put("loose", issue_node(pki.ca, CLUSTER, "vpn-1"))
     os.chmod(files.key, 0o644)
@@ -271,7 +271,7 @@ def test_the_uri_of_a_certificate_says_what_its_holder_may_do(pki: Pki, uris: li
     assert TlsContexts(pki.node("vpn-1"), CLUSTER, "vpn-1").user(Shown()) == user  # type: ignore[arg-type]
 
 
-def test_no_name_brings_a_role_with_it(pki: Pki) -> None:
+def test_a_name_cannot_imply_a_role(pki: Pki) -> None:
     """A name with a slash could otherwise end in the word operator."""
     for name in ("alice/operator", "alice smith", "", "a" * 65):
         with pytest.raises(TransportError, match="a name in a certificate must be"):
@@ -340,7 +340,7 @@ def test_a_list_that_is_edited_in_place_and_keeps_its_size_is_read_again(tmp_pat
     assert list(contexts.revocations.before) == ["alice"]
 
 
-def test_a_long_list_is_read_while_the_node_goes_on(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_list_is_read_while_the_node_keeps_running(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
     """It may take longer than a lease. The former list counts meanwhile, and a change in that time is not missed."""
     files = pki.node("vpn-1")
     listed = Path(files.ca).with_name("revoked")
@@ -371,7 +371,7 @@ def test_a_long_list_is_read_while_the_node_goes_on(pki: Pki, monkeypatch: pytes
     listed.unlink()
 
 
-def test_the_log_says_once_a_day_that_a_certificate_ends(
+def test_the_log_warns_once_a_day_that_a_certificate_expires(
     pki: Pki, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It begins 30 days before the end. A node that runs for years must not surprise anybody."""

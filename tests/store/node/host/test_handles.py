@@ -70,7 +70,7 @@ async def test_without_on_arrival_a_session_waits_for_its_client_after_an_outage
 
 
 @both_hosts
-async def test_a_stall_ends_the_handle_even_if_nobody_asks_during_it(is_worker):
+async def test_a_stall_ends_the_handle_even_if_it_is_not_checked_meanwhile(is_worker):
     async with servers(
         1, settings={"timing": {"loop_stall_max_ms": 200}}, reaches_clients=True, is_worker=is_worker
     ) as (server,):
@@ -101,7 +101,7 @@ async def test_a_session_that_is_drained_or_taken_over_arrives_with_its_binding_
         assert not second
 
 
-async def test_a_host_that_is_made_late_gets_what_has_arrived():
+async def test_a_host_that_is_created_late_gets_what_has_arrived():
     async with local_cluster(3, timing=CALM, **LONG_FREEZE) as nodes:
         await nodes["vpn-1"].create("alice", binding=address())
         await nodes["vpn-1"].migrate("alice", expected_version=1, to="vpn-2")
@@ -167,7 +167,7 @@ def before_first_save(server, hook):
 
 
 @pytest.mark.parametrize("where", ["here", "elsewhere", "arrival"])
-async def test_a_last_value_is_kept_if_its_write_runs_out_of_time(where):
+async def test_a_last_value_is_kept_if_its_write_times_out(where):
     options = {"on_release": lambda handle: b"quota used", "reaches_clients": where == "arrival"}
     async with servers(**options) as (first, second, _):
         await first.login(value=b"quota")
@@ -267,7 +267,7 @@ async def test_a_handle_that_has_lapsed_keeps_that_reason_when_a_call_comes_befo
 
 
 @both_hosts
-async def test_on_release_may_save_and_close_by_itself(is_worker):
+async def test_on_release_may_save_and_close_the_handle_itself(is_worker):
     async def on_release(handle):
         await handle.save(b"saved")
         await handle.close()
@@ -309,7 +309,7 @@ async def test_a_session_whose_move_fails_gets_a_new_handle(is_worker):
 
 
 @both_hosts
-async def test_on_release_hears_of_a_lost_lease_too(is_worker):
+async def test_on_release_is_called_for_a_lost_lease_too(is_worker):
     released = []
     async with servers(settings={"timing": SHORT_LEASE}, on_release=released.append, is_worker=is_worker) as (
         first,
@@ -335,13 +335,13 @@ async def test_keep_alive_renews_only_while_the_handle_is_live(is_worker):
 
 
 @both_hosts
-async def test_without_keep_alive_the_handle_ends_with_the_time_to_live(is_worker):
+async def test_without_keep_alive_the_handle_ends_with_the_ttl(is_worker):
     async with servers(1, ttl_ms=1_000, is_worker=is_worker) as (server,):
         assert await (await server.login()).wait_ended() == "TTL_EXPIRED"
 
 
 @both_hosts
-async def test_a_close_that_the_cluster_cannot_record_is_made_up_for(is_worker):
+async def test_a_close_that_the_cluster_cannot_record_is_retried(is_worker):
     async with servers(reaches_clients=True, is_worker=is_worker) as (first, second, leader):
         async with await first.login() as handle:
             first.node.isolate({second.id, leader.id})

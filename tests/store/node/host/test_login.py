@@ -24,7 +24,7 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 @pytest.mark.parametrize(("where", "reason"), [(0, "NEW_LOGIN"), (1, "MOVED")], ids=["same node", "other node"])
 @both_hosts
-async def test_a_second_login_has_its_own_key_time_to_live_epoch_and_proofs(where, reason, is_worker):
+async def test_a_second_login_has_its_own_key_ttl_epoch_and_proofs(where, reason, is_worker):
     async with servers(is_worker=is_worker) as all_of_them:
         first, second = all_of_them[0], all_of_them[where]
         await first.login(value=b"old key", ttl_ms=60_000)
@@ -49,7 +49,7 @@ async def test_a_login_waits_for_a_lost_owner(is_worker):
 
 
 @pytest.mark.slow
-async def test_calls_ride_out_an_election_and_begin_one_life_each():
+async def test_calls_ride_out_an_election_and_start_one_life_each():
     async with servers() as (first, second, leader):
         await first.login("bob")
         leader.node.isolate({first.id, second.id})
@@ -133,7 +133,7 @@ async def test_a_cluster_below_level_4_says_how_to_raise_it(level, is_worker):
             await server.login()
 
 
-async def test_wrong_arguments_are_named():
+async def test_invalid_arguments_are_named():
     async with local_cluster(1) as nodes:
         host = SessionHost(nodes["vpn-1"])
         with pytest.raises(InvalidArgument, match="already has a SessionHost"):

@@ -26,7 +26,7 @@ async def test_a_reconnect_at_the_same_node_ends_the_previous_handle(is_worker):
             assert not new and new.reason == "REPLACED"
 
 
-async def test_random_nonces_work_in_any_order_and_a_move_begins_no_new_life():
+async def test_random_nonces_work_in_any_order_and_a_move_starts_no_new_life():
     async with servers() as all_of_them:
         first = await all_of_them[0].login(value=b"key")
         rng = random.Random(1)
@@ -38,7 +38,7 @@ async def test_random_nonces_work_in_any_order_and_a_move_begins_no_new_life():
 
 @pytest.mark.parametrize("proof", [{"counter": 5}, {"token": b"ticket"}], ids=["counter", "token"])
 @both_hosts
-async def test_a_replay_evicts_nobody(proof, is_worker):
+async def test_a_replay_evicts_no_client(proof, is_worker):
     released = []
     async with servers(on_release=released.append, is_worker=is_worker) as (first, second, _):
         await first.login()
@@ -86,7 +86,7 @@ async def test_only_the_verified_life_is_continued(is_worker):
 
 
 @both_hosts
-async def test_one_transition_swaps_the_value_and_extends_the_time_to_live(is_worker):
+async def test_one_transition_swaps_the_value_and_extends_the_ttl(is_worker):
     async with servers(1, is_worker=is_worker) as (server,):
         old = await server.login(value=b"first", ttl_ms=60_000)
         kept = await server.reconnect(counter=1)

@@ -76,7 +76,7 @@ async def bare(node, **hello):
 
 
 @pytest.mark.parametrize("then", ["reconnect", "stop"])
-async def test_a_closed_connection_is_no_release(then):
+async def test_a_closed_connection_is_not_a_release(then):
     async with servers(1, settings=SHORT_DEADLINE, is_worker=True) as (server,):
         async with bare(server.node) as worker:
             until_ns = await worker.login()
@@ -85,7 +85,7 @@ async def test_a_closed_connection_is_no_release(then):
         assert now_ns() > until_ns
 
 
-async def test_a_stuck_worker_loses_only_its_own_sessions_and_hears_that_before_its_next_deadline():
+async def test_a_stuck_worker_loses_only_its_own_sessions_and_is_notified_before_its_next_deadline():
     async with servers(1, settings=SHORT_DEADLINE, is_worker=True) as (server,), bare(server.node) as worker:
         bob = await server.login("bob")
         until_ns = await worker.login()
@@ -190,7 +190,7 @@ async def test_a_worker_that_does_not_read_loses_its_connection(monkeypatch, cap
         await bob.save(b"still served")
 
 
-async def test_a_handle_stays_false_after_a_missed_deadline_that_nobody_saw():
+async def test_a_handle_stays_false_after_a_missed_deadline_that_went_unnoticed():
     async with servers(1, is_worker=True, reaches_clients=True) as (server,):
         old = await server.login()
         server.host._worker._link._until_ns = 1
@@ -243,7 +243,7 @@ async def test_a_node_that_serves_its_sessions_itself_refuses_workers(other):
                 pass
 
 
-async def test_mistakes_in_requests_are_named():
+async def test_errors_in_requests_are_named():
     async with servers(1, is_worker=True) as (server,):
         with pytest.raises(InvalidArgument, match="workers"):
             SessionHost(server.node)
