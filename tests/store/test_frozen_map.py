@@ -1,4 +1,4 @@
-"""A `FrozenMap` cannot be told from a dictionary that is copied for each change."""
+"""A `FrozenMap` is indistinguishable from a dictionary that is copied for each change."""
 
 import random
 

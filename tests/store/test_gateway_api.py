@@ -1,4 +1,4 @@
-"""What a node tells its gateway about leases, and what the gateway tells the others about itself."""
+"""What a node reports to its gateway about leases, and what the gateway reports to the others about itself."""
 
 import pytest
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 
 async def test_a_node_may_act_for_as_long_as_a_previous_process_of_it_may():
-    """That one may have a longer lease than the present one, and run on another machine."""
+    """That process may have a longer lease than the current one, and run on another machine."""
 
     def remember_former_process(runtime):
         nodes = runtime.machine.nodes
@@ -27,7 +27,7 @@ async def test_a_node_may_act_for_as_long_as_a_previous_process_of_it_may():
 
 
 async def test_the_report_of_a_previous_process_does_not_count():
-    """It may tell of clients that were released on another machine, or of a data path that was healthy then."""
+    """It may describe clients that were released on another machine, or a data path that was healthy then."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
         former = GatewayReport(GatewayReport.run_of(node._runtime.incarnation ^ 1), 1, has_gate=False)
@@ -40,7 +40,7 @@ async def test_the_report_of_a_previous_process_does_not_count():
 
 
 async def test_a_gateway_reports_a_release_only_after_a_check_under_a_later_lease():
-    """A look that has read an earlier lease may have missed that the session has ended."""
+    """A check that read an earlier lease may have missed that the session has ended."""
     async with local_cluster(3, timing=TIMING) as nodes:
         node = nodes["vpn-1"]
         report = GatewayApi(node).report

@@ -2,10 +2,11 @@
 
     python -m tests.store.admin.fuzz_api --seed 7 --max-examples 300
 
-It takes the options of `schemathesis run`. Its last line is JSON: the statuses that each operation has answered.
+It takes the options of `schemathesis run`. The last line of output is JSON, with the status codes that each operation
+returned.
 
-Random requests would nearly all end with 404 or 409. So most valid ones get a session that is ready for them, with its
-present version. Their other arguments stay as Schemathesis has made them.
+Random requests would nearly all get 404 or 409, so most valid ones are given a prepared session and its current
+version. Their other arguments stay as Schemathesis generated them.
 """
 
 import asyncio
@@ -39,10 +40,10 @@ from tests.store.node.one_node import DiskThatFails
 BINDING = Binding("t1", "udp", "198.51.100.7:51820")
 WAIT_S = 60.0
 HOUR_MS = 3_600_000
-# The nodes share an interpreter with Schemathesis, so they must not mind a pause.
+# The nodes share an interpreter with Schemathesis, so they must tolerate pauses.
 TIMING = {"lease_ttl_ms": 30_000, "election_timeout_min_ms": 1_000, "election_timeout_max_ms": 2_000}
-ORPHANS = 30  # so many sessions stay behind with the node that has stopped
-LAST = ("changeMap", "failoverNode", "drainNode")  # After these, other operations could not succeed any more.
+ORPHANS = 30  # this many sessions stay behind on the stopped node
+LAST = ("changeMap", "failoverNode", "drainNode")  # After these, other operations could no longer succeed.
 ROUNDS = [
     [word for name in LAST for word in ("--exclude-operation-id", name)],
     *(["--include-operation-id", name] for name in LAST),
@@ -51,7 +52,7 @@ CHECKS = (
     "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,"
     "response_schema_conformance,negative_data_rejection,unsupported_method"
 )
-# 503 and 504 are answers like others. Forbidden data must be refused as such, and not because a session is missing.
+# 503 and 504 are valid responses. Invalid data must be refused as invalid, and not because a session is missing.
 SETTINGS = """
 [phases.coverage]
 unexpected-methods = ["PUT"]
@@ -164,7 +165,7 @@ class Cluster:
 
 
 async def patiently(attempt):
-    """Try again while the cluster refuses, which it may do for a while on a busy machine."""
+    """Retry while the cluster refuses, which it may do for a while on a busy machine."""
     async with asyncio.timeout(WAIT_S):
         while True:
             with suppress(Unavailable, OutcomeUnknown, Rejected):
@@ -173,14 +174,14 @@ async def patiently(attempt):
 
 
 def with_closed_answers(schema):
-    """Return the document so that no answer may have keys that it does not describe. Callers must allow those."""
+    """Return a strict copy of the document, which forbids undocumented keys in responses. Real callers allow them."""
     for name, component in schema["components"]["schemas"].items():
-        if name not in ("ClusterMap", "Member"):  # Requests hold these too, and there the node ignores other keys.
+        if name not in ("ClusterMap", "Member"):  # Requests share these, and may have unknown keys.
             component["additionalProperties"] = False
 
 
 def fuzz(cluster, options, rounds):
-    """Run Schemathesis once for each round. Returns whether it has found nothing, and the statuses that it has seen."""
+    """Run Schemathesis once per round. Returns whether all rounds passed, and the status codes seen."""
     valid = Counter()
     statuses = defaultdict(Counter)
 
@@ -192,7 +193,7 @@ def fuzz(cluster, options, rounds):
     def before_call(context, case, kwargs):
         name = case.operation.definition.raw["operationId"]
         if name == "streamAudit" and str((case.query or {}).get("follow")).lower() in ("", "1", "true"):
-            case.query = {**case.query, "follow": "false"}  # That answer would never end.
+            case.query = {**case.query, "follow": "false"}  # That response would never end.
         if case.meta.generation.mode.is_positive:
             valid[name] += 1
             if valid[name] % 3:
@@ -226,7 +227,7 @@ def passes(arguments):
 
 def main(options, rounds=ROUNDS):
     calm_collector()
-    logging.getLogger("raftstore").setLevel(logging.ERROR)  # Otherwise the log is full of the node that has stopped.
+    logging.getLogger("raftstore").setLevel(logging.ERROR)  # Otherwise the stopped node floods the log.
     os.environ["no_proxy"] = "127.0.0.1"
     cluster_changes.ASK_AGAIN_MS = 5  # Otherwise each refusal of a map takes more than a second.
     directory = temporary_directory()

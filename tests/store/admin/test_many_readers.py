@@ -1,4 +1,4 @@
-"""Clients that read a lot at once: each may have a few listings, and each turn of the event loop does little."""
+"""Clients that read heavily: each may run a few listings, and each event loop iteration does bounded work."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.serving import LOOPS, Api, Pki, run_on, serving
 
 
 async def test_each_client_has_its_own_bound_on_listings(tmp_path: Path) -> None:
-    """The server refuses one listing too many. Other clients, and this one later, are served."""
+    """The server refuses a listing over the limit. It still serves other clients, and later this one."""
     pki = Pki(tmp_path)
     node = FakeNode()
     node.hold = asyncio.Event()
@@ -44,7 +44,7 @@ async def test_each_client_has_its_own_bound_on_listings(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("loop", LOOPS)
 def test_each_loop_iteration_does_bounded_work_for_readers(tmp_path: Path, loop: Any) -> None:
-    """Many pages, status requests and metrics at once. Each turn handles a bounded number of sessions or one status."""
+    """Under many concurrent reads, each iteration handles a bounded number of sessions or one status request."""
 
     class CountedNode(FakeNode):
         work = 0

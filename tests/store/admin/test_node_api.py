@@ -25,7 +25,7 @@ async def test_status_names_the_leader(tmp_path: Path) -> None:
 
 
 async def test_drain_failover_and_leader_transfer(tmp_path: Path) -> None:
-    """These requests act on the node that gets them and return the result."""
+    """These requests act on the node that receives them and return the result."""
     async with serving(tmp_path) as served:
         answer = await served.call("POST", "/v1/node/drain")
         assert answer == (
@@ -48,7 +48,7 @@ async def test_drain_failover_and_leader_transfer(tmp_path: Path) -> None:
 
 
 async def test_one_caller_at_a_time_reads_a_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A snapshot that is being read costs the node memory. A refusal comes before the first byte."""
+    """Reading a snapshot costs the node memory. A second reader is refused before the first byte."""
     monkeypatch.setattr("raftstore.store.admin.server.SHUTDOWN_TIMEOUT_S", 0.01)
     async with serving(tmp_path) as served:
         served.node.failure = Unavailable(Reason.NO_QUORUM)
@@ -64,7 +64,7 @@ async def test_one_caller_at_a_time_reads_a_snapshot(tmp_path: Path, monkeypatch
 
 
 async def test_values_of_the_table_are_base64(tmp_path: Path) -> None:
-    """Anything else is refused by the name of the field, and changes nothing."""
+    """Anything else is refused with an error that names the field, and changes nothing."""
     async with serving(tmp_path) as served:
         answer = await served.call("POST", "/v1/table", {"expected_version": 0, "changes": {"a": "/w==", "b": None}})
         assert answer == (200, {"version": 1})
@@ -77,7 +77,7 @@ async def test_values_of_the_table_are_base64(tmp_path: Path) -> None:
 
 
 async def test_the_outcome_of_an_operation_can_be_queried_later(tmp_path: Path) -> None:
-    """The caller names the operation's id. An id that this node never issued gives 404, and nonsense gives 400."""
+    """The caller passes the operation id. An id that this node never issued gives 404, and a malformed one 400."""
     async with serving(tmp_path) as served:
         served.node.outcomes[OpId("vpn-1", 0xA1, 7)] = {"outcome": "committed", "reason": None, "session": None}
         status, body = await served.call("GET", "/v1/ops/vpn-1:00000000000000a1:7")
@@ -98,7 +98,7 @@ async def test_liveness_never_depends_on_quorum(tmp_path: Path) -> None:
 
 
 async def test_unknown_paths_and_methods_are_answered_in_json(tmp_path: Path) -> None:
-    """Answers 404 and 405 have the same form as other refusals."""
+    """404 and 405 responses have the same form as other errors."""
     async with serving(tmp_path) as served:
         for method, path, status, field in (
             ("GET", "/nothing", 404, "path"),
@@ -163,7 +163,7 @@ async def test_audit_does_not_wait_forever_for_events_not_on_disk(
 
 
 async def test_followers_get_events_as_they_come_and_leak_nothing(tmp_path: Path) -> None:
-    """The server notices that a follower has hung up, even if no event comes."""
+    """The server notices that a follower has disconnected, even if no event arrives."""
     async with serving(tmp_path) as served:
         async with served.http.get("http://node/v1/audit?follow=1") as response:
             for number in (1, 2):
@@ -175,7 +175,7 @@ async def test_followers_get_events_as_they_come_and_leak_nothing(tmp_path: Path
 
 
 async def test_followers_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One stream too many gets OVERLOADED, and the others continue."""
+    """A stream over the limit gets OVERLOADED, and the others continue."""
     monkeypatch.setattr(audit_stream, "READERS_MAX", 1)
     async with serving(tmp_path) as served:
         served.node.add_event()
@@ -201,7 +201,7 @@ async def test_a_follower_that_reads_nothing_is_cut_off(tmp_path: Path, monkeypa
 
 
 async def test_the_server_stops_while_followers_wait(tmp_path: Path) -> None:
-    """A follower does not delay the stop of the server. Its stream just ends."""
+    """A follower does not delay the server's shutdown. Its stream just ends."""
     async with serving(tmp_path) as served:
         served.node.add_event()
         async with served.http.get("http://node/v1/audit?follow=1") as response:

@@ -1,4 +1,4 @@
-"""The OpenAPI document describes all that the server does, and the server does nothing else."""
+"""The OpenAPI document describes everything that the server does, and the server does nothing else."""
 
 import asyncio
 import json
@@ -29,7 +29,7 @@ from tests.support.serving import WAIT_S, Served, serving
 
 ROOT = Path(__file__).parents[3]
 ROUTES = [route for _, routes in openapi.GROUPS.values() for route in routes]
-# Generated clients have functions of these names.
+# Generated clients have functions with these names.
 OPERATION_IDS = """
     attachSession bootstrapCluster changeMap changeMapping changeTable connectWorker createSession detachSession
     drainNode explainSession failoverNode failoverSession getAuditHead getLiveness getMap getMapping
@@ -50,7 +50,7 @@ def operations(api):
 
 
 def as_json_schema(value):
-    """Write `nullable` of OpenAPI 3.0 as JSON Schema does."""
+    """Convert OpenAPI 3.0's `nullable` to its JSON Schema equivalent."""
     if not isinstance(value, dict):
         return value
     schema = {key: as_json_schema(item) for key, item in value.items()}
@@ -58,13 +58,13 @@ def as_json_schema(value):
 
 
 def validate(api, schema, value):
-    import jsonschema  # not at the top, because each process that collects the tests would wait for it
+    import jsonschema  # imported here, because it would slow down test collection
 
     jsonschema.Draft4Validator(as_json_schema({"allOf": [schema], "components": api["components"]})).validate(value)
 
 
 async def conforming(api, served, method, path, sent=None, **options):
-    """Send a request for the route with this path, check the answer against the document, and return its status."""
+    """Send a request to the route with this path, check the response against the document, and return its status."""
     async with served.http.request(method, f"http://node{sent or path}", **options) as response:
         answer = api["paths"][path][method.lower()]["responses"][str(response.status)]
         if "$ref" in answer:
@@ -84,7 +84,7 @@ async def conforming(api, served, method, path, sent=None, **options):
 
 
 def test_the_document_is_valid_openapi(api):
-    from openapi_spec_validator import OpenAPIV30SpecValidator  # not at the top, like jsonschema
+    from openapi_spec_validator import OpenAPIV30SpecValidator  # imported late, like jsonschema
 
     OpenAPIV30SpecValidator(api).validate()
 
@@ -131,7 +131,7 @@ def test_the_server_and_the_schema_accept_each_example_body(api, route):
 
 
 def test_the_map_and_the_audit_events_have_the_keys_of_their_sources(api):
-    """Schemathesis cannot tell, because a map may have other keys, and it reads no streams."""
+    """Schemathesis cannot check this, because a map may have extra keys and it reads no streams."""
     keys = {name: set(schema["properties"]) for name, schema in api["components"]["schemas"].items()}
     first = ClusterMap(1, "c", 3, (Member("vpn-1", "192.0.2.1:7400"),), ()).with_revoked({"alice": 1})
     shown = map_as_dict(first)
@@ -165,7 +165,7 @@ async def test_the_node_builds_the_document_once_and_serves_others_meanwhile(api
     assert len(made) == 1 and made != [threading.main_thread()]
 
 
-# -- answers that Schemathesis does not get from a healthy cluster -----------------------------------------------------
+# -- responses that Schemathesis does not get from a healthy cluster ---------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -244,7 +244,7 @@ def test_schemathesis_finds_no_response_that_the_document_does_not_allow():
     done = run_python("-m", "tests.store.admin.fuzz_api", "--seed", "1", "--max-examples", "2")
     assert done.returncode == 0, done.stdout + done.stderr
     statuses = json.loads(done.stdout.splitlines()[-1])
-    # The one is always refused, and Schemathesis only loads the other.
+    # The first is always refused, and Schemathesis only loads the second.
     without_success = [name for name in OPERATION_IDS if "200" not in statuses.get(name, ())]
     assert without_success == ["changeMapping", "connectWorker", "getOpenApi"]
 
@@ -265,8 +265,8 @@ raise SystemExit(main(["--phases", "coverage", "--seed", "1"], [operations]))
 
 @pytest.mark.slow
 def test_schemathesis_finds_planted_mismatches():
-    """One answer has the wrong form, one request makes the node fail, and one argument is not checked."""
+    """One response has the wrong shape, one request makes the node fail, and one argument is not checked."""
     done = run_python("-c", PLANTED)
     assert done.returncode == 1
-    for finding in ("ST108", "ST101", "ST201"):  # Schemathesis has these codes for the three.
+    for finding in ("ST108", "ST101", "ST201"):  # The Schemathesis codes for these three failures.
         assert finding in done.stdout, done.stdout + done.stderr

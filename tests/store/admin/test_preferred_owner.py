@@ -1,4 +1,4 @@
-"""Every answer about a session has `preferred_owner`: the node that should own it, whoever owns it now."""
+"""Every response about a session has `preferred_owner`: the node that should own it, regardless of who does now."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ async def test_each_session_in_a_list_has_its_own_preferred_owner(tmp_path: Path
 
 
 async def test_a_rejection_says_where_to_go(tmp_path: Path) -> None:
-    """The preferred owner is inside the session if the answer shows one, and beside it if not."""
+    """The preferred owner is inside the session if the response has one, and at the top level otherwise."""
     node = FakeNode("vpn-1")
     here, there = id_for("vpn-1", node.places), id_for("vpn-3", node.places)
     async with serving(tmp_path, node) as served:
@@ -101,7 +101,7 @@ async def test_a_rejection_says_where_to_go(tmp_path: Path) -> None:
 
 
 async def test_the_owner_and_detail_of_a_rejection_are_returned_beside_the_session(tmp_path: Path) -> None:
-    """The answer has `owner` and `detail` only if the node gave them."""
+    """The response has `owner` and `detail` only if the node supplied them."""
     async with serving(tmp_path) as served:
         await served.call("POST", "/v1/sessions/s/create")
         session = served.node.sessions["s"]

@@ -1,4 +1,4 @@
-"""What the holder of a certificate may do at the API. Each role is tried over a real TLS connection."""
+"""What each certificate is allowed to do at the API. Each role is tested over a real TLS connection."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ V = {"expected_version": 1}
 
 
 def forbidden(name: str, tmp_path: Path, *requests: tuple[str, str, Any]) -> list[str]:
-    """Which of these requests the holder of the certificate `name` may not send to vpn-1, and what the answers say."""
+    """Return the requests that vpn-1 forbids to the certificate `name`, with the error of each."""
 
     async def main() -> list[str]:
         pki, problems = Pki(tmp_path), []
@@ -77,7 +77,7 @@ COMMANDS: Any = [("POST", "/v1/node/drain", {}), ("POST", "/v1/sessions/s/termin
     ],
 )
 def test_a_role_allows_what_its_requests_need(tmp_path: Path, name: str, may: Any, may_not: Any, why: str) -> None:
-    """Everybody may read. The answer to anything else names the role that is needed."""
+    """Every role may read. Any other request is refused with the name of the required role."""
     assert forbidden(name, tmp_path, *READS, *may, *may_not) == [f"{path} {why}" for _, path, _ in may_not]
 
 
@@ -96,7 +96,7 @@ def test_a_reader_may_run_no_operation(tmp_path: Path) -> None:
 async def test_only_callers_that_may_control_a_session_see_its_value(
     tmp_path: Path, name: str, value: bytes | None
 ) -> None:
-    """Everybody may learn where clients reach its owner."""
+    """Every role may see where clients reach the session's owner."""
     node, pki = FakeNode(), Pki(tmp_path)
     node.public_addresses = {"vpn-1": "one.example:4500"}
     await node.create("s", value=b"\xffkey")
@@ -117,7 +117,7 @@ async def test_only_callers_that_may_control_a_session_see_its_value(
 
 
 async def test_the_client_raises_forbidden(tmp_path: Path) -> None:
-    """The node was not asked for the operation."""
+    """The operation never reached the node."""
     node, pki = FakeNode(), Pki(tmp_path)
     async with (
         Api(node, ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server()) as server,
@@ -153,7 +153,7 @@ async def test_each_change_is_audited_with_the_name_of_the_caller(
 
 @pytest.mark.parametrize("loop", LOOPS)
 def test_the_user_of_a_socket_has_a_name_too(tmp_path: Path, loop: Any) -> None:
-    """The kernel tells who has opened it."""
+    """The kernel reports which user connected."""
 
     async def main() -> None:
         async with serving(tmp_path) as served:
@@ -167,7 +167,7 @@ def test_the_user_of_a_socket_has_a_name_too(tmp_path: Path, loop: Any) -> None:
 def test_revoking_a_certificate_disconnects_its_holder(
     tmp_path: Path, loop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This ends an audit stream too. Everybody else is served as before."""
+    """This ends an audit stream too. Other callers are served as before."""
     monkeypatch.setattr(server, "REVOCATION_POLL_S", 0.01)
 
     async def main() -> None:
@@ -194,7 +194,7 @@ def test_revoking_a_certificate_disconnects_its_holder(
 
 @pytest.mark.parametrize("slots_max", [1, 0], ids=["with a slot", "as a health check without one"])
 async def test_a_caller_that_is_revoked_before_the_response_gets_none(slots_max: int) -> None:
-    """The status is among the health checks, and names the nodes and their addresses."""
+    """The status counts as a health check, but it reveals the nodes and their addresses."""
     identify = Mock(return_value=ApiUser("reader", "read"))
     slots = ConnectionSlots(slots_max, 1, identify, serve=asyncio.Protocol, refused=Mock())
     connection, transport = ApiConnection(slots), Mock()
@@ -234,7 +234,7 @@ async def test_the_metrics_show_when_the_certificate_expires(tmp_path: Path) -> 
 def test_one_certificate_cannot_use_up_what_others_need(
     tmp_path: Path, loop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It gets a part of the connections and of the audit streams. When it gives one back, it may have another."""
+    """It gets a share of the connections and audit streams. When it closes one, it may open another."""
     monkeypatch.setattr(audit_stream, "READERS_OF_ONE_MAX", 1)
 
     async def main() -> None:
@@ -267,7 +267,7 @@ def test_one_certificate_cannot_use_up_what_others_need(
 
 
 def test_a_caller_whose_transport_has_just_closed_counts_as_gone() -> None:
-    """uvloop forgets the protocol of a transport before aiohttp hears that the connection is lost."""
+    """uvloop drops a transport's protocol before aiohttp is notified that the connection is lost."""
     request = Mock(**{"transport.get_protocol.return_value": None})
     with pytest.raises(ConnectionResetError):
         check_role(request, "vpn-1", READ)

@@ -71,7 +71,7 @@ async def test_a_file_in_the_way_is_left_alone(tmp_path: Path) -> None:
 
 
 async def test_an_unusable_listen_address_is_named(tmp_path: Path) -> None:
-    """An impossible directory and a used port each give an error of one line."""
+    """An invalid directory and a port in use each give a one-line error."""
     (tmp_path / "file").write_text("")
     taken = socket.socket()
     taken.bind(("127.0.0.1", 0))
@@ -92,7 +92,7 @@ HALF = b"GET /v1/status HTTP/1.1\r\nHost: x\r\nX-"
 
 
 async def begun(served: Served, sent: bytes) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """A new connection on which these bytes were sent."""
+    """Open a connection and send these bytes."""
     reader, writer = await asyncio.open_unix_connection(str(served.path))
     writer.write(sent)
     return reader, writer
@@ -106,7 +106,7 @@ async def until_closed(reader: asyncio.StreamReader) -> bytes | None:
 
 
 async def fill_places(served: Served, places: int) -> list[asyncio.StreamWriter]:
-    """Open as many connections as the server allows. Each has had an answer and stays open."""
+    """Open as many connections as the server allows. Each has had a response and stays open."""
     writers = []
     for _ in range(places):
         reader, writer = await begun(served, REQUEST.replace(b"close", b"keep-alive"))
@@ -118,7 +118,7 @@ async def fill_places(served: Served, places: int) -> list[asyncio.StreamWriter]
 
 @pytest.mark.parametrize("loop", LOOPS)
 def test_connections_are_bounded(tmp_path: Path, loop: Any) -> None:
-    """One caller too many gets an answer and is closed. When another connection ends, there is room again."""
+    """A caller over the limit gets an error and is disconnected. When another connection ends, there is room again."""
 
     async def main() -> None:
         async with serving(tmp_path, connections_max=2) as served:
@@ -138,7 +138,7 @@ def test_connections_are_bounded(tmp_path: Path, loop: Any) -> None:
 async def test_callers_leave_descriptors_for_the_log_and_the_other_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With eight descriptors, two callers are served and four strangers are kept, whatever cluster.conf allows."""
+    """Eight descriptors allow two callers and four unauthenticated connections, whatever cluster.conf says."""
     monkeypatch.setattr(resource, "getrlimit", lambda _: (8, 8))
     monkeypatch.setattr(callers, "HEAD_TIMEOUT_S", 600)
     async with serving(tmp_path) as served:
@@ -152,7 +152,7 @@ async def test_callers_leave_descriptors_for_the_log_and_the_other_nodes(
 
 @pytest.mark.parametrize("loop", LOOPS)
 def test_health_checks_are_answered_while_others_hold_every_slot(tmp_path: Path, loop: Any) -> None:
-    """Neither full connections nor many half requests keep a supervisor from the health checks."""
+    """Neither the connection limit nor many partial requests keep a supervisor from the health checks."""
 
     async def main() -> None:
         async with serving(tmp_path, connections_max=3, strangers_max=20) as served:
@@ -198,7 +198,7 @@ def test_the_slots_for_health_checks_cannot_be_hogged(
 def test_a_partial_request_holds_no_slot_and_times_out(
     tmp_path: Path, loop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The head of a request must arrive in time. That limit does not end a request that the server works on."""
+    """The request headers must arrive in time. That timeout does not apply to a request in progress."""
     monkeypatch.setattr(callers, "HEAD_TIMEOUT_S", 0.05)
 
     async def main() -> None:
@@ -220,7 +220,7 @@ def test_a_partial_request_holds_no_slot_and_times_out(
 
 @pytest.mark.parametrize("loop", LOOPS)
 def test_idle_callers_lose_their_slots(tmp_path: Path, loop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The server closes connections that are idle after an answer, but not one that still waits for an answer."""
+    """The server closes connections that are idle after a response, but not one that is still waiting for one."""
     monkeypatch.setattr(server, "IDLE_TIMEOUT_S", 0.05)
 
     async def main() -> None:
@@ -245,7 +245,7 @@ def test_idle_callers_lose_their_slots(tmp_path: Path, loop: Any, monkeypatch: p
 async def test_a_request_that_is_not_http_is_one_line_in_the_log(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Several such requests give one line without a traceback, and each caller gets an answer."""
+    """Several such requests give one line without a traceback, and each caller gets a response."""
     async with serving(tmp_path) as served:
         for length in (8_200, 9_000):
             assert b" 400 " in await served.raw(b"GET /%b HTTP/1.1\r\nHost: x\r\n\r\n" % (b"x" * length))
@@ -257,7 +257,7 @@ async def test_a_request_that_is_not_http_is_one_line_in_the_log(
 async def test_bad_requests_do_not_hide_api_failures_in_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Lines about callers have a limit of their own. When they reach it, the log still says that the socket failed."""
+    """Messages about callers have their own rate limit. When it is reached, the socket failure is still logged."""
     monkeypatch.setattr(counters, "LINES_MAX", 1)
     pki, endpoint = Pki(tmp_path), ApiEndpoint("tcp", None, Address("127.0.0.1", 0))
     async with Api(FakeNode(), endpoint, pki.server()) as api, aiohttp.ClientSession() as http:
@@ -266,7 +266,7 @@ async def test_bad_requests_do_not_hide_api_failures_in_the_log(
             assert response.status == 400
         listening = api._listener._sockets[0]
         listening.shutdown(socket.SHUT_RDWR)
-        await until(lambda: listening.fileno() < 0)  # the API has noticed it, and closes the socket
+        await until(lambda: listening.fileno() < 0)  # the API has noticed, and closes the socket
         assert "has failed and is being reopened" in caplog.text
 
 
@@ -301,7 +301,7 @@ def test_a_flood_beyond_every_bound_leaves_a_working_server(tmp_path: Path, loop
 def test_a_refused_caller_that_stays_connected_is_not_waited_for(
     tmp_path: Path, loop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The server waits only a bounded time until a refused caller hangs up, and not at all when it stops."""
+    """The server waits a bounded time for a refused caller to disconnect, and not at all during shutdown."""
     monkeypatch.setattr(callers, "ANSWER_TIMEOUT_S", 0.05)
 
     async def main() -> None:
@@ -379,7 +379,7 @@ def test_tcp_requires_a_certificate_of_the_cluster(tmp_path: Path, loop: Any) ->
 def test_unauthenticated_connections_are_counted_before_their_tls_handshake(
     tmp_path: Path, loop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Connections that never begin TLS can use a few places only, so an operator still gets in."""
+    """Connections that never start TLS can use only a few slots, so an operator still gets in."""
     monkeypatch.setattr(server, "TLS_LIMITS", replace(server.TLS_LIMITS, strangers_max=8, handshake_timeout_ms=600_000))
     pki = Pki(tmp_path)
 

@@ -1,4 +1,4 @@
-"""Operations on sessions through real HTTP, and the answer to each outcome."""
+"""Session operations over real HTTP, and the response for each outcome."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BINDING = {"transport_id": "t1", "proto": "udp", "remote": "198.51.100.7:51820"}
 
 
 async def test_a_session_goes_through_every_op(tmp_path: Path) -> None:
-    """Each operation returns 200 and the session as it left it."""
+    """Each operation returns 200 and the resulting session."""
     async with serving(tmp_path) as served:
         steps = [
             ("create", {"binding": BINDING, "ttl_ms": 1000, "policy": "deny"}, "ATTACHED"),
@@ -53,7 +53,7 @@ async def test_create_needs_no_body(tmp_path: Path) -> None:
 
 
 async def test_ids_of_every_printable_character_arrive_intact(tmp_path: Path) -> None:
-    """An id may hold slashes, percent signs, braces and dots, if the caller quotes them."""
+    """An id may contain slashes, percent signs, braces and dots, if the caller URL-encodes them."""
     ids = {
         "a%2Fb": "a/b",
         "a%25b": "a%b",
@@ -105,7 +105,7 @@ async def test_each_outcome_has_its_status(
 
 
 async def test_a_rejection_carries_the_current_session(tmp_path: Path) -> None:
-    """Whoever loses a race learns the owner, epoch and version without asking again."""
+    """The loser of a race learns the owner, epoch and version without another request."""
     async with serving(tmp_path) as served:
         await served.call("POST", "/v1/sessions/s/create", {})
         status, body = await served.call("POST", "/v1/sessions/s/detach", {"expected_version": 9})
@@ -166,7 +166,7 @@ BAD_BODIES: list[tuple[str, Any, str, str]] = [
 
 
 async def test_bad_arguments_are_refused_by_name_and_reach_no_node(tmp_path: Path) -> None:
-    """The API converts and ignores nothing. It answers 400 with the field and the problem."""
+    """The API neither coerces nor ignores anything. It returns 400 with the field and the problem."""
     async with serving(tmp_path) as served:
         for op, body, field, problem in BAD_BODIES:
             status, answer = await served.call("POST", f"/v1/sessions/s/{op}", body)
@@ -192,14 +192,14 @@ BAD_BYTES = [
     (b'{"ttl_ms": -Infinity}', "body", "contains -Infinity, which is not JSON"),
     (b'{"ttl_ms": 1, "ttl_ms": 2}', "ttl_ms", "given twice"),
     (b'{"ttl_ms": ' + b"9" * 5000 + b"}", "body", "digits"),
-    (b'{"ttl_ms":' + b"[" * 30_000, "body", "not JSON"),  # Whether this is too deep depends on the Python.
+    (b'{"ttl_ms":' + b"[" * 30_000, "body", "not JSON"),  # Whether this is too deep depends on the Python version.
     (b'{"a":' * 12_000, "body", "not JSON"),
     (b"\x1f\x8b\x08\x00", "body", "utf-8"),
 ]
 
 
 async def test_bytes_that_are_not_json_are_refused(tmp_path: Path) -> None:
-    """Whatever the bytes are, the answer is 400."""
+    """Whatever the bytes are, the response is 400."""
     async with serving(tmp_path) as served:
         for raw, field, problem in BAD_BYTES:
             status, answer = await served.call("POST", "/v1/sessions/s/create", raw=raw)
@@ -209,7 +209,7 @@ async def test_bytes_that_are_not_json_are_refused(tmp_path: Path) -> None:
 
 
 async def test_a_compressed_body_is_not_decompressed(tmp_path: Path) -> None:
-    """A small compressed body could unpack to a huge one, so the API reads it as plain bytes."""
+    """A small compressed body could expand to a huge one, so the API reads it as plain bytes."""
     async with serving(tmp_path) as served:
         head = b"POST /v1/sessions/s/create HTTP/1.1\r\nHost: x\r\nContent-Encoding: gzip\r\nContent-Length: 4\r\n\r\n"
         assert b" 400 " in await served.raw(head + b"\x1f\x8b\x08\x00")
@@ -230,7 +230,7 @@ BAD_PATHS = [
 
 @pytest.mark.parametrize(("path", "field"), BAD_PATHS, ids=[p[12:30] for p, _ in BAD_PATHS])
 async def test_bad_session_ids_are_refused(tmp_path: Path, path: str, field: bytes) -> None:
-    """The answer 400 names the field `session_id`."""
+    """The 400 response names the field `session_id`."""
     async with serving(tmp_path) as served:
         answer = await served.raw(f"POST {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
         assert b" 400 " in answer, answer
@@ -321,7 +321,7 @@ async def test_queries_are_read_as_strictly_as_bodies(tmp_path: Path, path: str,
 
 
 async def test_callers_over_the_limit_are_refused_while_the_others_continue(tmp_path: Path) -> None:
-    """The node's OVERLOADED becomes 503. The operations that it took are answered."""
+    """The node's OVERLOADED becomes 503. The operations that it accepted are answered."""
     node = FakeNode()
     node.hold, node.running_max = asyncio.Event(), 50
     async with serving(tmp_path, node) as served:
@@ -336,7 +336,7 @@ async def test_callers_over_the_limit_are_refused_while_the_others_continue(tmp_
 
 
 async def test_a_caller_that_disconnects_does_no_harm(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A caller may hang up at any moment. The node finishes a complete request, and the log stays empty."""
+    """A caller may disconnect at any moment. The node finishes a complete request, and the log stays empty."""
     with caplog.at_level(logging.WARNING):
         node = FakeNode()
         node.hold = asyncio.Event()
@@ -358,7 +358,7 @@ async def test_a_caller_that_disconnects_does_no_harm(tmp_path: Path, caplog: py
 
 
 async def test_a_slash_or_a_plus_that_was_not_encoded_is_named(tmp_path: Path) -> None:
-    """A public key in Base64 is a good id, and has both."""
+    """A Base64 public key is a valid id, and can contain both."""
     async with serving(tmp_path) as served:
         for method, path, status, hint in [
             ("POST", "/v1/sessions/ab/cd=/create", 404, "write %2F"),

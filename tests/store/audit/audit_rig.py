@@ -1,4 +1,4 @@
-"""An audit trail that writes only when the test says so, a history to write, and a disk that fails and forgets."""
+"""An audit trail that writes only on demand, a history to write, and a disk that fails and loses data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The audit trail on failing disks: no event may be missing or doubled, whatever disk and process do."""
+"""The audit trail on failing disks: no event may be lost or duplicated, whatever the disk and the process do."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_a_crash_at_any_byte_of_the_tail_loses_and_duplicates_nothing(file_bytes
 
 
 def test_blocks_that_never_reached_the_disk_are_cut_with_all_that_follows() -> None:
-    """Lines behind a hole of zeros were never durable. The trail cuts them off and writes them again."""
+    """Lines after a hole of zeros were never durable. The trail truncates them and writes them again."""
     log = history(9)
     rig = Rig()
     rig.write(log)
@@ -68,7 +68,7 @@ def test_a_failing_disk_is_reported_once_and_loses_nothing(fault: str, file_byte
 
 
 def test_after_a_failed_sync_the_lines_go_to_a_new_file() -> None:
-    """The trail cuts the file whose sync failed to its durable part and never writes to it again."""
+    """The trail truncates the file whose sync failed to its durable part and never writes to it again."""
     log = history(4)
     disk = FaultyDisk()
     rig = Rig(disk=disk)
@@ -131,7 +131,7 @@ def test_what_was_reported_durable_survives_a_power_loss() -> None:
 
 
 def test_a_full_backlog_becomes_a_gap_and_memory_stays_bounded() -> None:
-    """The trail leaves out events that its queue cannot hold. It reports that once and records the gap in its files."""
+    """The trail drops events that its queue cannot hold. It reports that once and records the gap in its files."""
     log = history(100)
     disk = FaultyDisk()
     rig = Rig(disk=disk, backlog_events_max=20)
@@ -173,7 +173,7 @@ def test_the_durable_index_never_runs_ahead_of_the_disk() -> None:
 
 
 def test_events_are_written_together_on_request() -> None:
-    """An event alone causes no sync. `write_soon` writes all waiting events with a single one."""
+    """A single event causes no sync. `write_soon` writes all pending events with one sync."""
     log = history(50)
     rig = Rig()
     trail = rig.trail(start_writer=True)
@@ -187,7 +187,7 @@ def test_events_are_written_together_on_request() -> None:
 
 
 def test_a_hanging_disk_blocks_neither_append_nor_close() -> None:
-    """The node goes on while a sync hangs. When the sync returns, the writer thread writes what has gathered."""
+    """The node keeps running while a sync hangs. When the sync returns, the writer thread writes the backlog."""
 
     class HangingDisk(FaultyDisk):
         entered, go = threading.Event(), threading.Event()

@@ -1,4 +1,4 @@
-"""Audit files of other formats are read by their columns or refused, and no bytes that may count are destroyed."""
+"""Audit files in other formats are read by their columns or refused. No data that may matter is destroyed."""
 
 import json
 import zlib
@@ -100,7 +100,7 @@ def test_one_chain_leads_from_format_1_into_a_new_file():
     assert before.items() < everything(rig).items()
     report = rig.verify()
     assert (report.problems, report.gaps, report.first, report.head, rig.troubles) == ([], [], 1, head, [])
-    lines = list(rig.trail().read(0))  # From now on the newest file has the present layout.
+    lines = list(rig.trail().read(0))  # From now on the newest file has the current layout.
     assert [line["number"] for line in lines] == list(range(1, events[-1][0] + 1))
     assert {line["asked_by"] for line in lines} == {None}
     assert all(line["time"].endswith("Z") for line in lines)
@@ -119,7 +119,7 @@ def test_one_chain_leads_from_format_1_into_a_new_file():
     ],
 )
 def test_what_cannot_be_read_is_kept(damage):
-    """The same damage comes twice, so that what is kept the second time must not replace the first."""
+    """The same damage occurs twice, and the second saved copy must not replace the first."""
     log, rig = history(9), Rig()
     rig.write(log)
     (path,) = rig.files()
@@ -188,7 +188,7 @@ def with_one_event_changed(batch, **changes):
     ],
 )
 def test_the_first_event_of_level_3_starts_a_file_of_version_4(changes, restart_after):
-    """The batches behind it would fit version 3, and stay in that file, also after a restart."""
+    """Later batches would fit version 3, but stay in that file, even after a restart."""
     log, rig = with_one_event_changed(4, **changes), Rig()
     rig.write(log[:restart_after])
     trail = rig.trail()

@@ -1,4 +1,4 @@
-"""Files of signed heads as people keep them, and who may vouch for a head."""
+"""Files of signed heads as users store them, and who may sign a head."""
 
 import itertools
 import json
@@ -54,7 +54,7 @@ def test_harmless_edits_have_no_effect(here):
 
 
 def test_a_head_of_an_earlier_release_verifies(here):
-    """It has the whole file of the certificate, and a signature with SHA-256 whatever the curve."""
+    """It contains the whole certificate file, and a SHA-256 signature regardless of the curve."""
     node = holder(ROOT, URI)
     head = {"cluster": "test", "node": "vpn-1", "number": 9, "head": "00" * 32, "time": "2026-12-22T10:00:00+00:00"}
     head["certificate"] = "\ufeffsubject=[vpn-1]\r\n" + pem_of([node.cert]).decode().replace("\n", "\r\n")
@@ -81,7 +81,7 @@ def test_nothing_is_signed_with_a_key_that_is_too_small_for_a_hash(here):
 
 
 def test_only_a_ca_may_be_an_intermediate_between_the_node_and_the_root(here):
-    """Otherwise every holder of a certificate could make one for a node."""
+    """Otherwise any certificate holder could issue a certificate for a node."""
     user = holder(ROOT, "raftstore-client://test/alice/read")
     last = authority("last", issuer=ROOT, path_length=0)
     below_last = authority("below", issuer=last)

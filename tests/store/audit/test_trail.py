@@ -52,7 +52,7 @@ def test_the_fast_encoder_writes_the_same_bytes_as_the_plain_one(layout: Layout)
 
 
 def test_a_replay_from_an_older_snapshot_writes_nothing_twice() -> None:
-    """Wherever the replayed log begins, it adds only events that the trail does not have yet."""
+    """Wherever the replay starts, it adds only events that the trail does not have yet."""
     log = history(12)
     for start in range(8):
         rig = Rig()
@@ -88,7 +88,7 @@ def test_a_snapshot_beyond_the_trail_is_recorded_as_a_gap() -> None:
 
 
 def test_a_nonconsecutive_batch_is_a_gap_and_not_an_error() -> None:
-    """If event numbers jump without a snapshot, the trail records a gap and goes on."""
+    """If event numbers jump without a snapshot, the trail records a gap and continues."""
     log = history(6)
     rig = Rig()
     rig.write(log[:2] + log[4:])
@@ -98,7 +98,7 @@ def test_a_nonconsecutive_batch_is_a_gap_and_not_an_error() -> None:
 
 
 def test_a_node_ignores_archived_files_in_its_directory() -> None:
-    """Somebody may have put them back there. The node must not go on in one, and must not remove any."""
+    """Someone may have copied them back. The node must neither append to them nor remove them."""
     log = history(6)
     rig = Rig()
     rig.write(log[:3])
@@ -139,7 +139,7 @@ def test_one_group_spreads_over_files() -> None:
 
 
 def test_batches_without_events_move_the_durable_index() -> None:
-    """An entry without events counts as durable as soon as all events before it are."""
+    """An entry without events counts as durable as soon as all events before it do."""
     log = history(2)
     trail = Rig().trail()
     trail.append(1, 1, [], GENESIS_HEAD)
@@ -153,7 +153,7 @@ def test_batches_without_events_move_the_durable_index() -> None:
 
 
 def test_a_trail_of_another_history_is_reported() -> None:
-    """The replayed log reaches the end of the files with another chain head, and the trail reports it."""
+    """The replayed log reaches the end of the files with a different chain head, and the trail reports it."""
     log = history(4)
     rig = Rig()
     rig.write(log)
@@ -173,7 +173,7 @@ def test_the_files_of_another_node_are_refused() -> None:
 
 
 def test_a_file_with_a_damaged_header_is_renamed_and_written_again() -> None:
-    """A complete but wrong header is no torn write, so the trail keeps the file for people to look at."""
+    """A complete but invalid header is not a torn write, so the trail keeps the file for inspection."""
     log = history(30)
     rig = Rig(file_bytes_max=3000)
     rig.write(log)
@@ -186,7 +186,7 @@ def test_a_file_with_a_damaged_header_is_renamed_and_written_again() -> None:
 
 
 def test_an_event_that_cannot_be_encoded_costs_only_its_batch() -> None:
-    """The trail reports the bug, records a gap instead of the batch, and goes on."""
+    """The trail reports the bug, records a gap instead of the batch, and continues."""
     log = history(3)
     rig = Rig()
     index, first, events, head = log[1]
@@ -197,7 +197,7 @@ def test_an_event_that_cannot_be_encoded_costs_only_its_batch() -> None:
 
 
 def test_reading_finds_its_place_in_a_large_file() -> None:
-    """Whichever number a reader names, it gets exactly the durable events after it."""
+    """Whichever number a reader passes, it gets exactly the durable events after it."""
     log = history(300)
     rig = Rig(file_bytes_max=100_000)
     trail = rig.write(log[:299])

@@ -77,7 +77,7 @@ def test_every_changed_byte_is_found(tmp_path: Path) -> None:
     (path,) = write_trail(tmp_path / "a", batches=4, skipped=range(2, 3), file_bytes_max=1 << 20)
     content = path.read_bytes()
     assert not verify_files([path]).problems
-    for at in range(len(content) - 1):  # Without the last newline the file merely ends torn, which another test covers.
+    for at in range(len(content) - 1):  # Without the last newline it is just a torn tail, tested elsewhere.
         path.write_bytes(content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :])
         problems = verify_files([path]).problems
         assert problems and path.name in problems[0], at
@@ -126,7 +126,7 @@ def test_a_missing_or_foreign_file_is_found(tmp_path: Path) -> None:
 
 
 def test_only_the_newest_file_may_have_a_torn_tail(tmp_path: Path) -> None:
-    """A crash can tear only the end of the newest file, so a torn end anywhere else is damage."""
+    """A crash can tear only the tail of the newest file, so a torn tail anywhere else is corruption."""
     files = write_trail(tmp_path / "a", batches=20)
     whole = verify_files(files)
     for path in (files[0], files[-1]):
@@ -142,12 +142,12 @@ def test_only_the_newest_file_may_have_a_torn_tail(tmp_path: Path) -> None:
 
 
 def test_an_empty_list_of_files_is_not_a_problem(tmp_path: Path) -> None:
-    """The report of no files has no problems and no events."""
+    """The report has no problems and no events."""
     report = verify_files([])
     assert (report.problems, report.first, report.last) == ([], 0, 0)
 
 
-# An event with a deep value, which no encoder accepts.
+# An event with a deeply nested value, which no encoder accepts.
 DEEP = (
     b'[1,1,1,1,"Renewed",'
     + b"[" * 900
@@ -160,7 +160,7 @@ DEEP = (
     "garbage", [b"", b"\n", b"[" * 100_000 + b"\n", b"\xff\x00\n", b'{"event":1}\n', b"1" * 3_000_000, DEEP]
 )
 def test_garbage_never_raises(tmp_path: Path, garbage: bytes) -> None:
-    """The verifier answers with a report, whatever a file holds."""
+    """The verifier returns a report, whatever a file contains."""
     (path,) = write_trail(tmp_path / "a", batches=2, file_bytes_max=1 << 20)
     content = path.read_bytes()
     for where in (0, content.index(b"\n") + 1):
@@ -194,7 +194,7 @@ def test_a_gap_is_filled_only_by_a_trail_that_has_all_of_it(tmp_path: Path) -> N
 
 
 def test_gaps_that_are_not_listed_are_a_problem(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise nobody would ask whether another trail fills them."""
+    """Otherwise no one would check whether another trail fills them."""
     monkeypatch.setattr(verify, "GAPS_MAX", 1)
     (path,) = write_trail(tmp_path / "a", batches=9, skipped=range(3, 4), file_bytes_max=1 << 20)
     assert not verify_files([path]).problems
@@ -206,7 +206,7 @@ def test_gaps_that_are_not_listed_are_a_problem(tmp_path: Path, monkeypatch: pyt
 
 
 def test_a_divergence_is_found_where_it_begins(tmp_path: Path) -> None:
-    """Each trail is sound by itself, but they differ. The comparison names the first event that differs."""
+    """Each trail is valid on its own, but they differ. The comparison names the first event that differs."""
     reports = [
         verify_files(write_trail(tmp_path / "a", batches=30)),
         verify_files(write_trail(tmp_path / "b", node="vpn-2", batches=20, changed_at=17)),
@@ -216,7 +216,7 @@ def test_a_divergence_is_found_where_it_begins(tmp_path: Path) -> None:
 
 
 def test_trails_that_share_nothing_prove_nothing(tmp_path: Path) -> None:
-    """If no batch is in both trails, or they are of different clusters, the comparison says so."""
+    """If the trails share no batch, or belong to different clusters, the comparison reports that."""
     early = verify_files(write_trail(tmp_path / "a", batches=3))
     late = verify_files(write_trail(tmp_path / "b", node="vpn-2", batches=30, file_bytes_max=900, files_max=2))
     other = verify_files(write_trail(tmp_path / "c", node="vpn-3", cluster="lab"))

@@ -1,4 +1,4 @@
-"""Frames: it does not matter how the network cuts a stream, and the decoder never keeps more than its bound."""
+"""Frames: it does not matter how the network splits a stream, and the decoder never buffers more than its bound."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def drain(decoder: FrameDecoder, pieces: list[bytes]) -> list[Frame]:
 @settings(max_examples=200, deadline=None, derandomize=True)
 @given(FRAMES, CUTS)
 def test_any_split_gives_the_same_frames(frames: list[Frame], sizes: list[int]) -> None:
-    """The decoder returns what was encoded, however the stream was cut."""
+    """The decoder returns what was encoded, however the stream was split."""
     stream = b"".join(encode_frame(kind, payload) for kind, payload in frames)
     decoder = FrameDecoder(60)
     assert drain(decoder, cut(stream, sizes)) == frames
@@ -53,7 +53,7 @@ def test_any_split_gives_the_same_frames(frames: list[Frame], sizes: list[int]) 
 def test_garbage_gives_the_same_error_however_it_is_split(
     frames: list[Frame], garbage: bytes, sizes: list[int]
 ) -> None:
-    """The decoder returns all frames before a fault and none after it, however the stream was cut."""
+    """The decoder returns all frames before an error and none after it, however the stream was split."""
     stream = b"".join(encode_frame(kind, payload) for kind, payload in frames) + garbage
     whole, pieces = FrameDecoder(60), FrameDecoder(60)
     first = drain(whole, [stream])
@@ -66,7 +66,7 @@ def test_garbage_gives_the_same_error_however_it_is_split(
 @settings(max_examples=200, deadline=None, derandomize=True)
 @given(st.binary(max_size=100), CUTS)
 def test_the_hello_phase_gives_one_frame_then_the_rest(rest: bytes, sizes: list[int]) -> None:
-    """Before `open` the decoder returns one small frame only. The larger bound counts for what follows."""
+    """Before `open` the decoder returns only one small frame. The larger bound applies to what follows."""
     decoder = FrameDecoder(1000, hello_bytes_max=20)
     stream = encode_frame(FrameType.HELLO, b"hi") + encode_frame(FrameType.MESSAGE, rest)
     assert decoder.feed(stream) == [(FrameType.HELLO, b"hi")]
@@ -75,7 +75,7 @@ def test_the_hello_phase_gives_one_frame_then_the_rest(rest: bytes, sizes: list[
 
 
 def test_a_hello_beyond_its_bound_is_refused() -> None:
-    """Before its hello, nobody may send a frame as large as a member's."""
+    """Before its hello, a peer may not send frames as large as a member's."""
     decoder = FrameDecoder(1000, hello_bytes_max=20)
     assert decoder.feed(encode_frame(FrameType.HELLO, bytes(21))) == []
     assert decoder.fault is FrameFault.TOO_BIG

@@ -1,4 +1,4 @@
-"""The requests of a node in short calls, such as `requests.renew("s", 1, None, timeout_ms)`."""
+"""Shorthand for a node's requests, such as `requests.renew("s", 1, None, timeout_ms)`."""
 
 from collections.abc import Callable
 from typing import Any

@@ -21,7 +21,7 @@ class Told(NamedTuple):
 
 
 def judge(world: World, told: list[Told]) -> None:
-    """Compare what callers were told with the one history on which all nodes agree."""
+    """Compare the answers that callers got with the single history on which all nodes agree."""
     at = {name: FIELDS.index(name) for name in FIELDS}
     history = [world.history[number] for number in sorted(world.history)]
     assert [e[at["number"]] for e in history] == list(range(1, len(history) + 1))
@@ -47,7 +47,7 @@ def judge(world: World, told: list[Told]) -> None:
 def judge_one(item: Told, found: tuple[str, tuple[object, ...], dict[str, int]] | None) -> None:
     answer = item.caller.answer
     if item.caller.refused is not None:
-        assert item.caller.seq == 0  # The operation never got a number, so it can be nowhere.
+        assert item.caller.seq == 0  # The operation never got a number, so it cannot be in the history.
     elif answer is None:
         pass  # The process died before it could answer.
     elif not answer.decided:

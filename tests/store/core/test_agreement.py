@@ -1,4 +1,4 @@
-"""A replica whose state is wrong is found, and the majority decides which one that is."""
+"""A replica with a corrupt state is detected, and the majority decides which one it is."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class Rig:
         self.sum = self.apply(5)
 
     def apply(self, index: int) -> int:
-        """Apply the entries up to `index`, and return the sum that the state has then."""
+        """Apply the entries up to `index`, and return the resulting state checksum."""
         self.machine.index = index
         return state_sum(self.machine)
 
     def hear(self, node_id: str, total: int, *, store_id: int | None = None, origin: int | None = None) -> None:
-        """Hear the sum that another node has after the same entry."""
+        """Receive another node's checksum for the same entry."""
         store_id = SEATS.get(node_id, 4) if store_id is None else store_id
         its_sum = StateSum(self.machine.index, total, store_id if origin is None else origin)
         self.agreement.note(node_id, store_id, its_sum)
@@ -69,7 +69,7 @@ def test_a_node_may_act_when_a_majority_agrees() -> None:
 
 
 def test_only_seats_count() -> None:
-    """Node c runs on another data directory than the cluster map names, and d has no seat at all."""
+    """Node c runs on a different data directory from the one in the cluster map, and d has no seat at all."""
     rig = Rig()
     rig.agreement.compare()
     rig.hear("c", rig.sum, store_id=33)
@@ -89,7 +89,7 @@ def test_a_node_that_differs_from_a_majority_stops() -> None:
 
 
 def test_nodes_that_differ_wait_for_a_majority() -> None:
-    """Node a had a majority before, and needs one again since b differs. It says so once."""
+    """Node a had a majority before, and needs one again now that b differs. It reports that once."""
     rig = Rig()
     rig.agreement.compare()
     rig.hear("b", rig.sum)
@@ -105,7 +105,7 @@ def test_nodes_that_differ_wait_for_a_majority() -> None:
 
 
 def test_a_state_and_its_copy_cannot_outvote_a_node() -> None:
-    """Node c has got its state from b, so there is one voice against one."""
+    """Node c got its state from b, so it is one vote against one."""
     rig = Rig()
     rig.agreement.compare()
     rig.hear("b", 0)
@@ -114,7 +114,7 @@ def test_a_state_and_its_copy_cannot_outvote_a_node() -> None:
 
 
 def test_a_copy_gives_no_majority_while_someone_disagrees() -> None:
-    """Node b has got its state from a. A new directory with the same state must get no seat then."""
+    """Node b got its state from a. A new directory with the same state must not get a seat in that case."""
     rig = Rig()
     rig.agreement.compare()
     rig.hear("c", 0)
@@ -123,7 +123,7 @@ def test_a_copy_gives_no_majority_while_someone_disagrees() -> None:
 
 
 def test_checksums_from_before_a_mismatch_do_not_clear_it() -> None:
-    """Node c is far behind, and tells the last sum that it has. Later it gets its state from a."""
+    """Node c is far behind, and reports its last checksum. Later it gets its state from a."""
     rig = Rig()
     rig.agreement.compare()
     rig.hear("b", rig.sum)
@@ -139,7 +139,7 @@ def test_checksums_from_before_a_mismatch_do_not_clear_it() -> None:
 
 
 def test_a_mismatch_ends_with_its_data_directory_when_a_majority_agrees() -> None:
-    """Node b has got an empty directory. That alone is not enough, because c may yet say what b has said."""
+    """Node b now has an empty directory. That alone is not enough, because c may still report what b did."""
     rig = Rig()
     rig.agreement.compare()
     rig.hear("b", rig.sum)
@@ -156,7 +156,7 @@ def test_a_mismatch_ends_with_its_data_directory_when_a_majority_agrees() -> Non
 
 
 def test_an_undisputed_copy_is_enough() -> None:
-    """Node c is down, and b has got its state from a. Otherwise the loss of one disk could stop the cluster."""
+    """Node c is down, and b got its state from a. Otherwise the loss of one disk could stop the cluster."""
     rig = Rig()
     rig.agreement.compare()
     rig.hear("b", rig.sum, origin=SEATS["a"])
@@ -165,7 +165,7 @@ def test_an_undisputed_copy_is_enough() -> None:
 
 @pytest.mark.parametrize("origin_of_c", [SEATS["b"], SEATS["c"]])
 def test_a_copy_counts_as_computed_here_when_it_is_beyond_doubt(origin_of_c: int) -> None:
-    """That is so when all seats agree, or a majority of the origins."""
+    """That is the case when all seats agree, or a majority of the origins do."""
     rig = Rig()
     rig.machine.origin = SEATS["b"]
     rig.agreement.compare()
@@ -197,13 +197,13 @@ def cluster_with_session(seed: int) -> World:
 
 
 def damage(node: VirtualNode) -> None:
-    """Change one field of one session in the memory of that node."""
+    """Change one field of one session in that node's memory."""
     sessions = node.cor.replica.machine.sessions
     sessions["s"] = sessions["s"]._replace(created_at_ms=sessions["s"].created_at_ms + 1)
 
 
 def compare(world: World) -> None:
-    """Let all nodes compare their states now. They do that whenever a node joins."""
+    """Make all nodes compare their states now, as they do whenever a node joins."""
     leader = world.leader
     assert leader is not None
     world.nodes[leader].cor.submit(Ticket(Request(ops.join)))
@@ -211,7 +211,7 @@ def compare(world: World) -> None:
 
 @pytest.mark.parametrize("leads", [True, False])
 def test_the_corrupt_node_stops_and_the_others_continue(leads: bool) -> None:
-    """That it leads does not help it."""
+    """Being the leader does not help it."""
     world = cluster_with_session(50)
     wrong = next(node for name, node in world.nodes.items() if (name == world.leader) is leads)
     right = [node for node in world.nodes.values() if node is not wrong]
@@ -255,7 +255,7 @@ def test_no_node_owns_a_session_until_there_is_a_majority() -> None:
 
 
 def test_a_node_whose_disk_holds_a_corrupt_state_never_gets_a_lease() -> None:
-    """Its snapshot is whole. Only the others can tell that it is wrong."""
+    """Its snapshot is intact. Only the other nodes can detect that the state is wrong."""
     world = cluster_with_session(52)
     wrong = world.nodes["vpn-1"]
     damage(wrong)
@@ -275,7 +275,7 @@ def test_a_node_whose_disk_holds_a_corrupt_state_never_gets_a_lease() -> None:
 
 
 def test_a_new_disk_gets_no_seat_with_the_state_of_a_corrupt_leader() -> None:
-    """The leader has fed its wrong state to an empty directory."""
+    """The leader has replicated its corrupt state to an empty directory."""
     world = cluster_with_session(53)
     leader = world.nodes[world.leader or ""]
     right, wiped = (node for node in world.nodes.values() if node is not leader)
@@ -291,7 +291,7 @@ def test_a_new_disk_gets_no_seat_with_the_state_of_a_corrupt_leader() -> None:
 
 
 def test_a_corrupt_leader_and_a_lagging_node_do_not_stop_the_correct_one() -> None:
-    """The node has a seat, and got the wrong state as a snapshot while the right node was down. Both restart, too."""
+    """The node has a seat, and got the corrupt state as a snapshot while the correct node was down. Both restart."""
     world = cluster_with_session(54)
     leader = world.nodes[world.leader or ""]
     right, behind = (node for node in world.nodes.values() if node is not leader)
@@ -314,7 +314,7 @@ def test_a_corrupt_leader_and_a_lagging_node_do_not_stop_the_correct_one() -> No
 
 
 def test_the_others_continue_when_an_operator_has_wiped_the_node_that_differs() -> None:
-    """The third node has its state from the leader, so nobody could tell who is wrong."""
+    """The third node got its state from the leader, so it was impossible to tell which node is wrong."""
     world = cluster_with_session(54)
     leader = world.nodes[world.leader or ""]
     wrong, behind = (node for node in world.nodes.values() if node is not leader)

@@ -1,4 +1,4 @@
-"""Cluster time at one node: it is never ahead of the truth, and jumps only after a stop of the whole cluster."""
+"""Cluster time at one node: it is never ahead of real time, and jumps only after a full cluster stop."""
 
 import pytest
 
@@ -33,7 +33,7 @@ def test_time_advances_from_the_anchor_by_local_monotonic_time() -> None:
     ],
 )
 def test_the_jump_after_a_stop(last_wall_ms: int, passed_ms: int, jump_ms: int, notice: str | None) -> None:
-    """Cluster time jumps by the wall time that passed. It does not if that is too long or negative."""
+    """Cluster time jumps by the elapsed wall time, unless that is too long or negative."""
     clock = FakeClock()
     clock.wall = 1_700_000_000_000 + passed_ms
     jump, told = ClusterClock(clock).resume_jump_ms(last_wall_ms, DAY_MS)
@@ -42,7 +42,7 @@ def test_the_jump_after_a_stop(last_wall_ms: int, passed_ms: int, jump_ms: int, 
 
 
 def test_a_follower_takes_its_anchor_from_every_entry_and_a_leader_keeps_its_own() -> None:
-    """An entry's time is old by the time that the commit took, so a leader would fall behind with each one."""
+    """An entry's timestamp is stale by the commit latency, so a leader would fall further behind with each one."""
     rig = ReplicaRig()
     rig.stamp_ms = 2_000
     rig.by("vpn-2", ops.renew_lease)
@@ -69,7 +69,7 @@ def test_a_leader_without_an_anchor_takes_it_from_its_resume_entry() -> None:
 
 
 def test_the_resume_of_another_leader_makes_no_other_node_live() -> None:
-    """A follower may see that entry much later. So only an operation of its own makes its anchor count."""
+    """A follower may see that entry much later, so only an operation of its own validates its anchor."""
     rig = ReplicaRig()
     rig.cluster_clock.is_live = False
     rig.entry(jump=0)
@@ -81,7 +81,7 @@ def test_the_resume_of_another_leader_makes_no_other_node_live() -> None:
 def test_no_node_counts_from_before_an_entry_was_made(seed: int) -> None:
     """A node that is ahead of its leader would end the leases of others too early if it became the next leader.
 
-    One node is cut off for a while, so that it receives many entries at once, long after the one before them.
+    One node is cut off for a while, so that it receives many entries immediately, long after the one before them.
     """
     world = ready_world(seed)
     leader = world.nodes[str(world.leader)].cor
@@ -101,8 +101,8 @@ def test_no_node_counts_from_before_an_entry_was_made(seed: int) -> None:
 def test_a_dead_node_is_gone_as_soon_as_its_lease_has_ended(is_leader: bool, seed: int) -> None:
     """The node dies right after a renewal. If it led, the others apply that renewal only after their election.
 
-    Its clients wait for every millisecond after the end of the lease. So the time of the election must count, and the
-    leader must not wait for its next round of house-keeping. All of this is virtual time.
+    Its clients wait for every millisecond after the end of the lease. So the election time must count, and the leader
+    must not wait for its next round of housekeeping. All of this is virtual time.
     """
     world = ready_world(seed)
     dead = next(node for node in world.nodes.values() if (node.node_id == world.leader) == is_leader)

@@ -1,9 +1,9 @@
-"""Random operations and faults in a whole cluster on virtual time, judged by its audit trail.
+"""Random operations and faults in a whole cluster on virtual time, checked against its audit trail.
 
 Each seed is a schedule of its own. It has races, migrations, failovers and impatient callers, and it has cuts, pauses,
-crashes that lose writes, lost disks, slow disks and drifting clocks. Some logs are cut, so that a node that lags gets a
-snapshot. At every instant the world checks that no session has two owners, and readers check that they read nothing
-old. At the end the test compares what callers were told with the trail. The parameter of a failed test is its seed.
+crashes that lose writes, lost disks, slow disks and drifting clocks. Some logs are compacted, so that a node that lags
+gets a snapshot. At every instant the world checks that no session has two owners, and readers check that no read is
+stale. At the end the test compares the callers' answers with the trail. The parameter of a failed test is its seed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SEEDS = some_of(range(1, 13))
 
 
 class Load:
-    """Callers at every node, which ask for random operations on a few sessions."""
+    """Callers at every node, which request random operations on a few sessions."""
 
     def __init__(self, world: World, rng: Random) -> None:
         self.world = world
@@ -44,7 +44,7 @@ class Load:
         self.told.append(Told(node.node_id, node.core.incarnation, request, node.submit(request), deadline_ms))
 
     def _read(self, node: VirtualNode) -> None:
-        """Read, and check that the result is not older than what anybody was told before the read began."""
+        """Read, and check that the result is no older than any answer returned before the read began."""
         session_id, core = self.rng.choice(SESSIONS), node.cor
         answers = [told.caller.answer for told in self.told if told.request.session_id == session_id]
         known = max((a.record.state_version for a in answers if a and a.decided and a.reason is None), default=0)
@@ -82,7 +82,7 @@ class Load:
 
 
 class Faults:
-    """Causes random faults, one or several at a time. `heal` ends them all."""
+    """Injects random faults, one or several at a time. `heal` clears them all."""
 
     def __init__(self, world: World, rng: Random) -> None:
         self.world = world
@@ -110,7 +110,7 @@ class Faults:
                     node.crash()
             case "wipe":
                 if all(n.core is not None and n.core.raft.has_seat for n in world.nodes.values()):
-                    node.crash()  # One at a time, because a cluster cannot lose a majority of its disks.
+                    node.crash()  # One at a time, because a cluster cannot survive losing a majority of its disks.
                     node.disk.wipe()
                     node.restart()
             case "slow_disk":

@@ -28,7 +28,7 @@ def leader_and_others(world: World) -> tuple[VirtualNode, list[VirtualNode]]:
 
 
 def test_a_refusal_leaves_nothing_for_the_garbage_collector() -> None:
-    """Without a majority the node refuses very many callers. Cleaning up after them must not hold it up."""
+    """Without a majority the node refuses many callers. Cleaning up after them must not stall it."""
     world = ready_world(30)
     leader, _ = leader_and_others(world)
     world.cut([leader.node_id])
@@ -58,7 +58,7 @@ def test_an_idle_follower_is_woken_by_its_leader_alone(monkeypatch: pytest.Monke
     monkeypatch.setattr(Core, "_tick", lambda core, now: (ticked.append(core), tick(core, now)))
     world.run(3_000)
     for follower in followers:
-        assert fired.count(follower.cor._timer) <= 3  # The first timers were set before.
+        assert fired.count(follower.cor._timer) <= 3  # The first timers were set earlier.
         assert ticked.count(follower.cor) >= 29
 
 
@@ -89,7 +89,7 @@ def test_an_owner_learns_immediately_what_others_do_to_its_sessions() -> None:
 
 
 def test_each_change_of_leader_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    """Every node says who leads which term. A new session or connection is no reason to say it again."""
+    """Every node logs the leader of each term. A new session or connection does not repeat the message."""
     caplog.set_level(logging.INFO, logger="raftstore.node")
     world = ready_world(36)
     old, (other, third) = leader_and_others(world)
@@ -112,7 +112,7 @@ def test_each_change_of_leader_is_logged_once(caplog: pytest.LogCaptureFixture) 
 
 
 def test_a_node_without_peers_does_not_log_that_it_leads(caplog: pytest.LogCaptureFixture) -> None:
-    """Nobody else could lead, so that is no news."""
+    """No other node could lead, so it is not worth logging."""
     caplog.set_level(logging.INFO, logger="raftstore.node")
     world = ready_world(39, size=1)
     assert world.leader == "vpn-1"
@@ -157,7 +157,7 @@ def test_commits_go_out_before_they_are_applied_and_nothing_is_read_here_until_t
 
 
 def without_read_lease(leader: VirtualNode) -> None:
-    """Make the leader ask a majority for each read."""
+    """Make the leader confirm each read with a majority."""
     raft = leader.cor.raft
     raft.timing = replace(raft.timing, read_lease_ns=0)
     raft.read_lease_until_ns = 0
@@ -191,7 +191,7 @@ def test_a_reader_is_answered_though_another_link_of_the_leader_broke() -> None:
 
 
 def test_an_answer_for_an_earlier_connection_is_not_sent_to_the_next() -> None:
-    """A restarted reader numbers its requests anew, so an old answer could confirm the wrong one."""
+    """A restarted reader restarts its request numbers, so an old answer could confirm the wrong request."""
     world = ready_world(34)
     leader, (reader, _) = leader_and_others(world)
     told: list[bool] = []
@@ -210,7 +210,7 @@ def test_an_answer_for_an_earlier_connection_is_not_sent_to_the_next() -> None:
 
 @pytest.mark.plain
 def test_an_op_that_a_leader_was_not_ready_for_is_sent_again() -> None:
-    """The leader refuses to take the operation for now. The caller only waits a little longer."""
+    """The leader refuses the operation for now. The caller only waits a little longer."""
     world = ready_world(35)
     leader, (other, _) = leader_and_others(world)
     accept = leader.cor.leader.accept_forwarded
@@ -224,7 +224,7 @@ def test_an_op_that_a_leader_was_not_ready_for_is_sent_again() -> None:
 
 
 def test_a_frame_that_is_not_a_message_closes_the_link() -> None:
-    """The node reports the frame, closes the link and goes on."""
+    """The node reports the frame, closes the link and continues."""
     world = ready_world(36)
     node, (peer, _) = leader_and_others(world)
     for frame in (b"", b"\x92\x21", b"\xc1\xff", b"\x92\x20\x07"):
@@ -249,7 +249,7 @@ class Buggy:
 
 @pytest.mark.plain
 def test_a_bug_stops_the_node_permanently() -> None:
-    """After an unexpected error nothing can be trusted. The node owns nothing, and answers only what is certain."""
+    """After an unexpected error nothing can be trusted. The node owns nothing, and gives only definite answers."""
     world = ready_world(37)
     requests = requests_of(world)
     node = world.nodes["vpn-1"]
@@ -280,7 +280,7 @@ def test_a_stopped_node_gives_a_definite_answer_for_unsent_ops() -> None:
 
 
 def test_an_owner_that_missed_its_loss_learns_it_from_a_snapshot() -> None:
-    """Another node took its session, and the others have cut their logs. After the snapshot it owns nothing."""
+    """Another node took its session, and the others have compacted their logs. After the snapshot it owns nothing."""
     world = ready_world(39)
     requests = requests_of(world)
     owner, taker = world.nodes["vpn-1"], world.nodes["vpn-2"]
@@ -300,7 +300,7 @@ def test_an_owner_that_missed_its_loss_learns_it_from_a_snapshot() -> None:
 
 
 def test_a_wiped_member_gets_a_snapshot_and_votes_again() -> None:
-    """No node has the old entries any more, so the member gets the whole state and then the rest of the log."""
+    """No node still has the old entries, so the member gets the whole state and then the rest of the log."""
     world = ready_world(40)
     requests = requests_of(world)
     for i in range(5):
@@ -319,7 +319,7 @@ def test_a_wiped_member_gets_a_snapshot_and_votes_again() -> None:
 
 
 def test_a_cluster_comes_back_from_its_snapshots() -> None:
-    """All nodes are killed after their logs were cut. Everything acknowledged is there, and nobody owns it yet."""
+    """All nodes are killed after compacting their logs. Everything acknowledged survives, and is not owned yet."""
     world = ready_world(41)
     requests = requests_of(world)
     node = world.nodes["vpn-1"]
@@ -340,7 +340,7 @@ def test_a_cluster_comes_back_from_its_snapshots() -> None:
 
 
 def test_a_late_binding_is_detached_even_if_it_was_noticed_without_a_lease() -> None:
-    """The node learns of the binding while it has no lease, so its detach is refused. It tries again."""
+    """The node learns of the binding while it has no lease, so its detach is refused. It retries."""
     world = ready_world(43)
     requests = requests_of(world)
     _, (node, _) = leader_and_others(world)
@@ -362,7 +362,7 @@ def test_a_late_binding_is_detached_even_if_it_was_noticed_without_a_lease() -> 
 
 @pytest.mark.plain
 def test_a_message_that_breaks_an_invariant_stops_the_node() -> None:
-    """An error while the node handles a message is as final as one in a step."""
+    """An error while the node handles a message is as fatal as one in a step."""
     world = ready_world(45)
     _, (node, other) = leader_and_others(world)
     node.cor.leader.accept_forwarded = lambda *_: 1 // 0  # type: ignore[method-assign, assignment, return-value]
@@ -384,7 +384,7 @@ def test_a_node_stops_owning_a_late_binding_when_it_proposes_the_detach() -> Non
 
 
 def test_refusals_before_a_proposal_have_no_effect_and_a_reason() -> None:
-    """A node that stops or has too much to do refuses at once. Its answer to `owns` does not change."""
+    """A node that is stopping or overloaded refuses immediately. The result of `owns` does not change."""
     world = ready_world(47)
     requests = requests_of(world)
     node = world.nodes["vpn-1"]
@@ -404,7 +404,7 @@ def test_refusals_before_a_proposal_have_no_effect_and_a_reason() -> None:
 
 @pytest.mark.plain
 def test_a_process_stops_when_its_renewal_is_refused_as_superseded() -> None:
-    """It missed the entry in which a newer process of its node joined, but the refusal tells it."""
+    """It missed the entry in which a newer process of its node joined, but learns of it from the refusal."""
     world = ready_world(48)
     leader, (node, _) = leader_and_others(world)
     assert node.do(requests_of(world).create("s", BINDING, None, None, None)).reason is None

@@ -1,8 +1,8 @@
-"""A cluster is disturbed while it is being founded: links change, members restart and directories are lost.
+"""A cluster is disturbed during its bootstrap: links change, members restart and directories are lost.
 
 A member whose directory was lost is forgetful until it has caught up. There are never more forgetful members than a
-cluster of that size may lose. It is a matter of luck whether such a cluster ever serves. But all nodes must tell one
-history, and it must have everything that was acknowledged.
+cluster of that size can tolerate. Such a cluster may or may not ever serve, but all nodes must agree on one history,
+and it must contain everything that was acknowledged.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.support.virtual_cluster import BINDING, MS, VirtualNode, World, reque
 pytestmark = pytest.mark.slow
 
 SEEDS = some_of(range(1, 41))
-JUDGED_MIN = len(SEEDS) // 3  # About half of the clusters find a leader, and only these have a history to judge.
+JUDGED_MIN = len(SEEDS) // 3  # About half of the clusters elect a leader, and only these have a history to check.
 DRIFT_PPM = 10_000
 
 
@@ -62,9 +62,9 @@ class Founding:
             self._create(node)
 
     def _bootstrap(self) -> None:
-        """Let an operator begin the cluster as soon as that is possible.
+        """Have an operator bootstrap the cluster as soon as possible.
 
-        If the founder loses power before the first map is on its disk, the operator has to ask again.
+        If the bootstrapping node loses power before the first map is on its disk, the operator has to retry.
         """
         asked = self.nodes[0]
         if asked.core is not None and asked.core.membership.why_no_bootstrap() is None:
@@ -114,7 +114,7 @@ class Founding:
 
 
 def found(seed: int) -> bool:
-    """Disturb a founding. Returns whether the cluster found a leader, so that its history was judged."""
+    """Disturb a bootstrap. Returns whether the cluster elected a leader, so that its history was checked."""
     cluster = Founding(seed)
     cluster.begin()
     for _ in range(cluster.rng.randint(40, 160)):
@@ -132,7 +132,7 @@ def test_a_disturbed_bootstrap_forks_nothing_and_loses_nothing() -> None:
     """Members that lost their directory meanwhile must not elect a leader that lacks acknowledged entries."""
     judged = []
     for seed in SEEDS:
-        print(f"seed {seed}")  # A failure shows this.
+        print(f"seed {seed}")  # Shown if the test fails.
         if found(seed):
             judged.append(seed)
     assert len(judged) >= JUDGED_MIN, f"only the seeds {judged} were judged"

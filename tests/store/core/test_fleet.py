@@ -1,4 +1,4 @@
-"""Learners cost their leader about one message per heartbeat, and still hear at once of what concerns them."""
+"""Learners cost their leader about one message per heartbeat, and still learn immediately of what concerns them."""
 
 from collections import Counter
 
@@ -69,7 +69,7 @@ def test_all_learners_learn_immediately_that_a_node_is_gone(seed):
 
 
 def test_learners_get_a_large_entry_immediately():
-    """Otherwise a caller at a learner would wait until that has applied a heartbeat's worth of full load."""
+    """Otherwise a caller at a learner would wait until the learner had applied a heartbeat's worth of full load."""
     world = fleet(3)
     leader = world.nodes[world.leader]
     for round_number in range(5):

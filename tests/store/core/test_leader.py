@@ -1,4 +1,4 @@
-"""The duties of a leader: it makes batches within bounds, resumes the cluster clock, and maintains the machine."""
+"""The duties of a leader: it builds batches within bounds, resumes the cluster clock, and maintains the machine."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -106,7 +106,7 @@ def test_a_batch_keeps_within_its_bytes() -> None:
 
 
 def test_a_lowered_limit_sends_larger_groups_back() -> None:
-    """An operator lowers `limits.entry_bytes_max` while large groups wait at the leader. Nobody may stop for that."""
+    """An operator lowers `limits.entry_bytes_max` while large groups wait at the leader. That must stop no node."""
     world = ready_world(1)
     requests = requests_of(world)
     leader = world.nodes[world.leader or ""]
@@ -127,7 +127,7 @@ def test_a_lowered_limit_sends_larger_groups_back() -> None:
 
 
 def test_only_a_few_entries_are_in_flight_at_a_time() -> None:
-    """Further operations gather meanwhile, so that batches grow with the load."""
+    """Further operations accumulate meanwhile, so that batches grow with the load."""
     rig = Rig(batch_ops_max=1)
     for _ in range(6):
         assert rig.forward("vpn-2", 1)
@@ -151,7 +151,7 @@ def test_a_forwarded_group_is_accepted_only_from_the_process_that_made_it() -> N
 
 
 def test_forwarded_groups_wait_in_a_bounded_queue() -> None:
-    """Beyond the bound the leader refuses groups, and their senders try again."""
+    """Beyond the bound the leader refuses groups, and their senders retry."""
     rig = Rig()
     assert all(rig.forward("vpn-2", 1) for _ in range(FORWARDED_GROUPS_MAX))
     assert not rig.forward("vpn-2", 1)
@@ -180,7 +180,7 @@ def test_nothing_is_proposed_before_ready_or_while_leadership_is_handed_over() -
 
 
 def test_a_leader_whose_disk_cannot_keep_up_accepts_nothing() -> None:
-    """Other nodes send their groups again later. Those that came before wait here."""
+    """Other nodes resend their groups later. Groups that arrived earlier wait here."""
     rig = Rig()
     assert rig.forward("vpn-2", 1)
     rig.raft.journal.has_room = False
@@ -225,7 +225,7 @@ def test_a_jump_does_not_double_count_the_wait_for_a_majority() -> None:
 
 
 def test_no_jump_when_a_voter_of_the_election_knew_the_time() -> None:
-    """The cluster did not stop, so its time continues, and only the leases start anew."""
+    """The cluster did not stop, so its time continues, and only the leases restart."""
     rig = Rig()
     rig.replica_rig.cluster_clock.is_live = False
     rig.replica_rig.clock.wall += 5_000
@@ -264,7 +264,7 @@ def test_the_leader_submits_one_sweep_at_a_time() -> None:
 
 
 def test_the_leader_notifies_all_nodes_when_a_lease_has_ended() -> None:
-    """No session is due, but an entry must bring the time. It is proposed only until the machine has that time."""
+    """No session is due, but an entry must carry the time. It is proposed only until the machine has that time."""
     rig = Rig()
     replica = rig.replica_rig
     replica.clock.pass_ms(3_000)
@@ -331,7 +331,7 @@ def test_a_follower_keeps_no_id_of_a_session_that_is_long_forgotten() -> None:
 
 
 def test_leases_restart_when_an_unanchored_leader_resumes() -> None:
-    """Two of three nodes restart while the owner is cut off. Its full lease runs again before anybody may take over."""
+    """Two of three nodes restart while the owner is cut off. Its full lease runs again before any takeover."""
     world = ready_world(21)
     requests = requests_of(world)
     owner = world.nodes["vpn-1"]

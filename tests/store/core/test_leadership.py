@@ -26,7 +26,7 @@ REST_MS = REST_NS // MS
 SHORT_MS = SHORT_LEASE_TIMING["short_lease_ms"]
 LOGGED_MS = SHORT_LEASE_TIMING["lease_ttl_ms"]
 TRANSFER_MS = 400  # a few ticks, and an election without a timeout
-UNNOTICED_MS = 60_000  # A connection that drops its packets looks open for so long.
+UNNOTICED_MS = 60_000  # A connection that drops its packets looks open for this long.
 
 
 class Site(NamedTuple):

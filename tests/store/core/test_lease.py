@@ -1,4 +1,4 @@
-"""The holder's side of the lease: it counts from before the request was sent, minus the drift, and ends in time."""
+"""The holder's side of the lease: it runs from before the request was sent, minus the drift, and expires in time."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -67,7 +67,7 @@ class Rig:
 
 
 def test_the_lease_counts_from_before_it_was_sent() -> None:
-    """The time that the answer takes shortens the lease of its holder."""
+    """The response latency shortens the holder's lease."""
     rig = Rig()
     sent_ns = rig.clock.ns
     rig.tick()
@@ -127,7 +127,7 @@ def test_a_refused_renewal_extends_nothing() -> None:
 
 
 def test_a_refused_process_rarely_retries() -> None:
-    """Each refusal is an audit event. A restored cluster refuses all nodes for the time of a lease."""
+    """Each refusal is an audit event. A restored cluster refuses all nodes for the duration of a lease."""
     rig = Rig()
     for _ in range(100):
         asked = len(rig.sent)
@@ -139,7 +139,7 @@ def test_a_refused_process_rarely_retries() -> None:
 
 
 def test_at_the_end_of_the_lease_everything_is_fenced_once() -> None:
-    """`owns` becomes false by itself. The next tick tells the embedding program what was lost."""
+    """`owns` becomes false on its own. The next tick reports the lost sessions to the embedding program."""
     rig = Rig()
     rig.hold()
     for _ in range(40):
@@ -154,7 +154,7 @@ def test_at_the_end_of_the_lease_everything_is_fenced_once() -> None:
 
 
 def test_a_new_lease_brings_nothing_back_that_was_fenced() -> None:
-    """After a lapse the node owns only what is bound anew."""
+    """After a lapse the node owns only sessions that are bound again."""
     rig = Rig()
     rig.hold()
     rig.clock.ns += LEASE_NS
@@ -164,7 +164,7 @@ def test_a_new_lease_brings_nothing_back_that_was_fenced() -> None:
 
 
 def test_a_stalled_loop_or_a_lagging_replica_makes_owns_false() -> None:
-    """If nothing has confirmed for too long that the node keeps up, `owns` is false, although the lease still runs."""
+    """If nothing confirms for too long that the node is keeping up, `owns` is false even though the lease is valid."""
     rig = Rig()
     rig.hold()
     rig.clock.pass_ms(999)

@@ -1,9 +1,9 @@
 """The end of the lease: others try to take over at every moment of it, with clocks at the bound of their drift.
 
-This goes beyond the random schedules. A crashed process lives on as a ghost: it is cut off from everybody, but its loop
-turns and somebody asks its `owns`. That stands for a clone, or for a process behind a partition. Around the moment at
-which the lease lapses, every possible successor tries again every other millisecond. And whoever owns a session must
-have been told so.
+This goes beyond the random schedules. A crashed process lives on as a ghost: it is cut off from everyone, but its loop
+keeps running and its `owns` is still called. This models a clone, or a process behind a partition. Around the moment at
+which the lease lapses, every possible successor retries every other millisecond. Also, a process that owns a session
+must have been notified of it.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from tests.support.virtual_cluster import BINDING, MS, Caller, VirtualNode, Worl
 
 DRIFT_PPM = 10_000
 ROUNDS = 6
-NEAR_MS = 90  # So long before the lapse, successors begin to try all the time.
-# How wrong wall clocks are after a stop. Sessions survive that, and leases must too.
+NEAR_MS = 90  # This long before the lapse, successors start retrying continuously.
+# The wall clock error after a stop. Sessions survive it, and leases must too.
 WRONG_MS = (-86_400_000, 0, 5_000, 60_000)
-SEEDS = (1, 2, 4, 7, 9, 11)  # Together these seeds find out if any safety margin is missing.
+SEEDS = (1, 2, 4, 7, 9, 11)  # Together these seeds detect any missing safety margin.
 
 
 class EdgeWorld(World):
@@ -32,7 +32,7 @@ class EdgeWorld(World):
     def __init__(self, seed: int, size: int) -> None:
         super().__init__(seed, size=size, drift_ppm=DRIFT_PPM)
         self.ghosts: list[Core] = []
-        # The (incarnation, session, epoch) of every binding of which a caller was told.
+        # The (incarnation, session, epoch) of every binding that was reported to a caller.
         self.told: set[tuple[int, str, int]] = set()
         self.deadlines: dict[tuple[int, int], int] = {}  # The deadline of each operation, by (incarnation, seq).
         for node in self.nodes.values():
@@ -43,7 +43,7 @@ class EdgeWorld(World):
         running = [node.core for node in self.nodes.values() if node.core is not None]
         self.ghosts = [core for core in self.ghosts if core.lease.is_held]
         for core in self.ghosts:
-            core.owned.keep_until(core.clock.now_ns() + 1_000 * MS)  # The ghost's loop still turns.
+            core.owned.keep_until(core.clock.now_ns() + 1_000 * MS)  # The ghost's loop keeps running.
         for core in (*running, *self.ghosts):
             for session_id, epoch in core.owned.held():
                 if core.owned.owns(session_id, epoch):
@@ -146,7 +146,7 @@ class Round:
 
     def _hurt(self, owner: VirtualNode) -> None:
         rng, world = self.rng, self.world
-        if rng.random() < 0.3:  # Commits come so late that callers have given up and leases are half over.
+        if rng.random() < 0.3:  # Commits are so slow that callers have given up and leases are half over.
             for node in world.nodes.values():
                 node.sync_ms = rng.uniform(100, 400)
         version = owner.record(self.session_id).state_version

@@ -1,6 +1,6 @@
 """A rolling upgrade to a release that speaks one more protocol level, whose heartbeats look different.
 
-A node with the old release knows nothing of the new heartbeat. It drops the connection when it gets one.
+A node with the old release does not understand the new heartbeat. It drops the connection when it gets one.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Gateway(VirtualNode):
 
 
 class Cluster(World):
-    """A cluster under load. Its nodes begin with the old release, unless the test says otherwise."""
+    """A cluster under load. Its nodes start with the old release, unless the test says otherwise."""
 
     nodes: dict[str, Gateway]  # type: ignore[assignment]
 
@@ -78,7 +78,7 @@ class Cluster(World):
         assert self.run_until(lambda: self.committed > before + 20)
 
     def map_at(self, level: int) -> ClusterMap:
-        """Return the present cluster map with this level."""
+        """Return the current cluster map with this level."""
         now = self.nodes["vpn-1"].cor.journal.map
         assert now is not None
         return now._replace(version=now.version + 1, level=level)
@@ -118,9 +118,9 @@ def test_a_cluster_is_upgraded_node_by_node_while_it_serves(seed: int) -> None:
 
 
 def test_the_level_rises_only_if_every_member_currently_supports_it() -> None:
-    """A node that went back to the old release counts as old, whatever it has said before. There is no way back."""
+    """A node that was rolled back counts as old, whatever it reported before. The level cannot be lowered."""
     world = Cluster(4, NEW)
-    assert world.levels() == {NEW}  # A new cluster begins with the highest level that all its nodes speak.
+    assert world.levels() == {NEW}  # A new cluster starts at the highest level that all its nodes support.
     assert "cannot be lowered" in str(world.set_level(OLD))
 
     world = Cluster(5)
@@ -161,7 +161,7 @@ def test_a_node_that_was_off_while_the_level_rose_needs_the_new_release() -> Non
 
 
 def test_a_node_stops_before_it_applies_a_level_that_it_does_not_know() -> None:
-    """It says what to install. With that release it goes on with the same data."""
+    """It reports what to install. With that release it continues with the same data."""
     world = Cluster(7, size=1)
     node = world.nodes["vpn-1"]
     node.install(NEW)
@@ -203,7 +203,7 @@ def test_a_new_cluster_starts_at_the_highest_level_that_all_its_nodes_know(old: 
 def test_an_operation_of_a_higher_level_is_refused_until_the_operator_raises_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It never reaches the log, where it would count as malformed. The refusal says what to type."""
+    """It never reaches the log, where it would count as malformed. The refusal says which command to run."""
     world = Cluster(10)
     node = world.nodes["vpn-1"]
     for each in world.nodes.values():

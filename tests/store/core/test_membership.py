@@ -1,4 +1,4 @@
-"""What the leader makes of the cluster maps that operators ask for."""
+"""How the leader handles the cluster maps that operators propose."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def present_map(world: World) -> ClusterMap:
 
 
 def test_any_node_forwards_a_change_to_the_leader() -> None:
-    """It is in force when all have applied it."""
+    """It is in effect when all nodes have applied it."""
     world = ready_world(3)
     for number, node_id in enumerate(world.nodes, 1):
         wanted = present_map(world).with_settings({"sessions.sessions_max": number})
@@ -30,7 +30,7 @@ def test_any_node_forwards_a_change_to_the_leader() -> None:
 
 
 def test_only_the_leader_grants_and_removes_votes() -> None:
-    """Only the leader knows whether a directory has caught up and whether its state is right."""
+    """Only the leader knows whether a directory has caught up and whether its state is correct."""
     world = ready_world(4)
     now = present_map(world)
     stolen = now.members[2]._replace(store_id=NOBODYS)
@@ -41,7 +41,7 @@ def test_only_the_leader_grants_and_removes_votes() -> None:
 
 
 def test_a_limit_below_the_number_of_live_sessions_is_refused() -> None:
-    """A typing error would otherwise keep every new client out."""
+    """A typo would otherwise lock every new client out."""
     world = ready_world(6)
     for name in ("a", "b"):
         assert world.nodes["vpn-1"].do(requests_of(world).create(name, None, None, None, None)).reason is None
@@ -52,7 +52,7 @@ def test_a_limit_below_the_number_of_live_sessions_is_refused() -> None:
 
 
 def test_an_unreachable_address_is_refused() -> None:
-    """The command line checks addresses, but other programs may ask the HTTP API for any map."""
+    """The command line checks addresses, but other programs can submit any map to the HTTP API."""
     world = ready_world(9)
     taken = present_map(world).members[1].address
     for address, problem in {"10.0.0.9": "the address of vpn-9", "": "of vpn-9", taken: "vpn-2 and vpn-9"}.items():
@@ -60,7 +60,7 @@ def test_an_unreachable_address_is_refused() -> None:
 
 
 def test_a_removed_node_disappears_when_its_lease_has_ended() -> None:
-    """Until the next change of the map, `status` and alarms would otherwise show it as one that is down."""
+    """Otherwise `status` and alerts would show it as down until the next change of the map."""
     world = ready_world(4)
     removed = next(node_id for node_id in world.nodes if node_id != world.leader)
     machine = world.nodes[world.leader or ""].cor.replica.machine
@@ -71,9 +71,9 @@ def test_a_removed_node_disappears_when_its_lease_has_ended() -> None:
 
 
 def test_a_node_that_was_forgotten_while_it_was_cut_off_starts_over() -> None:
-    """It was removed and added again. The cluster would refuse it a lease for ever, and so it ends its process.
+    """It was removed and added again. The cluster would never grant it a lease, so its process exits.
 
-    The operation of its caller was committed, but the snapshot does not tell any more. So the caller must not hear no.
+    Its caller's operation was committed, but the snapshot no longer shows that. So the caller must not get a refusal.
     """
     world = ready_world(2)
     node = next(node for node in world.nodes.values() if node.node_id != world.leader)
@@ -101,7 +101,7 @@ def test_a_node_that_was_forgotten_while_it_was_cut_off_starts_over() -> None:
 
 
 def test_requests_that_no_leader_answers_are_forgotten() -> None:
-    """Otherwise the node would soon take no more of them."""
+    """Otherwise the node would soon stop accepting them."""
     world = ready_world(5)
     node = next(node for node in world.nodes.values() if node.node_id != world.leader)
     wanted = present_map(world).with_settings({"sessions.sessions_max": 77})
@@ -124,7 +124,7 @@ def with_witness(config: ClusterConfig) -> ClusterConfig:
 
 
 def test_a_witness_hands_the_leadership_to_a_node_that_has_caught_up() -> None:
-    """Another one answers as well, but loads a snapshot for a long time. Nobody could do anything while it is asked."""
+    """Another node responds too, but is busy loading a snapshot. A transfer to it would stall the cluster."""
     world = World(7, config=with_witness(make_config(3)))
     behind, ready, witness = world.nodes.values()
     world.start_all()
@@ -147,7 +147,7 @@ def test_a_witness_hands_the_leadership_to_a_node_that_has_caught_up() -> None:
 
 
 def test_a_node_names_its_cluster_when_the_first_map_is_on_its_disk() -> None:
-    """The founder begins to lead when all others know the cluster. After a crash they must still know it."""
+    """The first leader starts when all others know the cluster. After a crash they must still know it."""
     world = World(8)
     slow = world.nodes["vpn-2"]
     slow.sync_ms = 200

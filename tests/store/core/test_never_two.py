@@ -14,7 +14,7 @@ def others(world: World, node_id: str) -> list[str]:
 
 
 def test_a_new_cluster_elects_joins_and_serves() -> None:
-    """Three nodes with empty directories form a cluster by themselves."""
+    """Three nodes with empty directories form a cluster on their own."""
     world = ready_world()
     answer = world.nodes["vpn-1"].do(requests_of(world).create("s", BINDING, None, None, None))
     assert answer.reason is None
@@ -23,7 +23,7 @@ def test_a_new_cluster_elects_joins_and_serves() -> None:
 
 
 def test_a_cut_off_owner_refuses_and_is_fenced_before_anyone_may_take_over() -> None:
-    """The owner refuses changes at once. Its lease ends before the machine allows a failover."""
+    """The owner refuses changes immediately. Its lease expires before the machine allows a failover."""
     world = ready_world(2)
     requests = requests_of(world)
     owner = world.nodes["vpn-1"]
@@ -99,7 +99,7 @@ def test_nodes_that_restart_with_a_shorter_file_do_not_form_their_own_majority()
 
 
 def test_a_paused_owner_owns_nothing_when_it_wakes_after_its_lease() -> None:
-    """The process was stopped for longer than its lease. `owns` is false before any other of its code runs."""
+    """The process was stopped for longer than its lease. `owns` is false before any of its other code runs."""
     world = ready_world(4)
     requests = requests_of(world)
     leader = world.leader
@@ -118,7 +118,7 @@ def test_a_paused_owner_owns_nothing_when_it_wakes_after_its_lease() -> None:
 
 
 def test_a_migration_gives_up_the_session_before_the_target_gets_it() -> None:
-    """The old owner owns nothing from the proposal of the freeze on, whatever its outcome is."""
+    """The old owner stops owning the session when it proposes the freeze, whatever the outcome."""
     world = ready_world(5)
     requests = requests_of(world)
     old, new = world.nodes["vpn-1"], world.nodes["vpn-2"]
@@ -200,7 +200,7 @@ def test_an_op_that_is_lost_with_the_leader_is_answered_by_the_next_one() -> Non
 
 
 def test_killing_all_nodes_at_the_same_time_loses_nothing_acknowledged() -> None:
-    """After a power loss of all nodes, every acknowledged session is there, and nobody owns one yet."""
+    """After all nodes lose power, every acknowledged session survives, and no node acts for one yet."""
     world = ready_world(10)
     requests = requests_of(world)
     node = world.nodes["vpn-1"]
@@ -217,7 +217,7 @@ def test_killing_all_nodes_at_the_same_time_loses_nothing_acknowledged() -> None
 
 
 def test_the_terminate_policy_ends_sessions_of_a_lost_owner() -> None:
-    """After the owner's lease has lapsed, the sweep ends its sessions for good."""
+    """After the owner's lease has lapsed, the sweep ends its sessions permanently."""
     world = ready_world(11, policy="terminate")
     requests = requests_of(world)
     owner = world.nodes["vpn-1"]
@@ -304,7 +304,7 @@ def test_cluster_time_continues_after_a_full_cluster_stop() -> None:
 
 
 def test_a_binding_that_races_with_a_detach_is_fenced_and_reported() -> None:
-    """A reattach commits while a detach is on its way. The program learns of the commit, and that it must not act."""
+    """A reattach commits while a detach is in flight. The program learns of the commit, and that it must not act."""
     world = ready_world(15)
     requests = requests_of(world)
     node = world.nodes["vpn-1"]
@@ -335,7 +335,7 @@ def test_a_session_keeps_the_policy_it_was_created_under() -> None:
 
 
 def test_a_binding_that_commits_while_its_node_leaves_is_fenced_when_its_caller_gets_the_answer() -> None:
-    """Another node may take over as soon as it sees "leave". So the embedding program must be told at once."""
+    """Another node may take over as soon as it sees "leave". So the embedding program must be notified immediately."""
     world = ready_world(17)
     requests = requests_of(world)
     node = world.nodes[others(world, world.leader or "")[0]]

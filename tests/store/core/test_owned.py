@@ -1,4 +1,4 @@
-"""`owns`, which gateways ask for every packet: what makes it true, and everything that makes it false."""
+"""`owns`, which gateways call for every packet: what makes it true, and everything that makes it false."""
 
 import gc
 import sys
@@ -65,7 +65,7 @@ def test_an_older_renewal_never_shortens_the_lease() -> None:
 
 
 def test_ownership_ends_with_the_ttl_of_the_session() -> None:
-    """The TTL also runs by local time. A renewal counts only under the same epoch."""
+    """The TTL also runs on local time. A renewal counts only under the same epoch."""
     clock = FakeClock()
     owned = granted(clock)
     owned.grant("s", 1, clock.ns + 100 * MS)
@@ -90,7 +90,7 @@ def test_a_renewal_alone_grants_no_ownership() -> None:
 
 
 def test_giving_up_ends_ownership_until_the_outcome_is_known_and_a_new_binding_is_made() -> None:
-    """No binding counts while an operation that ends ownership is on its way."""
+    """No binding counts while an operation that ends ownership is in flight."""
     owned = granted(FakeClock())
     owned.begin_giving_up("s")
     owned.begin_giving_up("s")
@@ -107,7 +107,7 @@ def test_giving_up_ends_ownership_until_the_outcome_is_known_and_a_new_binding_i
 
 
 def test_an_end_without_a_beginning_has_no_effect() -> None:
-    """If one operation ends twice, that must not cancel another one that is still on its way."""
+    """If one operation ends twice, that must not cancel another one that is still in flight."""
     owned = granted(FakeClock())
     owned.end_giving_up("s")
     owned.begin_giving_up("s")
@@ -129,7 +129,7 @@ def test_a_fence_ends_all_ownership_and_lists_the_sessions() -> None:
 
 
 def test_the_garbage_collector_does_not_traverse_owned_sessions() -> None:
-    """With very many sessions, each full pass over them would hold the node up."""
+    """With many sessions, each full collection would stall the node."""
     owned = granted(FakeClock())
     for number in range(1_000):
         owned.grant(f"s{number}", 2**53 - 1, FAR_NS + number)
@@ -146,7 +146,7 @@ def test_a_ttl_that_ended_before_the_clock_started_is_expired() -> None:
 
 
 class Meanwhile(str):
-    """A session id that lets another thread run just before `owns` looks at the list of sessions."""
+    """A session id that lets another thread run just before `owns` reads the list of sessions."""
 
     def __new__(cls, session_id: str, act: Callable[[], object]) -> "Meanwhile":
         made = super().__new__(cls, session_id)
@@ -163,7 +163,7 @@ class Meanwhile(str):
 
 
 class ClockMeanwhile(FakeClock):
-    """A clock that lets another thread run when it is read, which is after `owns` has looked at the list."""
+    """A clock that lets another thread run when it is read, which is after `owns` has read the list."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -225,7 +225,7 @@ def test_a_session_that_came_and_went_while_there_was_no_lease_does_not_count() 
 
 
 def test_a_session_that_is_bound_while_the_watchdog_fences_is_not_lost_silently() -> None:
-    """The loop was slow and not dead. The application was told of the binding, so it must hear that it is over."""
+    """The loop was slow, not dead. The application was notified of the binding, so it must be notified of its end."""
     owned = granted(FakeClock())
 
     class Copied(dict[str, int]):
@@ -240,7 +240,7 @@ def test_a_session_that_is_bound_while_the_watchdog_fences_is_not_lost_silently(
 
 
 def test_owns_is_false_before_the_watchdog_goes_through_the_list() -> None:
-    """That takes long with millions of sessions, and other threads go on asking."""
+    """That takes long with millions of sessions, and other threads keep calling `owns`."""
     owned = granted(FakeClock())
     answers = []
 
@@ -263,7 +263,7 @@ def test_a_session_that_is_taken_away_during_its_release_is_lost_once_and_perman
 
 
 def test_a_session_that_is_being_released_is_lost_with_the_lease() -> None:
-    """The program may still be at it, so it must hear of the loss. The session does not come back by itself."""
+    """The program may still be releasing it, so it must be notified. The session does not come back on its own."""
     owned = granted(FakeClock())
     assert owned.begin_release("s") == 1 and not owned.owns("s")
     assert owned.fence() == [("s", 1)] and owned.fence() == []

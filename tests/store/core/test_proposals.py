@@ -1,4 +1,4 @@
-"""Operations on their way: each has one number and one answer, and may be sent several times."""
+"""Operations in flight: each has one number and one answer, and may be sent several times."""
 
 import pytest
 
@@ -13,7 +13,7 @@ COMMITTED = Answer(True, None, None, 7)
 
 
 class Rig:
-    """Proposals of about ten bytes each, with deadline and patience 100 ms ahead."""
+    """Proposals of about ten bytes each, with the deadline and the timeout 100 ms ahead."""
 
     def __init__(self, pending_ops_max: int = 10) -> None:
         self.clock = FakeClock()
@@ -34,7 +34,7 @@ class Rig:
 
 
 def test_ops_are_sent_in_order_in_groups_within_both_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A group keeps both bounds, but it always has at least one operation."""
+    """A group respects both bounds, but it always has at least one operation."""
     monkeypatch.setattr(module, "GROUPS_IN_FLIGHT_MAX", 2)
     rig = Rig()
     for _ in range(6):
@@ -48,7 +48,7 @@ def test_ops_are_sent_in_order_in_groups_within_both_bounds(monkeypatch: pytest.
 
 
 def test_a_pipeline_slot_is_free_when_the_whole_group_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An operation that its caller has given up counts as answered."""
+    """An operation that its caller has abandoned counts as answered."""
     monkeypatch.setattr(module, "GROUPS_IN_FLIGHT_MAX", 1)
     rig = Rig()
     rig.submit(), rig.submit()
@@ -71,7 +71,7 @@ def test_the_lease_renewal_bypasses_a_full_pipeline_on_its_own(monkeypatch: pyte
 
 
 def test_unanswered_ops_are_resent_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A new leader gets every open operation, but none that is answered or given up."""
+    """A new leader gets every open operation, but none that is answered or abandoned."""
     monkeypatch.setattr(module, "GROUPS_IN_FLIGHT_MAX", 1)
     rig = Rig()
     for _ in range(4):
@@ -107,7 +107,7 @@ def test_a_first_answer_is_final() -> None:
 
 
 def test_low_seq_never_passes_an_op_that_someone_waits_for() -> None:
-    """All replicas may forget what is below `low_seq`, so an open operation must not be there."""
+    """All replicas may forget what is below `low_seq`, so an open operation must not be below it."""
     rig = Rig()
     assert rig.it.low_seq == 1
     rig.submit(), rig.submit(), rig.submit()
@@ -120,7 +120,7 @@ def test_low_seq_never_passes_an_op_that_someone_waits_for() -> None:
 
 
 def test_an_op_that_was_never_sent_has_no_effect() -> None:
-    """Its caller gets NO_QUORUM as a certain answer, and the operation is never sent."""
+    """Its caller gets NO_QUORUM as a definite answer, and the operation is never sent."""
     rig = Rig()
     rig.submit()
     (answer,) = rig.lose_patience(clock_ms=1_000)
@@ -129,7 +129,7 @@ def test_an_op_that_was_never_sent_has_no_effect() -> None:
 
 
 def test_an_op_past_its_deadline_on_the_replica_clock_never_takes_effect() -> None:
-    """This is certain only after the deadline. At the deadline itself the operation may still be applied."""
+    """This is guaranteed only after the deadline. At the deadline itself the operation may still be applied."""
     rig = Rig()
     rig.submit(1_100), rig.submit(1_101)
     rig.taken()
@@ -166,7 +166,7 @@ def test_a_caller_that_left_is_treated_like_one_that_got_outcome_unknown() -> No
 
 
 def test_the_bounds_on_open_and_on_undecided_ops(monkeypatch: pytest.MonkeyPatch) -> None:
-    """At either bound no new operation is taken. Operations with an unknown outcome are never dropped to make room."""
+    """At either bound new operations are refused. Those with an unknown outcome are never dropped to make room."""
     monkeypatch.setattr(module, "UNKNOWN_OPS_MAX", 3)
     rig = Rig(pending_ops_max=4)
     for _ in range(4):
@@ -221,7 +221,7 @@ def test_the_next_timeout_check_skips_answered_ops() -> None:
 
 
 def test_abandoned_ops_are_handed_back_once() -> None:
-    """When the node stops, it gets all open operations back, to answer them. None is sent any more."""
+    """When the node stops, it gets all open operations back, to answer them. None of them is sent again."""
     rig = Rig()
     rig.submit(), rig.submit()
     rig.taken(ops_max=1)

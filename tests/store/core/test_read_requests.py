@@ -18,7 +18,7 @@ class Readers:
 
 
 def test_reads_that_arrive_together_share_one_request() -> None:
-    """Reads that come later need another request, because the index of the first may be older than they are."""
+    """Later reads need another request, because the index of the first may predate them."""
     readers = Readers()
     readers.add("a"), readers.add("b")
     first = readers.it.ask()
@@ -32,7 +32,7 @@ def test_reads_that_arrive_together_share_one_request() -> None:
 
 
 def test_a_read_waits_until_its_index_is_applied() -> None:
-    """The read gets its answer with exactly that entry."""
+    """The read is answered when exactly that entry is applied."""
     readers = Readers()
     for name, index in (("late", 9), ("soon", 7)):
         readers.add(name)
@@ -60,7 +60,7 @@ def test_an_answer_to_a_previous_process_is_ignored() -> None:
 
 
 def test_an_answer_counts_once_and_only_for_what_was_asked() -> None:
-    """An unknown number answers nobody, and neither does a repeated answer or one of a lost leader."""
+    """An unknown number answers no read, and neither does a duplicate answer or one from a lost leader."""
     readers = Readers()
     readers.add("a")
     number = readers.it.ask()

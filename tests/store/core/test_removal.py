@@ -15,7 +15,7 @@ VERSION = 4  # of the newest map in the log of vpn-1
 
 
 class Core(SimpleNamespace):
-    """What `Membership` needs of a node that follows nobody."""
+    """What `Membership` needs from a node that has no leader."""
 
     def __init__(self) -> None:
         members = tuple(Member(f"vpn-{i}", f"10.0.0.{i}:7400", store_id=i) for i in (1, 2, 3))
@@ -33,7 +33,7 @@ def core() -> Core:
 
 
 def reasons_after(core: Core, membership: Membership) -> list[str]:
-    """Why the node has stopped when it has waited long enough."""
+    """Wait long enough, and return why the node stopped."""
     membership.tick()
     assert core.failed == []
     core.clock.pass_ms(REMOVED_WAIT_NS / MS)
@@ -43,9 +43,9 @@ def reasons_after(core: Core, membership: Membership) -> list[str]:
 
 @pytest.mark.parametrize("greeted", [VERSION, VERSION + 1])
 def test_a_removed_node_stops(core: Core, greeted: int) -> None:
-    """Another node has a newer map that lacks it, and nobody knows better.
+    """Another node has a newer map without it, and no node has a later one.
 
-    A node may have greeted it with that very map in its log, because it had not applied the map yet.
+    A node may have sent it a hello with that same map in its log, because it had not applied the map yet.
     """
     membership = Membership(core)  # type: ignore[arg-type]
     membership.greeted(greeted)
@@ -70,7 +70,7 @@ def test_a_newer_map_in_the_log_counts_too(core: Core) -> None:
 
 
 def test_a_few_nodes_that_are_behind_do_not_stop_a_member(core: Core) -> None:
-    """It was added again, and hears only from nodes that do not know that yet. A majority of the others does."""
+    """It was added again, and hears only from nodes that do not know that yet. A majority of the others do."""
     more = tuple(Member(f"vpn-{i}", f"10.0.0.{i}:7400", store_id=i) for i in (4, 5))
     core.log.map = core.log.map._replace(members=(*core.log.map.members, *more))
     membership = Membership(core)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Short leases in virtual time: they are renewed often and cheaply, and outlast the death of a leader."""
+"""Short leases in virtual time: they are renewed often and cheaply, and outlast the loss of a leader."""
 
 import pytest
 
@@ -16,7 +16,7 @@ def fast_world(seed):
 
 
 def least_left_ms(world, nodes, for_ms):
-    """Let time pass, and return how much of a lease one of the nodes had left at worst."""
+    """Advance time, and return the least remaining lease time that any node had."""
     least = []
     world.run_until(lambda: least.append(min(node.cor.lease.remaining_ms() for node in nodes)), for_ms)
     return min(least)

@@ -70,14 +70,14 @@ def test_a_session_that_came_back_under_a_newer_epoch_is_not_owned_by_the_old_bi
     home = pack(ops.transfer, 904, 2**50, "s", 5)
     resume = rig.submit(REQUESTS.resume("s", 6, None, None))
     again = rig.submit(REQUESTS.reattach("s", 7, BINDING, None, None))
-    again.ticket.request.binds = False  # No caller is told, so the node must not own the session.
+    again.ticket.request.binds = False  # No caller gets an answer, so the node must not own the session.
     rig.entry((ME, INCARNATION, 0, there), ("vpn-2", 202, 0, [*back, home]), rig.group(resume, again))
     assert rig.record("s")[1:4] == (SessionState.ATTACHED, ME, 3)
     assert not rig.owned.owns("s") and rig.news.fenced_log == [("s", 1, "OWNER_CHANGED")]
 
 
 def test_a_failover_by_another_node_removes_the_session() -> None:
-    """The embedding program is told the lost epoch, so that it can have it refused downstream."""
+    """The embedding program gets the lost epoch, so that it can fence that epoch downstream."""
     rig = owner_rig()
     rig.stamp_ms += 60_000
     rig.entry(*[(n, i, 0, [pack(ops.renew_lease, 50, 2**50)]) for n, i in (("vpn-2", 202), ("vpn-3", 303))])
@@ -87,14 +87,14 @@ def test_a_failover_by_another_node_removes_the_session() -> None:
 
 
 def test_a_terminate_by_an_operator_elsewhere_removes_the_session() -> None:
-    """The embedding program is told the operator's reason."""
+    """The embedding program gets the operator's reason."""
     rig = owner_rig()
     rig.by("vpn-2", ops.terminate, "s", 1, "POLICY", True)
     assert not rig.owned.owns("s") and rig.news.fenced_log == [("s", 1, "POLICY")]
 
 
 def test_the_embedder_is_notified_of_a_session_whose_move_has_failed() -> None:
-    """The session has no binding any more, and nobody else would take care of its client."""
+    """The session no longer has a binding, and nothing else would take care of its client."""
     rig = owner_rig()
     assert rig.do(REQUESTS.freeze("s", 1, "MIGRATION", "vpn-2", None)).reason is None
     assert rig.news.assigned_log == []
@@ -104,7 +104,7 @@ def test_the_embedder_is_notified_of_a_session_whose_move_has_failed() -> None:
 
 @pytest.mark.parametrize("is_released", [False, True])
 def test_a_program_that_is_still_releasing_a_session_is_notified_of_its_loss(is_released: bool) -> None:
-    """Its next owner may begin before the release has ended, or even if that never ends."""
+    """Its next owner may start before the release has finished, even if the release never finishes."""
     rig = owner_rig()
     rig.owned.begin_release("s")
     if is_released:
@@ -116,7 +116,7 @@ def test_a_program_that_is_still_releasing_a_session_is_notified_of_its_loss(is_
 
 
 def test_a_release_waits_for_all_proposals() -> None:
-    """A second proposal that gives the session up is still on its way. Only when it is refused, the node acts again."""
+    """A second proposal that gives up the session is in flight. The node acts again only once that is refused."""
     rig = owner_rig()
     rig.owned.begin_release("s")
     detach = rig.submit(REQUESTS.detach("s", 7, "DETACHED", None))
@@ -151,9 +151,9 @@ def test_a_transferred_session_is_handed_to_the_embedder_of_its_new_owner() -> N
 
 
 def test_nodes_leave_and_return_according_to_log_time() -> None:
-    """A node that hears nothing takes nobody for gone, however late it is. A removed node is not back."""
+    """A node that receives nothing declares no node gone, however much time passes. A removed node is not back."""
     rig = ReplicaRig()
-    rig.raft.is_leader_ready = True  # Then it counts on by its own clock.
+    rig.raft.is_leader_ready = True  # After that it continues on its own clock.
     rig.clock.pass_ms(60_000)
     rig.entry()
     assert not rig.news.seen_log
@@ -183,7 +183,7 @@ def test_the_last_of_two_changes_in_one_entry_wins() -> None:
 
 
 def test_bound_given_up_and_bound_again_in_one_entry_is_owned_without_a_fence() -> None:
-    """The first binding does not count, because the detach is on its way. The second one does, with the same epoch."""
+    """The first binding does not count, because the detach is in flight. The second one does, with the same epoch."""
     rig = owner_rig()
     first = rig.submit(REQUESTS.reattach("s", 1, BINDING, None, None))
     away = rig.submit(REQUESTS.detach("s", 2, "ROAMING", None))
@@ -272,7 +272,7 @@ def test_a_late_binding_ends_the_one_it_replaced() -> None:
 
 
 def test_an_earlier_loss_is_reported_before_a_late_binding() -> None:
-    """The application may answer that it wants the binding. If it heard of the loss after that, it would give it up."""
+    """The application may decide to keep the binding. If it learned of the loss afterwards, it would give it up."""
     rig = owner_rig()
     rig.submit(REQUESTS.detach("s", 1, "ROAMING", None))
     bind = rig.submit(REQUESTS.reattach("s", 1, BINDING, None, None))

@@ -26,7 +26,7 @@ def test_what_the_snapshot_shows_unchanged_stays_owned() -> None:
 
 
 def test_what_the_snapshot_shows_changed_is_removed_and_reported() -> None:
-    """The session was terminated. The node does not own it from the installation on."""
+    """The session was terminated. The node stops owning it when the snapshot is installed."""
     rig = owner_rig()
     there = rig.elsewhere()
     there.entry(rig.group_by("vpn-2", ops.terminate, "s", 1, "POLICY", True))
@@ -35,7 +35,7 @@ def test_what_the_snapshot_shows_changed_is_removed_and_reported() -> None:
 
 
 def test_a_program_that_is_still_releasing_a_session_learns_that_the_snapshot_took_it() -> None:
-    """It is off the list already, but the data path may carry it until the release has ended."""
+    """It is already off the list, but the data path may carry it until the release has finished."""
     rig = owner_rig()
     rig.owned.begin_release("s")
     there = rig.elsewhere()
@@ -49,7 +49,7 @@ def test_a_session_that_came_back_inside_the_snapshot_is_under_another_epoch() -
     rig = owner_rig()
     there = rig.elsewhere()
     late = rig.submit(REQUESTS.failover("s", 2, BINDING, None))
-    late.ticket.request.binds = False  # No caller is told, so the node must not own the session.
+    late.ticket.request.binds = False  # No caller gets an answer, so the node must not own the session.
     rig.stamp_ms += 60_000
     there.entry(("vpn-2", 202, 0, [pack(ops.renew_lease, 901, 2**50), pack(ops.failover, 902, 2**50, "s", 1, WIRE)]))
     there.entry(("vpn-2", 202, 0, [pack(ops.leave, 903, 2**50)]))
@@ -78,7 +78,7 @@ def test_callers_learn_from_the_snapshot_what_became_of_their_ops() -> None:
 
 
 def test_a_binding_that_the_snapshot_shows_superseded_is_answered_and_fenced() -> None:
-    """The caller learns that it was committed, and `on_fenced` says at once that it is over."""
+    """The caller learns that it was committed, and `on_fenced` says immediately that it is over."""
     rig = ReplicaRig()
     bound = rig.submit(REQUESTS.create("s", BINDING, None, None, None))
     there = rig.elsewhere()
@@ -118,7 +118,7 @@ def test_a_binding_of_unknown_outcome_found_in_the_snapshot_is_late() -> None:
 
 
 def test_an_undecided_freeze_that_the_snapshot_does_not_cover_stays_in_flight() -> None:
-    """It may be in an entry behind the snapshot. While that is possible, no binding counts."""
+    """It may be in an entry after the snapshot. While that is possible, no binding counts."""
     rig = owner_rig()
     bind = rig.submit(REQUESTS.reattach("s", 1, BINDING, None, None), timeout_ms=9_000)
     freeze = rig.submit(REQUESTS.freeze("s", 2, "MIGRATION", "vpn-2", None))
@@ -149,7 +149,7 @@ def test_an_undecided_detach_that_is_closed_in_the_snapshot_blocks_nothing() -> 
 
 
 def test_a_renewal_that_the_snapshot_covers_extends_no_lease() -> None:
-    """Nobody here knows which parameters were in force when the machine granted it."""
+    """This node does not know which parameters were in effect when the machine granted it."""
     rig = ReplicaRig()
     renewal = rig.submit(rig_renewal())
     there = rig.elsewhere()
@@ -185,7 +185,7 @@ def test_a_newer_process_inside_the_snapshot_supersedes_this_one() -> None:
 
 
 def test_events_in_memory_stay_contiguous_across_a_snapshot() -> None:
-    """Event numbers jump at a snapshot. So the events in memory begin anew, and older ones come from the files."""
+    """Event numbers jump at a snapshot, so the events in memory start over, and older ones come from the files."""
     rig = owner_rig()
     assert rig.replica.recent_events.after(0, 100)
     there = rig.elsewhere()

@@ -69,7 +69,7 @@ def test_session_ids_are_1_to_64_bytes_of_printable_ascii(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", WITH_VERSION)
 def test_versions_are_integers_within_their_range(kind: str) -> None:
-    """A boolean, a float or a text is not a version."""
+    """A boolean, a float or a string is not a version."""
     for bad in BAD_VERSIONS:
         assert field_of(WITH_VERSION[kind], bad) == "expected_version"
 
@@ -101,7 +101,7 @@ def test_nonces_are_64_bit_integers(bad: Any) -> None:
 
 @pytest.mark.parametrize("bad", ["vpn-9", "", None, 7])
 def test_an_unknown_target_is_refused_with_the_known_names(bad: Any) -> None:
-    """So a typing error is easy to see. The cluster map counts, and not cluster.conf."""
+    """This makes a typo easy to spot. The names come from the cluster map, not from cluster.conf."""
     now = ClusterMap(2, "c", 1, (Member("vpn-1", "a:1"), Member("vpn-4", "d:1")), ())
     requests = Requests(make_config(), lambda: now)
     requests.check_node("vpn-4")
@@ -111,7 +111,7 @@ def test_an_unknown_target_is_refused_with_the_known_names(bad: Any) -> None:
 
 
 def test_a_node_without_a_map_refuses_no_target_as_unknown() -> None:
-    """It has just started, and the target may have been added since somebody wrote its cluster.conf."""
+    """It has just started, and the target may have been added since its cluster.conf was written."""
     Requests(make_config()).check_node("vpn-9")
 
 
@@ -131,7 +131,7 @@ def test_policies_reasons_and_operators_are_checked() -> None:
 
 
 def test_what_binds_and_what_gives_up() -> None:
-    """`binds` and `gives_up` decide what `owns` says while an operation is on its way."""
+    """`binds` and `gives_up` decide what `owns` returns while an operation is in flight."""
     made = [make("s") for make in WITH_ID.values()]
     assert {r.op.name for r in made if r.binds} == {"create", "revive", "reattach", "resume", "failover"}
     assert {r.op.name for r in made if r.gives_up} == {"detach", "freeze", "transfer", "terminate"}
@@ -140,7 +140,7 @@ def test_what_binds_and_what_gives_up() -> None:
 
 
 def test_only_optional_fields_may_be_left_out() -> None:
-    """So a new optional argument changes nothing where the node itself asks for the operation."""
+    """So a new optional argument changes nothing where the node itself requests the operation."""
     requests = Requests(make_config())
     assert requests.make(ops.reattach, ("s", 1, BINDING)).fields == ("s", 1, BINDING, None)
     with pytest.raises(InvalidArgument, match="binding"):

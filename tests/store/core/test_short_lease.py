@@ -21,7 +21,7 @@ def settled_world(seed, timing=SHORT_LEASE_TIMING, **options):
 
 
 def least_left_ms(world, nodes, for_ms):
-    """Let time pass, and return how much of a lease one of the nodes had left at worst."""
+    """Advance time, and return the least remaining lease time that any node had."""
     least = []
     world.run_until(lambda: least.append(min(node.cor.lease.remaining_ms() for node in nodes)), for_ms)
     return min(least)
@@ -111,7 +111,7 @@ def test_a_node_whose_lease_was_ended_early_gets_a_new_one():
 
 
 def test_a_pause_of_all_nodes_ends_no_logged_lease():
-    """Each voter first reads the pulses that have waited for it."""
+    """Each voter first reads the lease heartbeats that were queued for it."""
     world = settled_world(1)
     for node in world.nodes.values():
         node.pause(800)

@@ -30,7 +30,7 @@ def is_cut(world, holder, within_ms):
 
 
 def make_distant(world, far, *, round_trip_ms, loss):
-    """Delay the node's links. TCP sends a lost packet again after a timeout, which doubles with each loss."""
+    """Delay the node's links. TCP retransmits a lost packet after a timeout, which doubles with each loss."""
     for node in world.nodes.values():
 
         def send(peer_id, payload, node=node, send_now=node.send):
@@ -83,7 +83,7 @@ def test_a_change_of_the_timing_costs_no_lease_and_no_election(before, after, se
     assert not is_cut(world, holder, 12_000)
     assert (holder.cor.raft.term, standby.cor.owned.fences) == (term, fences)
 
-    holder.pause(after.keys["short_lease_ms"] * 0.75)  # The stall limit has followed.
+    holder.pause(after.keys["short_lease_ms"] * 0.75)  # The stall limit has changed too.
     assert not is_cut(world, holder, 5_000)
     holder.crash()
     begun = world.now

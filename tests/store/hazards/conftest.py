@@ -1,4 +1,4 @@
-"""Gives the tests of this directory clusters of the stock class and of ours, on a virtual clock."""
+"""Fixtures for clusters of the stock class and of ours, on a virtual clock."""
 
 import pytest
 

@@ -1,9 +1,9 @@
 """Runs one schedule on the stock class and on ours, through the same few methods.
 
 A schedule says who campaigns, which messages arrive, get lost, repeat or come late, and when a process dies. It never
-looks inside the classes. The drivers do what an embedding program would do: they ask the leader and tell the caller the
-result. The state machine is a toy. `acquire(session, who)` succeeds for the first caller, and `put(value)` appends to
-the history.
+looks inside the classes. The drivers do what an embedding program would do: they ask the leader and return the result
+to the caller. The state machine is a toy. `acquire(session, who)` succeeds for the first caller, and `put(value)`
+appends to the history.
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ class Links(ABC):
             self._connected(b, a)
 
     def cut(self, a: str, b: str) -> None:
-        """Break the connection. Messages on their way are lost."""
+        """Break the connection. Messages in flight are lost."""
         if (a, b) in self.up:
             self.up -= {(a, b), (b, a)}
             self.queues[a, b].clear()
@@ -99,7 +99,7 @@ class Links(ABC):
         return self.queues[a, b].popleft()
 
     def deliver(self, a: str, b: str, count: int | None = None) -> int:
-        """Deliver the messages that wait now from `a` to `b`, at most `count` of them."""
+        """Deliver at most `count` of the messages now queued from `a` to `b`."""
         count = len(self.queues[a, b]) if count is None else min(count, len(self.queues[a, b]))
         for _ in range(count):
             self.inject(a, b, self.take(a, b))

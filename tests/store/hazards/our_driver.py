@@ -84,7 +84,7 @@ class Ours(Links):
 
     def campaign(self, who: str) -> None:
         """Let the timer of `who` expire and collect the pre-votes. The requests for real votes wait in the queues."""
-        self.now += 350 * MS  # By now no node expects to hear from the last leader any more.
+        self.now += 350 * MS  # By now no node still expects to hear from the last leader.
         raft = self.members[who].raft
         for member in self.members.values():
             member.clock.ns = self.now

@@ -18,7 +18,7 @@ from tests.store.hazards.hazard_links import Links, Told
 
 
 class StockClock:
-    """The stock library's clock. With `step_s`, time passes whenever the library looks at it."""
+    """The stock library's clock. With `step_s`, time passes whenever the library reads it."""
 
     def __init__(self) -> None:
         self.now_s, self.step_s = 1000.0, 0.0
@@ -135,7 +135,7 @@ class Stock(Links):
         return told
 
     def compact(self, at: str) -> None:
-        """Take a snapshot and cut the log behind it."""
+        """Take a snapshot and compact the log."""
         self.nodes[at].forceLogCompaction()
         self.tick(at)
         self.tick(at)

@@ -22,7 +22,7 @@ from tests.support.raft_messages import Alone, append, entry
 
 
 class Touch:
-    """An object that creates a file when somebody unpickles it. Any other code could run in the same way."""
+    """An object that creates a file when it is unpickled. Any other code could run in the same way."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -125,7 +125,7 @@ def test_h9_anyone_can_command_the_stock_class(stock, tmp_path):
 
 
 def test_h9_pickles_are_bytes_for_ours(tmp_path, monkeypatch):
-    """A pickle is a malformed message and a plain payload. Our class ignores strangers."""
+    """A pickle is malformed as a message and opaque as a payload. Our class ignores non-members."""
     made = tmp_path / "made"
     evil = pickle.dumps(Touch(made))
     for data in (evil, zlib.compress(evil), msgpack.packb([5, evil])):

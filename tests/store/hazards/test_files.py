@@ -1,4 +1,4 @@
-"""Defects of what the stock class keeps on disk (H5, H6, H6b, H6c, H7, H15, H24)."""
+"""Defects in what the stock class keeps on disk (H5, H6, H6b, H6c, H7, H15, H24)."""
 
 import os
 import shutil
@@ -100,7 +100,7 @@ def test_h6_compacting_the_log_rewrites_nothing(tmp_path, monkeypatch):
 
 
 def lose_the_tail(c: Stock | Ours, crash: object) -> tuple[Told, Told]:
-    """B takes a snapshot, acknowledges one more entry, and dies before it has cut its log."""
+    """B takes a snapshot, acknowledges one more entry, and dies before it has compacted its log."""
     assert c.elect("A", "BC")
     c.settle("A")
     for n in range(5):
@@ -116,7 +116,7 @@ def test_h6b_a_crash_between_snapshot_and_compaction_loses_nothing(stock, tmp_pa
 
     def stock_crash(c: Stock) -> Told:
         c.nodes["B"].forceLogCompaction()
-        c.tick("B")  # The snapshot is there now. The next tick would cut the journal.
+        c.tick("B")  # The snapshot exists now. The next tick would compact the journal.
         first = c.acquire("A", "s", "one")
         c.beat("A")
         c.deliver("A", "B")
@@ -139,7 +139,7 @@ def test_h6b_a_crash_between_snapshot_and_compaction_loses_nothing(stock, tmp_pa
     def our_crash(c: Ours) -> Told:
         c.auto_sync = False
         c.members["B"].snapshot()
-        # The snapshot is durable, but the node does not know it yet and has not cut its log.
+        # The snapshot is durable, but the node does not know it yet and has not compacted its log.
         c.members["B"].storage.sync()
         c.auto_sync = True
         first = c.acquire("A", "s", "one")
@@ -153,7 +153,7 @@ def test_h6b_a_crash_between_snapshot_and_compaction_loses_nothing(stock, tmp_pa
 
 
 def test_h6b_our_log_on_disk_survives_a_snapshot_that_it_extends_beyond(tmp_path):
-    """If the log reaches beyond a durable snapshot, the next start finds the entries behind it."""
+    """If the log extends beyond a durable snapshot, the next start finds the entries after it."""
     used_store(tmp_path / "data")
     store, _ = open_store(tmp_path / "data")
     writer = store.begin_snapshot(12, 3)
@@ -334,5 +334,5 @@ log.add(b"x", 1, 1)
     assert run.returncode == -signal.SIGBUS
 
     package = Path(raftstore.__file__).parent
-    bpf = package / "system" / "bpf.py"  # It maps memory of the kernel, and no file.
+    bpf = package / "system" / "bpf.py"  # It maps kernel memory, not a file.
     assert not any("mmap" in path.read_text() for path in package.rglob("*.py") if path != bpf)

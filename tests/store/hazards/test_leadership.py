@@ -35,7 +35,7 @@ def test_h10_an_isolated_leader_stops_claiming_to_lead(stock, ours):
 
 
 def test_h10_a_write_without_a_leader_is_refused_not_kept(stock, ours):
-    """The stock class never answers the caller, but commits the write minutes later. Ours refuses at once."""
+    """The stock class never answers the caller, but commits the write minutes later. Ours refuses immediately."""
 
     def schedule(c: Driver) -> tuple[Told, str | None]:
         assert c.elect("A", "BC")
@@ -58,7 +58,7 @@ def test_h10_a_write_without_a_leader_is_refused_not_kept(stock, ours):
 
 
 def test_h11_a_lost_forward_is_not_waited_for_in_vain(stock, ours):
-    """A stock follower forwards a write once and waits for ever. Ours refuses, so the node above it can retry."""
+    """A stock follower forwards a write once and waits forever. Ours refuses, so the node above it can retry."""
 
     def schedule(c: Driver) -> Told:
         assert c.elect("A", "BC")
@@ -99,7 +99,7 @@ def test_h11_a_committed_command_is_never_reported_as_failed(stock, ours):
 
 
 class Simulation:
-    """Lets time pass for all nodes in steps of 50 ms. Messages arrive within a step."""
+    """Advances time for all nodes in steps of 50 ms. Messages arrive within a step."""
 
     def __init__(self, c: Driver, seed: int) -> None:
         self.c, self.changes, self.last = c, 0, None
@@ -123,7 +123,7 @@ class Simulation:
 
 
 def rejoin(c: Driver, seed: int) -> int:
-    """Count the leader changes after a follower comes back that was cut off for ten seconds."""
+    """Count the leader changes after a follower returns from a ten-second partition."""
     world = Simulation(c, seed)
     world.run(5)
     assert world.last is not None
@@ -190,7 +190,7 @@ def test_h16_there_is_no_such_answer_on_our_wire():
 
 
 def test_h19_callers_are_notified_when_a_snapshot_passes_their_entry(stock, ours):
-    """If a snapshot replaces its entry, a stock caller waits for ever. Ours learns that the outcome is unknown."""
+    """If a snapshot replaces its entry, a stock caller waits forever. Ours learns that the outcome is unknown."""
 
     def schedule(c: Driver) -> Told:
         assert c.elect("A", "BC")
@@ -243,7 +243,7 @@ def test_h22_nothing_is_refused_that_then_happens(stock, stock_time, ours):
 
 
 def test_h25_no_thread_exits_unnoticed(ours):
-    """The stock thread ends with the thread that created it, but the object still claims to lead."""
+    """The stock thread exits with the thread that created it, but the object still claims to lead."""
     kept = stock_module.monotonicTime
     stock_module.monotonicTime = time.monotonic
     leading = threading.Event()
@@ -318,7 +318,7 @@ def catch_up(c: Driver, seed: int) -> bool:
 
 
 def test_catching_up_over_slow_links_terminates(stock, ours):
-    """The stock leader goes back one entry at a time and never catches up. Ours finds the common point at once."""
+    """The stock leader goes back one entry at a time and never catches up. Ours finds the common point immediately."""
     assert not any(catch_up(stock(), seed) for seed in range(4))
     assert all(catch_up(ours(), seed) for seed in range(4))
 

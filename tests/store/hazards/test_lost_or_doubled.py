@@ -67,7 +67,7 @@ def test_h2a_a_late_append_truncates_nothing(stock, ours):
 
 
 def test_h2b_stale_resets_lose_nothing(stock, ours):
-    """The leader is told twice to go back in the log. The late one must not undo acknowledged entries."""
+    """The leader gets two requests to go back in the log. The late one must not undo acknowledged entries."""
 
     def schedule(c: Driver) -> list[int]:
         assert c.elect("A", "BC")
@@ -284,7 +284,7 @@ def test_h23_the_commit_index_never_outruns_the_log(stock, tmp_path):
 
 
 def test_h23_ours_learns_the_commit_index_again(ours):
-    """After a power loss our class takes only its snapshot as committed. A lone leader acknowledges nothing."""
+    """After a power loss our class treats only its snapshot as committed. A lone leader acknowledges nothing."""
     d = ours()
     assert d.elect("A", "BC")
     d.settle("A")

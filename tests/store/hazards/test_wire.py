@@ -53,7 +53,7 @@ def stock_connection(monkeypatch):
 
 
 def test_h12_an_announced_length_reserves_nothing(stock_connection):
-    """After an announced length of two gigabytes, the stock connection keeps everything. Ours stops at the header."""
+    """After an announced length of two gigabytes, the stock connection buffers everything. Ours stops at the header."""
     connection, theirs, readable, _ = stock_connection
     theirs.sendall(struct.pack("i", 2**31 - 1))
     for _ in range(32):
@@ -105,7 +105,7 @@ class OutOfDescriptors:
 
 
 def test_h12_running_out_of_descriptors_closes_the_stock_port_forever():
-    """After one failed accept, nobody can connect any more."""
+    """After one failed accept, no peer can ever connect again."""
     poller, made = Poller(), []
     server = TcpServer(poller, "127.0.0.1", 0, made.append)
     server.bind()
@@ -123,7 +123,7 @@ MEMBERS = {"a": Endpoint("127.0.0.1", 1), "b": Endpoint("127.0.0.1", 0)}
 
 
 class Heard:
-    """A handler of links that records the messages."""
+    """A link handler that records the messages."""
 
     def __init__(self):
         self.messages = []
@@ -209,7 +209,7 @@ def test_h26_a_superseded_stock_connection_keeps_delivering():
 
 
 async def test_h26_only_one_connection_of_a_peer_delivers():
-    """Our class closes the old connection of a peer when a new one comes, and takes no more messages from it."""
+    """Our class closes a peer's old connection when a new one arrives, and accepts no more messages from it."""
     links, heard = await listening()
     old_reader, old = await dial(links, 1)
     old.write(encode_frame(FrameType.MESSAGE, b"old"))

@@ -48,7 +48,7 @@ class Embedder:
 
 
 def seen_by_child(embedder: Embedder) -> dict[str, Any]:
-    """What the child learns right after the fork, and from calls that must not wait for ever."""
+    """What the child sees right after the fork, and the results of calls that must not hang."""
     owned = embedder.node.owns("s")
     embedder.loop = asyncio.new_event_loop()
     refused = []
@@ -75,7 +75,7 @@ def main() -> None:
     results, report = os.pipe()
     warnings.simplefilter("ignore", DeprecationWarning)  # Newer Pythons warn if a process with threads forks.
     if os.fork() == 0:
-        signal.alarm(PATIENCE_S)  # If a call waits for ever, this signal ends the child.
+        signal.alarm(PATIENCE_S)  # If a call hangs, this signal kills the child.
         os.write(report, json.dumps(seen_by_child(embedder)).encode())
         signal.alarm(0)
         time.sleep(120)

@@ -1,4 +1,4 @@
-"""A cluster of one node for tests, a disk that fails, and waiting."""
+"""A one-node cluster for tests, a disk that fails, and helpers for waiting."""
 
 import asyncio
 import errno
@@ -30,7 +30,7 @@ def config_in(directory: Path) -> ClusterConfig:
 
 
 def blocking_node(config: ClusterConfig, *, api: bool = False) -> BlockingNode:
-    """Return the node vpn-1 for a program with threads. Like a `LocalNode`, it begins its cluster when it starts."""
+    """Return the node vpn-1 for a threaded program. Like a `LocalNode`, it bootstraps its cluster on start."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(blocking, "Node", LocalNode)
         return BlockingNode(config, "vpn-1", insecure=True, api=api)

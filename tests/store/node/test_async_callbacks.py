@@ -1,4 +1,4 @@
-"""Every callback may be an `async def`, or return something else to await."""
+"""Every callback may be an `async def`, or return any other awaitable."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ async def test_a_late_commit_is_kept_only_if_the_awaited_answer_is_true(answer, 
 
 @pytest.mark.parametrize("answer", [True, False, None, "yes", OSError()], ids=repr)
 async def test_a_late_commit_is_kept_only_if_a_plain_function_returns_true(answer) -> None:
-    """One that only logs the news returns None, and its program does not serve the session."""
+    """A callback that only logs the event returns None, and its program does not serve the session."""
 
     def wants(op_id, session):
         if isinstance(answer, Exception):
@@ -98,7 +98,7 @@ async def test_a_late_commit_is_kept_only_if_a_plain_function_returns_true(answe
 
 @pytest.mark.parametrize("ends", [True, False])
 async def test_a_node_says_goodbye_only_after_on_fenced_has_finished(ends, monkeypatch) -> None:
-    """Others may serve the client as soon as they hear the goodbye."""
+    """Others may serve the client as soon as they see the goodbye."""
     if ends:
         monkeypatch.setattr(runtime, "STOP_STEP_MS", 20_000)
     async with local_cluster(3) as nodes:
@@ -110,7 +110,7 @@ async def test_a_node_says_goodbye_only_after_on_fenced_has_finished(ends, monke
             return next(row["left"] for row in other.status()["nodes"] if row["node"] == "vpn-1")
 
         async def stop_forwarding(session_id, epoch, reason) -> None:
-            for i in range(10):  # The goodbye would be committed during that.
+            for i in range(10):  # The goodbye would be committed in the meantime.
                 await other.create(f"c{i}")
             left_meanwhile.append(await has_left())
             if not ends:

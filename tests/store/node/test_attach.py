@@ -25,7 +25,7 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 
 async def test_at_its_owner_a_client_is_bound_again() -> None:
-    """The first call creates the session. A repeated one changes nothing. An ended session begins again."""
+    """The first call creates the session. A repeated one changes nothing. An ended session is revived."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
         first = await node.attach("s", binding=HOME)
@@ -70,7 +70,7 @@ async def test_a_live_owner_releases_the_session_and_hands_it_over(
 async def test_a_program_without_on_release_is_notified_that_its_session_is_taken_away(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It has not asked for that. What it asks for itself, it knows already."""
+    """It did not request the move. It already knows about changes that it requests itself."""
     monkeypatch.setattr(core, "STAYS_MS", 0)
     async with local_cluster(3) as nodes:
         heard: list[tuple[str, int, str]] = []
@@ -83,7 +83,7 @@ async def test_a_program_without_on_release_is_notified_that_its_session_is_take
             session = await owner.attach(session_id, binding=HOME)
             with pytest.raises(Rejected):
                 await owner.asked_by("alice").detach(session_id, expected_version=99)
-            assert owner.owns(session_id)  # What is refused has no effect.
+            assert owner.owns(session_id)  # A refused request has no effect.
             await caller.terminate(session_id, expected_version=session.state_version)
         assert heard[1:] == [("u", 1, "POLICY")]
 
@@ -95,7 +95,7 @@ async def refusal(node: Node, **arguments: Any) -> Rejected:
 
 
 async def test_obstacles_to_a_move_are_found_before_the_release() -> None:
-    """The session is not interrupted at its owner. The refusal names the owner, and when to try again."""
+    """The session is not interrupted at its owner. The refusal names the owner, and when to retry."""
     async with local_cluster(3) as nodes:
         session = await nodes["vpn-1"].attach("s", binding=HOME, nonce=5)
         heard: list[Session] = []
@@ -106,7 +106,7 @@ async def test_obstacles_to_a_move_are_found_before_the_release() -> None:
         assert (await refusal(nodes["vpn-2"], nonce=5)).reason is Reason.REPLAY_DETECTED
         runtime = nodes["vpn-1"]._runtime
         asked = await nodes["vpn-1"]._bridge.run(hand_over(runtime, "vpn-2", HandOverRequest("s", 5)))
-        assert asked.reason == Reason.REPLAY_DETECTED  # The node that asks may not know the newest nonce yet.
+        assert asked.reason == Reason.REPLAY_DETECTED  # The requesting node may not know the newest nonce yet.
         await until(lambda: [row["live"] for row in nodes["vpn-2"].status()["nodes"]] == [True] * 3)
         await nodes["vpn-2"].drain()
         assert (await refusal(nodes["vpn-2"], nonce=6)).reason is Reason.NODE_NOT_LIVE
@@ -114,7 +114,7 @@ async def test_obstacles_to_a_move_are_found_before_the_release() -> None:
 
 
 async def test_a_session_that_is_not_released_stays_with_its_owner() -> None:
-    """The caller hears why."""
+    """The caller gets the reason."""
     async with local_cluster(3) as nodes:
         await nodes["vpn-1"].attach("s", binding=HOME)
 
@@ -129,7 +129,7 @@ async def test_a_session_that_is_not_released_stays_with_its_owner() -> None:
 
 
 async def test_a_client_that_comes_back_during_its_release_does_not_spoil_the_move() -> None:
-    """Its VPN has dropped it, so it connects again. A new binding would outdate the version that the move names."""
+    """Its VPN has dropped it, so it connects again. A new binding would invalidate the version that the move names."""
     async with local_cluster(3) as nodes:
         owner = nodes["vpn-1"]
         session = await owner.attach("s", binding=HOME)
@@ -147,7 +147,7 @@ async def test_a_client_that_comes_back_during_its_release_does_not_spoil_the_mo
 
 
 async def test_a_lost_owner_keeps_the_session_until_its_lease_has_ended() -> None:
-    """A caller with little time is told how long that takes. One with more time gets the session."""
+    """A caller with a short timeout learns how long that takes. One with a longer timeout gets the session."""
     async with local_cluster(3) as nodes:
         await nodes["vpn-1"].attach("s", binding=HOME)
         nodes["vpn-1"].isolate({"vpn-2", "vpn-3"})
@@ -184,7 +184,7 @@ async def test_a_call_that_fails_halfway_does_not_claim_that_nothing_happened(
 
 @pytest.mark.plain
 async def test_a_client_that_reaches_two_nodes_ends_up_at_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both ask again and again. Whatever they are told, only one of them acts."""
+    """Both keep retrying. Whatever answers they get, only one of them acts."""
     monkeypatch.setattr(core, "STAYS_MS", 0)
     async with local_cluster(3) as nodes:
         for turn in range(5):
@@ -214,7 +214,7 @@ async def refusals_in_trail(node: Node) -> list[dict[str, Any]]:
 
 @pytest.mark.parametrize("level", [1, 2, 3], indirect=True)
 async def test_a_slow_owner_does_not_move_a_session_after_attach_was_refused(level: int) -> None:
-    """At level 1 nothing stops the owner, so the caller hears that the session may still come."""
+    """At level 1 nothing stops the owner, so the caller learns that the session may still arrive."""
     async with local_cluster(3) as nodes:
         owner, other, _ = nodes.values()
         before = await owner.attach("s", binding=HOME)
@@ -290,13 +290,13 @@ async def test_a_move_leaves_no_refusal_although_the_node_resumes_sessions_itsel
         for turn in range(1, 7):
             session = await nodes[turn % 3].attach("s", binding=AWAY, nonce=turn + 1, timeout_ms=PATIENCE_MS)
             assert session.binding == AWAY
-        # A gateway may note where the client is at the moment at which the next move begins.
+        # A gateway may record the client's address just as the next move starts.
         ours = [event for event in await refusals_in_trail(nodes[0]) if event["op"] == "resume"]
         assert ours == [] and (resumer == "gateway" or await refusals_in_trail(nodes[0]) == before)
 
 
 async def test_waiting_for_the_lease_of_the_last_owner_leaves_no_refusal() -> None:
-    """An operator has ended the session, so it may begin again only when the lease of that moment has ended."""
+    """An operator has ended the session, so it may be revived only when the lease held at that time has expired."""
     async with local_cluster(3, timing={"lease_ttl_ms": 1_200}) as nodes:
         await nodes["vpn-1"].attach("s", binding=HOME)
         await nodes["vpn-2"].terminate("s", expected_version=1, operator=True)

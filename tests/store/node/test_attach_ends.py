@@ -1,4 +1,4 @@
-"""`attach` undoes no end of a session, and creates one only as its caller wants it."""
+"""`attach` never undoes the end of a session, and creates one only as its caller requests."""
 
 import asyncio
 
@@ -36,7 +36,7 @@ async def test_without_create_nothing_is_created_or_revived():
 
 
 async def test_a_new_session_gets_the_ttl_and_the_policy_of_the_call():
-    """One that exists keeps its own. A counter may begin at 0."""
+    """An existing session keeps its own. A counter may start at 0."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
         first = await node.attach("s", binding=HOME, nonce=0, ttl_ms=60_000, policy="terminate")
@@ -68,7 +68,7 @@ async def test_the_epoch_is_compared_when_the_call_starts():
 
 
 async def test_a_session_that_ends_while_the_call_waits_for_a_lease_stays_ended():
-    """Its policy or its time to live ends it. That holds with and without `create`."""
+    """Its policy or its TTL ends it. That holds with and without `create`."""
     async with local_cluster(3, timing={"lease_ttl_ms": 4_000}) as nodes:
         leader = nodes[nodes["vpn-1"].status()["leader"]]
         lost = next(node for node in nodes.values() if node is not leader)
@@ -105,7 +105,7 @@ async def test_a_call_that_is_faster_than_the_sweep_does_not_save_a_session_whos
 
 @pytest.mark.parametrize("begins_again", [False, True])
 async def test_a_session_that_ends_while_the_call_waits_for_its_turn_is_refused(begins_again):
-    """A session that somebody else has begun under the same id is another one."""
+    """A session that another caller has created under the same id is a different session."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
         turns = node._runtime.turns
@@ -122,7 +122,7 @@ async def test_a_session_that_ends_while_the_call_waits_for_its_turn_is_refused(
 
 
 async def test_a_session_that_ends_halfway_is_refused_too(monkeypatch):
-    """After OutcomeUnknown the caller would ask again, and that call would revive it."""
+    """After OutcomeUnknown the caller would retry, and that call would revive it."""
     async with local_cluster(3) as nodes:
         first, second, _ = nodes.values()
         await first.create("s", binding=HOME)

@@ -1,4 +1,4 @@
-"""Calls of `attach` that race for one session, and what the losers are told."""
+"""Calls of `attach` that race for one session, and the answers that the losers get."""
 
 import asyncio
 
@@ -26,7 +26,7 @@ def attach(node, session_id, nonce):
 
 
 def begin_together(nodes, monkeypatch):
-    """Let no call take a step before one at each of these nodes has had its first look."""
+    """Hold back all calls until one at each of these nodes has done its first read."""
     barrier = asyncio.Barrier(len(nodes))
 
     def after_the_others(get):
@@ -75,7 +75,7 @@ async def test_one_request_at_two_nodes_has_one_loser_which_learns_the_owner(at_
 
 
 async def test_of_the_calls_that_wait_for_a_lost_owner_only_the_newest_moves_the_session():
-    """The client has asked again and again, each time from another port."""
+    """The client has retried many times, each time from a different port."""
     async with local_cluster(3) as nodes:
         leader = nodes[nodes["vpn-1"].status()["leader"]]
         lost = next(node for node in nodes.values() if node is not leader)
@@ -119,7 +119,7 @@ async def test_an_older_call_continues_when_the_newer_one_has_given_up():
 
 
 async def test_a_request_to_a_silent_owner_is_void_when_its_nonce_is_used_up():
-    """So the loser is refused at once, although its request has a deadline far ahead."""
+    """So the loser is refused immediately, although its request has a deadline far in the future."""
     async with local_cluster(3, timing=CALM) as nodes:
         owner, other, _ = nodes.values()
         await owner.create("s", binding=address(1))
@@ -135,7 +135,7 @@ async def test_a_request_to_a_silent_owner_is_void_when_its_nonce_is_used_up():
 
 
 async def test_a_node_that_has_missed_events_does_not_claim_that_a_silent_owner_did_nothing():
-    """A snapshot does not tell whether the session was frozen on the way to it."""
+    """A snapshot does not show whether the session was frozen in between."""
     async with local_cluster(3, timing=CALM) as nodes:
         owner, other, _ = nodes.values()
         await owner.create("s", binding=address(1))

@@ -1,4 +1,4 @@
-"""A program that follows the answers and the callbacks of its node knows in the end what the node owns."""
+"""A program that follows its node's answers and callbacks eventually knows what the node owns."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Program:
         self.carried.pop(session.session_id, None)
 
     async def ask(self, name: str, session_id: str, to: str) -> None:
-        """Ask for one operation. A program without `on_release` stops by itself for what it asks."""
+        """Request one operation. A program without `on_release` stops serving on its own when it gives up a session."""
         try:
             if name == "attach":
                 self.note(await self.node.attach(session_id, binding=BINDING, timeout_ms=1_500))
@@ -67,18 +67,18 @@ class Program:
                 self.carried.pop(session_id, None)
 
     def is_right(self) -> bool:
-        """Whether nothing is under way, and the program carries what the node owns."""
+        """Whether nothing is in flight, and the program carries what the node owns."""
         runtime = self.node._runtime
         owned = {s: epoch for s in SESSIONS if (epoch := self.node.owned_epoch(s)) is not None}
         if len(runtime.core.proposals) or len(runtime.core.replica.late) or runtime._handing_over:
             return False
-        # Without `on_release` nobody is told that a session stays which the program has asked its node to give up.
+        # Without `on_release`, the program is not notified when a session that it asked to give up stays.
         return owned == self.carried if self.releases else self.carried.items() <= owned.items()
 
 
 @pytest.mark.parametrize("releases", [False, True])
 async def test_a_program_knows_what_its_node_owns(monkeypatch: pytest.MonkeyPatch, releases: bool) -> None:
-    """Several callers at each node want the same sessions at once, and some of them leave early."""
+    """Several callers at each node want the same sessions concurrently, and some of them leave early."""
     monkeypatch.setattr(core, "STAYS_MS", 0)
     rng = random.Random(1)
 
@@ -97,7 +97,7 @@ async def test_a_program_knows_what_its_node_owns(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.parametrize("name", ["detach", "terminate"])
 async def test_a_program_is_notified_of_a_session_that_its_cancelled_call_has_given_up(name: str) -> None:
-    """No answer tells it. And it may have heard from `attach` or `on_assigned` meanwhile that it has the session."""
+    """It gets no answer, and `attach` or `on_assigned` may have reported meanwhile that it has the session."""
     told: list[tuple[str, int, str]] = []
     async with local_cluster(1) as nodes:
         (node,) = nodes.values()

@@ -1,4 +1,4 @@
-"""`BlockingNode`: behaviour that only programs with threads see."""
+"""`BlockingNode`: behavior that only programs with threads see."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_second_start_is_refused_and_does_no_harm(tmp_path: Path) -> None:
 
 
 def test_a_thread_that_is_interrupted_leaves_no_call_behind(tmp_path: Path) -> None:
-    """Otherwise the node could own a session of which nobody knows."""
+    """Otherwise the node could own a session that no caller knows about."""
     has_ended, caller = threading.Event(), threading.get_ident()
 
     async def wait() -> None:
@@ -76,7 +76,7 @@ def test_a_thread_that_is_interrupted_leaves_no_call_behind(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("wait", [lambda node: node.wait_failed(), lambda node: next(node.events(after=1_000))])
 def test_a_waiting_thread_learns_that_the_node_has_stopped(tmp_path: Path, wait: Callable[[Any], object]) -> None:
-    """A thread that waits for news gets an error when the node stops, and so does each later call."""
+    """A thread that waits for events gets an error when the node stops, and so does each later call."""
     node = blocking_node(config_in(tmp_path))
     node.start()
     with ThreadPoolExecutor(1) as threads:

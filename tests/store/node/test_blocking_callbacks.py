@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 @pytest.fixture
 def go_on() -> Iterator[threading.Event]:
-    """What a callback that hangs waits for."""
+    """What a hanging callback waits for."""
     event = threading.Event()
     yield event
     event.set()
@@ -93,7 +93,7 @@ def test_calls_return_while_a_callback_hangs(node: BlockingNode, go_on: threadin
 
 
 def test_a_session_is_resumed_inside_on_assigned() -> None:
-    """And it is sent back from there, which needs `on_release`."""
+    """It is also sent back from there, which needs `on_release`."""
     heard: SimpleQueue[tuple[str, str]] = SimpleQueue()
 
     def take_up(node: BlockingNode, session: Session) -> None:
@@ -138,7 +138,7 @@ def test_on_release_saves_a_value(node: BlockingNode, is_async: bool) -> None:
 
 
 def test_a_release_for_a_callback_follows_what_is_due_for_its_session(node: BlockingNode) -> None:
-    """It overtakes the callbacks of other sessions, which still wait for the end of the running one."""
+    """It overtakes the callbacks of other sessions, which still wait for the running one to finish."""
     heard: list[str] = []
     mine, other = (node.create(session_id, binding=BINDING) for session_id in ("mine", "other"))
     node.on_assigned(lambda session: heard.append(f"assigned {session.session_id}"))
@@ -192,7 +192,7 @@ def test_a_slow_release_finishes_before_the_session_is_assigned_again(
 def test_a_cancelled_release_finishes_before_the_session_is_assigned_again(
     node: BlockingNode, go_on: threading.Event
 ) -> None:
-    """An `async def` is cancelled when its time is up, but it may take a while to clean up."""
+    """An `async def` is cancelled when it times out, but it may take a while to clean up."""
     heard: SimpleQueue[str] = SimpleQueue()
 
     async def release(session: Session) -> None:
@@ -213,7 +213,7 @@ def test_a_cancelled_release_finishes_before_the_session_is_assigned_again(
 
 @pytest.mark.usefixtures("short_waits")
 def test_a_release_that_has_timed_out_does_not_start(node: BlockingNode, go_on: threading.Event) -> None:
-    """The session has stayed, so the program must go on serving it."""
+    """The session has stayed, so the program must keep serving it."""
     heard: list[str] = []
     session = node.create("s", binding=BINDING)
     node.on_release(lambda session: heard.append("released"))
@@ -271,7 +271,7 @@ def test_a_callback_drains_the_node() -> None:
 
 
 def test_a_stop_inside_on_fenced_says_no_goodbye(node: BlockingNode) -> None:
-    """That callback has not ended, so the session's traffic may still flow."""
+    """That callback has not returned, so the session's traffic may still flow."""
     stopped: Future[None] = Future()
     node.on_fenced(lambda *news: into(stopped, node.stop))
     node._node._runtime.dispatcher.fenced([("s", 1)], "LEASE_LAPSED")

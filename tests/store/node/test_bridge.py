@@ -9,7 +9,7 @@ from raftstore.store.node.bridge import Bridge, Inbox
 
 
 class CountingLoop:
-    """An event loop that runs its callbacks only when the test says so, and counts how often it is woken."""
+    """An event loop that runs its callbacks only on demand, and counts how often it is woken."""
 
     def __init__(self) -> None:
         self.waiting: list[Any] = []
@@ -31,7 +31,7 @@ class CountingLoop:
 
 
 def test_requests_cross_together_and_in_order() -> None:
-    """Requests that gather wake the loop once. After each group the inbox reports its end."""
+    """Queued requests wake the loop once. The inbox reports the end of each group."""
     loop: Any = CountingLoop()
     done: list[int] = []
     inbox = Inbox(loop, lambda: done.append(-1))
@@ -45,7 +45,7 @@ def test_requests_cross_together_and_in_order() -> None:
 
 
 def test_a_request_that_raises_does_not_hold_up_the_others() -> None:
-    """The loop gets the error, and the requests behind it still run."""
+    """The loop gets the error, and the requests after it still run."""
     loop: Any = CountingLoop()
     done: list[str] = []
     inbox = Inbox(loop, lambda: done.append("end"))
@@ -58,7 +58,7 @@ def test_a_request_that_raises_does_not_hold_up_the_others() -> None:
 
 
 def test_every_caller_learns_that_the_loop_of_the_node_is_closed() -> None:
-    """Every caller gets the error, so that nobody waits for a loop that has ended."""
+    """Every caller gets the error, so that none waits for a loop that has stopped."""
     loop: Any = CountingLoop()
     loop.closed = True
     inbox = Inbox(loop, lambda: None)
@@ -68,7 +68,7 @@ def test_every_caller_learns_that_the_loop_of_the_node_is_closed() -> None:
 
 
 async def test_answers_cross_together_and_skip_callers_that_have_left() -> None:
-    """Answers that gather wake the caller's loop once. Cancelled futures get none."""
+    """Queued answers wake the caller's loop once. Cancelled futures get none."""
     loop = asyncio.get_running_loop()
     node_loop: Any = CountingLoop()
     caller_loop: Any = CountingLoop()

@@ -1,4 +1,4 @@
-"""A drain in bulk keeps release first for each session, and one session's trouble stays its own."""
+"""A bulk drain still releases each session first, and a problem with one session does not affect the others."""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,6 +1,6 @@
-"""A task stays cancelled even if the thing that it waited for arrives at the same moment.
+"""A task stays cancelled even if what it was waiting for arrives at the same moment.
 
-`asyncio.wait_for` can lose such a cancellation. Whoever stops the task would then wait for it for ever.
+`asyncio.wait_for` can lose such a cancellation. The code that stops the task would then wait for it forever.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from raftstore.store.transport.dialer import Dialer
 from raftstore.store.transport.interfaces import Endpoint, LinkLimits
 from raftstore.system.clock import SystemClock
 
-TURNS = range(8)  # How many turns of the loop lie between the arrival and the cancellation.
-# The coroutine that waits, and a function that ends its waiting.
+TURNS = range(8)  # The number of loop iterations between the arrival and the cancellation.
+# The coroutine that waits, and a function that wakes it.
 Waiting = tuple[Coroutine[Any, Any, object], Callable[[], object]]
 
 
@@ -53,7 +53,7 @@ def a_read() -> Waiting:
 async def test_a_cancellation_that_coincides_with_the_result_is_not_lost(
     make: Callable[[], Waiting], turns: int
 ) -> None:
-    """Unless the task had ended before, it ends as cancelled."""
+    """Unless the task had already finished, it ends up cancelled."""
     work, end = make()
     task = asyncio.ensure_future(work)
     for _ in TURNS:
@@ -69,7 +69,7 @@ async def test_a_cancellation_that_coincides_with_the_result_is_not_lost(
 
 @pytest.mark.parametrize("turns", TURNS)
 async def test_a_dialer_that_is_woken_and_closed_at_the_same_time_exits(turns: int) -> None:
-    """If it did not end, its node could not stop."""
+    """Otherwise its node could not stop."""
 
     async def resolve(_address: object) -> object:
         raise OSError("no such name")

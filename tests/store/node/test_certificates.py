@@ -1,4 +1,4 @@
-"""A node tells when its certificate ends, wherever an operator may look."""
+"""A node reports when its certificate expires, wherever an operator may look."""
 
 from raftstore import local_cluster
 

@@ -26,7 +26,7 @@ FAST = SLOW | {"election_timeout_min_ms": 300, "election_timeout_max_ms": 600, "
 
 
 def changed(world: World, **timing: int) -> ClusterMap:
-    """Let the leader change settings of all nodes, and return the new map when all of them have applied it."""
+    """Have the leader change shared settings, and return the new map once all nodes have applied it."""
     leader = world.nodes[world.leader or ""]
     now = leader.cor.replica.machine.cluster_map
     assert now is not None
@@ -39,7 +39,7 @@ def changed(world: World, **timing: int) -> ClusterMap:
 
 
 def test_reads_stay_linearizable_while_the_election_timeout_is_lowered() -> None:
-    """The others may elect a new leader early now. So the old one must not rely on their former, longer promise."""
+    """The others may elect a new leader early now. So the old one must not rely on their previous, longer promise."""
     world = World(7, config=make_config(timing=SLOW))
     world.start_all()
     world.wait_ready()
@@ -48,7 +48,7 @@ def test_reads_stay_linearizable_while_the_election_timeout_is_lowered() -> None
     assert session is not None
     assert world.run_until(leader.cor.may_read_now)
     changed(world, **FAST)
-    world.run(500)  # Each of the others hears from the leader again, and waits for less long from then on.
+    world.run(500)  # Each of the others hears from the leader again, and uses the shorter timeout from then on.
     world.cut([leader.node_id], notice_ms=10_000)
     others = [node for node in world.nodes.values() if node is not leader]
     in_ms = SLOW["election_timeout_min_ms"]
@@ -61,7 +61,7 @@ def test_reads_stay_linearizable_while_the_election_timeout_is_lowered() -> None
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(("before", "after"), [(SLOW, FAST), (FAST, SLOW)])
 def test_changing_other_timeouts_interrupts_nothing(before: dict[str, int], after: dict[str, int], seed: int) -> None:
-    """The next heartbeat comes early enough for those who have the new timeouts, and for the others."""
+    """The next heartbeat comes early enough both for nodes with the new timeouts and for the others."""
     world = World(seed, config=make_config(timing=before))
     world.start_all()
     world.wait_ready()
@@ -87,7 +87,7 @@ def test_an_edited_file_changes_no_shared_setting() -> None:
 
 
 async def test_a_follower_gets_entries_that_are_larger_than_the_lowered_limits_allow(tmp_path: Path) -> None:
-    """Nodes still read, send and store such entries, although nobody could propose them any more."""
+    """Nodes still read, send and store such entries, although they can no longer be proposed."""
     ports = free_ports(3)
     nodes = [{"id": f"vpn-{i}", "peer": f"127.0.0.1:{port}"} for i, port in enumerate(ports, 1)]
 

@@ -1,4 +1,4 @@
-"""After an outage no session stays bound and served by nobody, unless `status` and `explain` say so."""
+"""After an outage no session stays bound but unserved, unless `status` and `explain` report it."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -57,7 +57,7 @@ async def test_the_sessions_that_are_still_here_come_back_and_no_others():
 
 
 async def test_a_session_that_waits_to_be_resumed_is_reported_again():
-    """The program could not take it up when it came."""
+    """The program could not resume it when it arrived."""
     async with local_cluster(3, timing=SHORT_LEASE, sessions={"freeze_timeout_ms": 60_000}) as nodes:
         node = a_follower(nodes)
         named = []
@@ -124,14 +124,14 @@ async def test_without_a_listening_program_the_operator_is_warned():
             pass
         await until(lambda: "does not act for 1 session that is bound there" in verdict(views()).sentence)
         assert verdict(views()).condition is Condition.DEGRADED and not node.owns("s")
-        assert not any("bound there" in remark for remark in remarks(views()))  # The verdict has said it.
+        assert not any("bound there" in remark for remark in remarks(views()))  # The verdict has already reported it.
         assert "has to attach again" in node.explain("s")["unserved"]
         await node.attach("s", binding=HOME)
         await until(lambda: verdict(views()).condition is Condition.OK)
 
 
 def comes_back(*, incarnation=INCARNATION, keeps_lease=True):
-    """Let a lease come back on virtual time, and return whether the node acts for its session again and says so."""
+    """Restore a lease in virtual time, and return whether the node acts for its session again and reports that."""
     rig = ReplicaRig()
     rig.do(REQUESTS.create("s", HOME, None, None, None))
     named = []
@@ -173,7 +173,7 @@ def test_nothing_comes_back_when_the_lease_is_lost_again_before_the_sessions_are
 
 
 async def test_only_unwanted_losses_count_as_fenced():
-    """The counter wakes somebody up."""
+    """The counter triggers an alert."""
     async with local_cluster(3, timing=SHORT_LEASE) as nodes:
         node = a_follower(nodes)
         other = next(other for other in nodes.values() if other is not node)
@@ -196,7 +196,7 @@ async def test_a_session_whose_renewal_is_applied_after_its_ttl_comes_back():
         node.on_fenced(lambda session_id, epoch, reason: heard.append(reason))
         node.on_assigned(lambda session: heard.append(node.owns("s")))
         await node.create("s", binding=HOME)
-        node._call(lambda runtime: runtime.owned.grant("s", 1, runtime.clock.now_ns()))  # It has just run out here.
+        node._call(lambda runtime: runtime.owned.grant("s", 1, runtime.clock.now_ns()))  # It has just expired here.
         await node.renew("s", expected_version=1)
         await until(lambda: len(heard) == 2)
         assert heard == ["TTL_EXPIRED", True]

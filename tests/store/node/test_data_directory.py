@@ -1,4 +1,4 @@
-"""A running node whose path no longer leads to the data directory that it has opened."""
+"""A running node whose path no longer points to the data directory that it opened."""
 
 import asyncio
 import errno

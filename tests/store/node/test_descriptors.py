@@ -64,7 +64,7 @@ async def create(node: Node, first: int, timeout_ms: int = 10_000) -> None:
 
 
 def segments(node: Node) -> int:
-    """How many segment files its log has."""
+    """The number of segment files in its log."""
     return len(list((node.config.node("vpn-1").data_dir / "wal").iterdir()))
 
 
@@ -80,7 +80,7 @@ async def test_a_gateway_that_uses_all_descriptors_does_not_starve_its_own_store
 async def test_a_shortage_that_outlasts_the_reserve_is_waited_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Operations wait as if the disk hung. Once there are descriptors again, the node continues by itself."""
+    """Operations wait as if the disk hung. Once descriptors are available again, the node continues on its own."""
     monkeypatch.setattr(descriptors, "SPARES_MAX", 0)
     monkeypatch.setattr(descriptors.RESERVE, "_spares", [])
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
@@ -105,7 +105,7 @@ async def test_a_stop_does_not_wait_for_descriptors(tmp_path: Path, monkeypatch:
         await node.stop()
     async with LocalNode(config, "vpn-1", insecure=True) as again:
         assert (await again.get("known")).state_version == 1
-        first = await again.get("s-0")  # It is detached as soon as the lease of the former process is over.
+        first = await again.get("s-0")  # It is detached as soon as the lease of the previous process has expired.
         assert first.state_version == (1 if first.binding else 2) and first.last_binding is not None
 
 

@@ -95,7 +95,7 @@ def test_a_leader_whose_disk_hangs_hands_over_and_comes_back(
     world.later((HANGS_AT_S + HANGS_FOR_S - 1) * S, answer)
     world.later((HANGS_AT_S + HANGS_FOR_S + 12) * S, lambda: seen.update(after=events_of(world, seen["hung"])))
     Simulation(world).run()
-    assert world.violations == []  # A node that stops for good would be a violation.
+    assert world.violations == []  # A node that stops permanently would be a violation.
     assert seen["leader"] != seen["hung"]
     assert seen["committed"] > 100
     assert max(seen["backlog"]) < backlog_bytes_max + 4 * world.config.limits.entry_bytes_max

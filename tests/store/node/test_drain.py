@@ -1,4 +1,4 @@
-"""A drain moves the sessions of a node away, or waits for their end if they cannot move."""
+"""A drain moves a node's sessions away, or waits for them to end if they cannot move."""
 
 import asyncio
 
@@ -19,7 +19,7 @@ from tests.support.virtual_cluster import BINDING
 
 
 async def test_a_drain_distributes_the_sessions_among_the_live_nodes() -> None:
-    """The node is marked as draining first, so that no new session comes."""
+    """The node is marked as draining first, so that no new session arrives."""
     node = SteppedNode()
     node.create(*"abcdefgh")
     progress = await Drain(node).run(node.requests, None)
@@ -29,7 +29,7 @@ async def test_a_drain_distributes_the_sessions_among_the_live_nodes() -> None:
 
 
 async def test_a_drain_spreads_sessions_that_move_at_the_same_time() -> None:
-    """All of them begin before the first one has moved."""
+    """All moves start before the first one has finished."""
 
     class SlowNode(SteppedNode):
         async def execute(self, request: Request, *, begun: bool = False) -> Answer:
@@ -43,7 +43,7 @@ async def test_a_drain_spreads_sessions_that_move_at_the_same_time() -> None:
 
 
 async def test_a_drain_moves_a_session_that_changed_meanwhile() -> None:
-    """The drain tries again with the new version."""
+    """The drain retries with the new version."""
     node = SteppedNode()
     node.create("s")
     node.dead = {"vpn-2"}
@@ -136,7 +136,7 @@ async def test_sessions_that_cannot_move_keep_their_ttl() -> None:
 
 
 async def test_sessions_that_cannot_move_are_ended_at_a_given_time() -> None:
-    """The embedding program is told of each. If two times are given, the last one counts."""
+    """The embedding program is notified of each. If two times are given, the last one applies."""
     node = SteppedNode()
     names = [f"s{i}" for i in range(SESSIONS_AT_ONCE + 2)]
     node.create(*names)

@@ -1,4 +1,4 @@
-"""A drain leaves the clients at a working gateway if no other one can serve them, and it can be taken back."""
+"""A drain leaves the clients at a working gateway if no other one can serve them, and it can be undone."""
 
 import asyncio
 

@@ -20,7 +20,7 @@ INTERVAL_BYTES = 1 << 30
 
 @pytest.fixture
 def start(tmp_path, monkeypatch):
-    """Return a function that makes the node. A few sessions count as a long log."""
+    """Return a function that creates the node. A few sessions count as a long log."""
     monkeypatch.setattr(persistence, "EXTRA_LOG_BYTES_MIN", LOG_BYTES)
     monkeypatch.setattr(persistence, "STOP_SNAPSHOT_MAX_S", 60)
     config = config_in(tmp_path)
@@ -38,7 +38,7 @@ async def fill(node):
 
 
 def stop_and_restart(start, before_stop=lambda _: None):
-    """Return whether the snapshot of the second start covers all sessions, which must be there in any case."""
+    """Return whether the snapshot at the second start covers all sessions, which must exist in any case."""
 
     async def main():
         async with start() as node:
@@ -53,7 +53,7 @@ def stop_and_restart(start, before_stop=lambda _: None):
 
 
 def test_a_graceful_shutdown_writes_a_snapshot_and_compacts_the_log(start, monkeypatch):
-    """Without the cut, the log of a node that is restarted often would grow for ever."""
+    """Without compaction, the log of a node that is restarted often would grow forever."""
     cuts = []
     monkeypatch.setattr(Store, "drop_through", lambda _, index: cuts.append(index))
     assert stop_and_restart(start)

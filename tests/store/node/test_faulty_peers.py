@@ -1,4 +1,4 @@
-"""Messages of a member with broken memory, wrong code or a stolen key. None may keep a node from starting again."""
+"""Messages from a member with bad memory, buggy code or a stolen key. None may keep a node from restarting."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ def test_a_snapshot_that_can_be_loaded_is_installed(tmp_path: Path) -> None:
 
 
 class HangingDisk(OsDisk):
-    """A disk that hangs as soon as a snapshot from a peer is stored, until somebody sets `answers`."""
+    """A disk that hangs as soon as a snapshot from a peer is stored, until `answers` is set."""
 
     def __init__(self) -> None:
         self.answers = threading.Event()
@@ -156,7 +156,7 @@ class HangingDisk(OsDisk):
 
 
 def test_a_disk_that_hangs_does_not_hold_up_the_loop_that_receives_a_snapshot(tmp_path: Path) -> None:
-    """While it hangs, no other snapshot is taken. Afterwards the other one replaces the first, which leaves nothing."""
+    """While it hangs, no other snapshot is accepted. Afterwards the second replaces the first, leaving no files."""
     disk = HangingDisk()
     rig = Receiving(tmp_path, disk)
     piece = bytes(Limits().snapshot_unsynced_bytes_max)

@@ -1,4 +1,4 @@
-"""A cluster that `init` has made for one machine begins by itself, and its marks never begin a second one."""
+"""A cluster that `init` created for one machine bootstraps itself, and its markers never bootstrap a second one."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SETTINGS = "\n[storage]\nwal_segment_bytes = 4194304\ndisk_free_min_bytes = 1677
 
 
 def init(directory, nodes=3):
-    """Type `init`, and edit cluster.conf as people do: other ports, and some settings."""
+    """Run `init`, and edit cluster.conf as a user would: different ports, and some settings."""
     result = cli("init", str(directory), "--nodes", str(nodes))
     assert result.exit_code == 0, result.output
     path = directory / "cluster.conf"
@@ -105,7 +105,7 @@ def of_another_format(config):
 
 
 def running_elsewhere(config):
-    """The marked directory is there, but the node runs on another one, as if it were on another machine."""
+    """The marked directory exists, but the node runs on a different one, as if it were on another machine."""
     other = config.base_dir / "other.conf"
     text = (config.base_dir / "cluster.conf").read_text()
     other.write_text(text.replace('id = "vpn-3"', 'id = "vpn-3"\ndata_dir = "elsewhere"'))
@@ -132,7 +132,7 @@ async def test_only_an_operator_bootstraps_a_cluster_unless_all_markers_match(tm
 
 
 def test_markers_that_come_back_bootstrap_no_second_cluster(tmp_path):
-    """All marks are there, as after a crash or from a copy. The founder has lost all else, and joins the others."""
+    """All markers exist, as after a crash or in a copy. The bootstrap node has lost all else, and joins the others."""
     config = init(tmp_path / "c")
     shutil.copytree(tmp_path / "c" / "data", tmp_path / "unused")
     first = cluster_id_of(config)
@@ -143,7 +143,7 @@ def test_markers_that_come_back_bootstrap_no_second_cluster(tmp_path):
 
 
 def test_a_backup_is_restored_next_to_the_markers(tmp_path):
-    """The founder of cluster.conf has its mark and an empty log, and must join the restored node all the same."""
+    """The bootstrap node has its marker and an empty log, but must still join the restored node."""
 
     async def save(config):
         async with Node(config, "vpn-1", api=True) as node:

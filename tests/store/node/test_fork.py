@@ -1,4 +1,4 @@
-"""A process that embeds a node forks. The child must not act as a second owner, and must not disturb anybody."""
+"""A process that embeds a node forks. The child must not act as a second owner, and must not disturb any node."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PATIENCE_S = 60
 @pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
 @pytest.mark.parametrize("kind", ["Node", "BlockingNode"])
 def test_a_forked_child_owns_nothing_and_holds_nothing(tmp_path: Path, kind: str, loop: str) -> None:
-    """When the parent dies, its links end and its data directory is free, although the child lives."""
+    """When the parent dies, its links close and its data directory is unlocked, although the child is still running."""
     ports = free_ports(3)
     config = config_in(tmp_path, ports)
     command = [sys.executable, str(GATEWAY), str(tmp_path), kind, loop, *map(str, ports)]
@@ -59,7 +59,7 @@ def test_a_forked_child_owns_nothing_and_holds_nothing(tmp_path: Path, kind: str
                     client.connect(str(config.node("vpn-1").api.path))
                 # Only `Node` has an API here.
                 assert refused.value.errno == (errno.ECONNREFUSED if kind == "Node" else errno.ENOENT)
-                os.kill(seen["child"], 0)  # The child still lives.
+                os.kill(seen["child"], 0)  # The child is still running.
             finally:
                 os.kill(seen["child"], signal.SIGKILL)
 

@@ -70,7 +70,7 @@ STARTS_LATE_THREADS = pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason
 
 
 def output_of(program: str, directory: Path, *, first: str = "") -> list[str]:
-    """Run a program beside the files of a cluster of three nodes, which know each other by a host name."""
+    """Run a program next to the files of a three-node cluster, whose nodes know each other by host name."""
     nodes = loopback_nodes(["vpn-1", "vpn-2", "vpn-3"])
     for node in nodes.values():
         node["peer"] = node["peer"].replace("127.0.0.1", "localhost")
@@ -188,7 +188,7 @@ def successor_of(node: LocalNode, *, api: bool = False) -> tuple[LocalNode, Coun
 async def test_a_start_waits_for_the_directory_of_its_predecessor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A server that reloads its worker starts the new one first. The API's address is free before the directory."""
+    """A server that reloads its worker starts the new one first. The API's address is freed before the directory."""
     stop_api = AdminServer.stop
     old = LocalNode(config_in(tmp_path), "vpn-1", insecure=True, api=True)
     new, disk = successor_of(old, api=True)

@@ -1,4 +1,4 @@
-"""A call whose time runs out during a read reports what it was waiting for, and not a missing quorum."""
+"""A call that times out during a read reports what it was waiting for, not a missing quorum."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""A binding is taken back late, when a newer one has replaced it. Tested on whole clusters with virtual time."""
+"""A binding is undone late, after a newer one has replaced it. Tested on whole clusters in virtual time."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_a_late_binding_that_was_replaced_meanwhile_takes_nothing_from_the_newer
 
 
 def test_undoing_the_binding_of_a_caller_that_left_never_drops_a_later_one_silently() -> None:
-    """The node notices late that a caller has left. If it then also takes a newer binding back, it tells its owner."""
+    """The node notices late that a caller has left. If it then undoes a newer binding too, it notifies its owner."""
     world = ready_world(8)
     node = world.nodes["vpn-1"]
     bound(world, node)

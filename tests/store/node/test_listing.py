@@ -1,4 +1,4 @@
-"""Listing sessions: what is on the pages while sessions come and go, and how little each turn of the loop does."""
+"""Listing sessions: what pages contain while sessions come and go, and how little each loop iteration does."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def all_pages(listings: Listings, limit: int, owner: str | None = None, st
             return [session.session_id for session in found]
 
 
-# A session id and its new owner, or None if it goes.
+# A session id and its new owner, or None if it is removed.
 CHANGE = st.tuples(st.sampled_from(IDS), st.sampled_from(("a", "b", None)))
 
 
@@ -59,7 +59,7 @@ CHANGE = st.tuples(st.sampled_from(IDS), st.sampled_from(("a", "b", None)))
 def test_pages_have_every_session_exactly_once_while_others_come_and_change(
     begin: dict[str, str], changes: list[list[tuple[str, str | None]]], limit: int, owner: str | None, new_max: int
 ) -> None:
-    """Changes a plain dictionary in the same way, between any two turns of the loop, and compares."""
+    """Applies the same changes to a plain dictionary, between any two loop iterations, and compares."""
 
     async def main() -> None:
         sessions, plain = Sessions(), dict(begin)
@@ -70,7 +70,7 @@ def test_pages_have_every_session_exactly_once_while_others_come_and_change(
         def expected() -> set[str]:
             return {session_id for session_id, its_owner in plain.items() if owner in (None, its_owner)}
 
-        for some in [changes, changes[::-1]]:  # The second listing uses the order of ids that the first one made.
+        for some in [changes, changes[::-1]]:  # The second listing reuses the sorted ids from the first.
             stayed, ever = expected(), expected()
             listed = asyncio.ensure_future(all_pages(listings, limit, owner))
             for group in some:
@@ -102,7 +102,7 @@ def test_pages_have_every_session_exactly_once_while_others_come_and_change(
 
 
 class CountedSessions:
-    """Sessions that count how many ids are looked at and how many records are read."""
+    """Sessions that count how many ids are examined and how many records are read."""
 
     def __init__(self, sessions: Sessions) -> None:
         self._sessions = sessions
@@ -149,7 +149,7 @@ class CountedIds:
 
 @pytest.mark.parametrize("owner", ["a", "b", None])
 async def test_each_loop_iteration_does_one_slice_however_many_callers_list(owner: str | None) -> None:
-    """Many callers list at once while sessions are created. In one case the owner has only one session."""
+    """Many callers list concurrently while sessions are created. In one case the owner has only one session."""
     sessions = Sessions()
     sessions.add(record(f"{n * 7_919 % 6_000:05d}", "b" if n == 5 else "a") for n in range(6_000))
     counted = CountedSessions(sessions)
@@ -185,7 +185,7 @@ async def test_a_listing_over_the_limit_is_refused_with_a_reason_and_leaves_the_
 
 
 async def test_finished_listings_cost_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The sorted ids are dropped when many sessions have come since. The next listing sorts them again."""
+    """The sorted ids are dropped once many sessions have been added. The next listing sorts them again."""
     monkeypatch.setattr(sessions_module, "CHANGED_MAX", 3)
     sessions = Sessions()
     listings = Listings(lambda: machine_of(sessions))

@@ -1,4 +1,4 @@
-"""How a node brings a change of the cluster map into force, and what it tells when that fails or nobody knows."""
+"""How a node puts a cluster map change into effect, and what it reports if that fails or the outcome is unknown."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LOST: list[str | None] = []  # the leader does not answer
 
 
 class Asking:
-    """A node that asks a leader, which follows a script. Each look at the clock takes a tenth of a second."""
+    """A node that talks to a scripted leader. Each read of the clock takes a tenth of a second."""
 
     def __init__(self, *script: Sequence[str | None] | Callable[[], Sequence[str | None]]) -> None:
         self.script = list(script)
@@ -59,19 +59,19 @@ class Asking:
 
 @pytest.fixture(autouse=True)
 def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The clock of these tests does not depend on the time that really passes."""
+    """The clock of these tests does not depend on real time."""
     monkeypatch.setattr(cluster_changes, "POLL_S", 0)
 
 
 def test_a_change_is_in_effect_when_the_node_has_applied_it() -> None:
-    """Until then the leader may be busy, or get lost without an answer."""
+    """Until then the leader may be busy, or be lost without answering."""
     asking = Asking([BUSY], LOST, [BUSY])
     asking.script.append(asking.applies(WANTED))
     assert asking.change() == WANTED and asking.asked == 4
 
 
 def test_a_seat_that_the_leader_gives_immediately_hides_no_change() -> None:
-    """The node may apply both maps between two looks."""
+    """The node may apply both maps between two polls."""
     seated = WANTED.with_member(Member("c", "c:1", store_id=3))
     asking = Asking([None])
     asking.script = [asking.applies(seated)]
@@ -91,7 +91,7 @@ def test_a_lasting_refusal_is_reported() -> None:
 
 
 def test_the_loser_of_a_race_is_refused() -> None:
-    """Somebody else has made version 2, so this change can never come into force."""
+    """Another caller has created version 2, so this change can never take effect."""
     other = FIRST.without_member("b")
     asking = Asking([None])
     asking.script = [asking.applies(other)]
@@ -122,7 +122,7 @@ def test_without_a_leader_nothing_was_changed() -> None:
 
 
 async def test_the_bootstrap_request_is_repeated_to_a_node_that_was_not_ready() -> None:
-    """It ignores the order until it is connected with all others, and this node cannot know whether it is."""
+    """It ignores the request until it is connected to all others, and this node cannot know whether it is."""
     node = Asking(LOST)
     orders: list[str] = []
 
@@ -148,14 +148,14 @@ def without_applied_map(problem: str, *, has_begun: bool, in_log: ClusterMap | N
 
 
 async def test_a_cluster_is_bootstrapped_only_once() -> None:
-    """A second order succeeds and orders nothing, even at a node that has no majority since its start."""
+    """A second request succeeds and does nothing, even at a node that has had no majority since it started."""
     assert await cluster_changes.bootstrap(Asking(LOST).core, "somebody") == FIRST
     node = without_applied_map("it already belongs to a cluster", has_begun=True, in_log=FIRST)
     assert await cluster_changes.bootstrap(node.core, "somebody") == FIRST
 
 
 async def test_a_node_that_is_about_to_learn_of_the_cluster_waits_for_it() -> None:
-    """The founder may have begun a moment ago."""
+    """The bootstrap may have started a moment ago."""
     node = without_applied_map("a already belongs to a cluster", has_begun=True)
     asyncio.get_running_loop().call_soon(setattr, node.machine, "cluster_map", FIRST)
     assert await cluster_changes.bootstrap(node.core, "somebody") == FIRST

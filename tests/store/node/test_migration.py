@@ -16,7 +16,7 @@ async def test_a_migration_is_a_freeze_and_a_transfer() -> None:
     node.create("s")
     moved = await migrate(node, node.requests, "s", 1, "vpn-2", "MIGRATION", None)
     assert node.kinds == ["freeze", "transfer"]
-    assert node.begun == ["transfer"]  # Only the freeze may end with the answer that nothing was changed.
+    assert node.begun == ["transfer"]  # Only the freeze may fail with an answer that nothing was changed.
     assert (moved.owner, moved.epoch, moved.state_version, moved.state) == ("vpn-2", 2, 3, SessionState.FROZEN)
     assert not node.rig.owned.owns("s")
 

@@ -1,4 +1,4 @@
-"""The audit trail of every node says for whom a node has asked, through all steps of a longer procedure."""
+"""Every node's audit trail records on whose behalf a node acted, through all steps of a longer procedure."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.support.virtual_cluster import BINDING
 
 
 async def test_every_step_names_the_requester() -> None:
-    """Without a name, the node's own program has asked. A hand-over names the node that wants the session."""
+    """Without a name, the node's own program made the request. A handover names the node that wants the session."""
 
     async def main() -> list[tuple[str, str, str | None]]:
         async with local_cluster(3) as nodes:

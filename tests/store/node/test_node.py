@@ -76,7 +76,7 @@ async def test_an_invalid_argument_names_its_field(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("own_thread", [True, False])
 async def test_a_binding_whose_caller_was_cancelled_is_detached_again(tmp_path: Path, own_thread: bool) -> None:
-    """Nobody knows of the binding, so nobody may act. The node detaches it with the reason LATE_COMMIT."""
+    """No caller knows of the binding, so none may act. The node detaches it with the reason LATE_COMMIT."""
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=own_thread) as node:
         await cancelled_create(node)
         found: list[Session] = []
@@ -88,7 +88,7 @@ async def test_a_binding_whose_caller_was_cancelled_is_detached_again(tmp_path: 
 
 
 async def test_a_caller_that_left_before_it_received_the_answer_owns_nothing(tmp_path: Path) -> None:
-    """The node had granted the binding with the answer. It takes the right back at once and detaches the session."""
+    """The node had granted the binding with the answer. It revokes it immediately and detaches the session."""
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False) as node:
         runtime = node._runtime
         ticket = Ticket(runtime.requests.make(ops.create, ("s", BINDING, None, None)))
@@ -103,7 +103,7 @@ async def test_a_caller_that_left_before_it_received_the_answer_owns_nothing(tmp
 async def test_a_caller_that_attaches_again_after_a_cancelled_call_learns_that_the_session_is_lost(
     tmp_path: Path,
 ) -> None:
-    """The second call finds the session bound here, just before the node hears that the first caller has left."""
+    """The second call finds the session bound here, just before the node learns that the first caller has left."""
     told = []
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False) as node:
         node.on_fenced(lambda *news: told.append(news))
@@ -185,7 +185,7 @@ async def test_a_caller_gets_its_binding_before_the_embedder_learns_that_it_is_o
 
 
 async def test_callbacks_come_on_the_loop_that_started_the_node(tmp_path: Path) -> None:
-    """This holds whichever thread has the news. If one callback raises, the others still run."""
+    """This holds whichever thread raises the event. If one callback raises, the others still run."""
     loop, told = asyncio.get_running_loop(), []
     node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
     await node.start()
@@ -286,7 +286,7 @@ async def turning(turns: list[int]) -> None:
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])
 async def test_a_caller_that_gets_outcome_unknown_learns_the_generated_id(tmp_path: Path, strategy: str) -> None:
-    """Nobody else could tell the caller this id. Later `outcome` shows the session."""
+    """The caller has no other way to learn this id. Later `outcome` shows the session."""
     disk, may_go_on = DiskThatFails(), threading.Event()
     config = replace(config_in(tmp_path), strategy=strategy)
     async with LocalNode(config, "vpn-1", insecure=True, environment=Environment(disk=lambda: disk)) as node:
@@ -303,7 +303,7 @@ async def test_a_caller_that_gets_outcome_unknown_learns_the_generated_id(tmp_pa
 
 
 async def test_a_sticky_node_revives_no_session(tmp_path: Path) -> None:
-    """It makes a new id for each session, and says so."""
+    """It generates a new id for each session, and the error says so."""
     config = replace(config_in(tmp_path), strategy="sticky")
     async with Node(config, "vpn-1", insecure=True) as node:
         session = await node.create()
@@ -343,7 +343,7 @@ async def test_a_sticky_node_continues_after_a_drain_that_was_refused(tmp_path: 
 
 
 async def test_operators_can_change_only_the_level_in_the_map_of_a_sticky_node(tmp_path: Path) -> None:
-    """Its own cluster.conf says everything else."""
+    """Everything else comes from its own cluster.conf."""
     config = replace(config_in(tmp_path), strategy="sticky")
     async with LocalNode(config, "vpn-1", insecure=True, own_thread=False) as node:
         node._runtime.core.levels["vpn-1"] = (LEVEL_MIN, LEVEL_MAX + 1)
@@ -356,7 +356,7 @@ async def test_operators_can_change_only_the_level_in_the_map_of_a_sticky_node(t
 
 
 def test_an_embedded_node_serves_the_api_of_cluster_conf(tmp_path: Path) -> None:
-    """So the command line can watch and steer it. The API runs on the node's loop, and ends with the node."""
+    """So the command line can monitor and control it. The API runs on the node's loop, and stops with the node."""
     config = config_in(tmp_path)
     with blocking_node(config, api=True) as node:
         session = node.create("s", binding=BINDING)

@@ -1,4 +1,4 @@
-"""After an outage nobody takes the sessions of a healthy node, and a dead node's sessions move as early as ever."""
+"""After an outage a healthy node keeps its sessions, and a dead node's sessions move as early as ever."""
 
 from collections.abc import Callable
 from dataclasses import replace

@@ -22,7 +22,7 @@ async def migrate(owner, other, session):
 
 
 async def hand_over(owner, other, session):
-    """The other node's `attach` asks for it."""
+    """The other node's `attach` requests it."""
 
 
 async def terminate(owner, other, session):
@@ -46,7 +46,7 @@ async def stop(owner, other, session):
 
 
 async def first_moment_at(node):
-    """Ask for the session again and again. Returns a moment just after the node has begun to act for it."""
+    """Keep requesting the session. Returns a time just after the node started to act for it."""
     async with asyncio.timeout(PATIENCE_S):
         nonce = 0
         while not node.owns("alice"):
@@ -95,7 +95,7 @@ async def test_a_program_that_keeps_asking_cannot_keep_the_session():
 
 
 async def test_a_promise_that_comes_between_the_check_and_the_proposal_is_kept(monkeypatch):
-    """A program without `on_release` proposes directly, after a look from its own thread."""
+    """A program without `on_release` proposes directly, after a check from its own thread."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
         session = await node.attach("alice", binding=HERE)
@@ -117,7 +117,7 @@ async def test_nothing_is_promised_beyond_what_the_node_has():
         assert await node.promise("alice", epoch + 1) == {"owns": False, "epoch": epoch, "valid_ms": 0}
         assert await node.promise("alice", epoch, for_ms=0) == {"owns": True, "epoch": epoch, "valid_ms": 0}
         assert not node._runtime.promises._until_ns
-        assert 0 < (await node.promise("alice", for_ms=200))["valid_ms"] <= 190  # less the drift
+        assert 0 < (await node.promise("alice", for_ms=200))["valid_ms"] <= 190  # minus the drift
 
         await node.create("brief", binding=HERE, ttl_ms=300)
         assert (await node.promise("brief", for_ms=PROMISE_MAX_MS))["valid_ms"] <= 300
@@ -144,7 +144,7 @@ async def test_the_last_promises_of_a_node_that_is_cut_off_end_with_its_lease():
 
 @pytest.mark.parametrize("leave", [migrate, terminate, terminate_for_an_operator])
 async def test_an_old_version_is_refused_as_such_while_a_promise_runs(leave, monkeypatch):
-    """A caller who heard "try again" would do that for as long as a program keeps asking."""
+    """A caller that got "try again" would retry for as long as a program keeps asking."""
     async with local_cluster(3) as nodes:
         owner, other = nodes["vpn-1"], nodes["vpn-2"]
         old = await owner.attach("alice", binding=HERE)

@@ -1,4 +1,4 @@
-"""Reads of an embedding program. None is answered before a majority has confirmed that the answer is not too old."""
+"""Reads by an embedding program. None is answered before a majority has confirmed that the answer is not stale."""
 
 import asyncio
 import threading
@@ -21,7 +21,7 @@ Waiters = list[Callable[[bool], None]]
 
 @asynccontextmanager
 async def node_with_a_deaf_leader(directory: Path, *, own_thread: bool) -> AsyncIterator[tuple[Node, Waiters]]:
-    """A node with the session "s". Only the test answers its questions to the leader."""
+    """A node with the session "s". Only the test answers its requests to the leader."""
     async with LocalNode(config_in(directory), "vpn-1", insecure=True, own_thread=own_thread) as node:
         await node.create("s")
         waiters: Waiters = []
@@ -69,7 +69,7 @@ async def test_a_read_whose_leader_is_gone_asks_the_next_one(tmp_path: Path) -> 
 @pytest.mark.plain
 @pytest.mark.parametrize("answer", [None, False])
 async def test_a_read_that_no_majority_confirms_is_refused_in_time(tmp_path: Path, answer: bool | None) -> None:
-    """Either nobody answers, or each leader is lost at once."""
+    """Either no leader answers, or each leader is lost immediately."""
     async with node_with_a_deaf_leader(tmp_path, own_thread=True) as (node, waiters):
         read = asyncio.create_task(node.get("s", timeout_ms=100))
         while not read.done():
@@ -83,7 +83,7 @@ async def test_a_read_that_no_majority_confirms_is_refused_in_time(tmp_path: Pat
 
 @pytest.mark.plain
 async def test_pending_calls_fail_when_the_loop_of_the_node_stops(tmp_path: Path) -> None:
-    """This concerns a read that came at the last moment, and unfinished work on that loop."""
+    """This applies to a read that arrived at the last moment, and to unfinished work on that loop."""
     node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
     await node.start()
     node._runtime.core.may_read_now = lambda: False  # type: ignore[method-assign]
@@ -126,7 +126,7 @@ async def test_a_call_does_not_wait_forever_for_a_stalled_node(tmp_path: Path, m
 
 
 async def test_a_stalled_node_accepts_a_bounded_number_of_requests(tmp_path: Path) -> None:
-    """Operations, coroutines and quick questions count alike. The node takes requests again when its loop turns."""
+    """Operations, coroutines and quick queries all count. The node accepts requests again when its loop runs."""
     stands, may_go_on = threading.Event(), threading.Event()
 
     def stand_still() -> None:

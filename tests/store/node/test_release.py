@@ -17,7 +17,7 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 
 class Gateway:
-    """A program that embeds a node. It notes what it hears, and can fail to release a session."""
+    """A program that embeds a node. It records its callbacks, and can fail to release a session."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -59,7 +59,7 @@ GIVING_UP: dict[str, Callable[[Node], Any]] = {
 
 @pytest.mark.parametrize("name", GIVING_UP)
 async def test_a_session_is_released_before_it_is_given_up(name: str) -> None:
-    """The program may await something. Until it has ended, the session stays as it is."""
+    """The program may await something. Until it has finished, the session stays as it is."""
     async with serving(3) as (nodes, node, gateway):
         gateway.may_end.clear()
         leaving = asyncio.ensure_future(GIVING_UP[name](node))
@@ -73,10 +73,10 @@ async def test_a_session_is_released_before_it_is_given_up(name: str) -> None:
 
 
 async def test_a_session_is_released_even_if_its_node_does_not_act_for_it() -> None:
-    """The node has lost its lease for a moment, and the data path goes on."""
+    """The node has lost its lease for a moment, and the data path continues."""
     async with serving(3) as (_, node, gateway):
         runtime = node._runtime
-        runtime.comeback.is_wanted = False  # as with a gateway, which binds its sessions again by itself
+        runtime.comeback.is_wanted = False  # as with a gateway, which rebinds its sessions on its own
         node._bridge.call(runtime.owned.fence)
         await node.wait_ready(int(PATIENCE_S * 1_000))
         await node.migrate("s", expected_version=1, to="vpn-2")
@@ -107,7 +107,7 @@ async def test_a_session_that_is_not_released_stays(
 
 
 async def test_a_released_session_that_stays_is_resumed() -> None:
-    """The cluster refuses the move. The node acts for the session again, and the program hears that."""
+    """The cluster refuses the move. The node acts for the session again, and the program is notified."""
     async with serving(3) as (nodes, node, gateway):
         await until(lambda: [row["live"] for row in nodes["vpn-2"].status()["nodes"]] == [True] * 3)
         await nodes["vpn-2"].drain()
@@ -120,7 +120,7 @@ async def test_a_released_session_that_stays_is_resumed() -> None:
 
 @pytest.mark.parametrize("releases", [False, True])
 async def test_an_outdated_version_interrupts_no_client(releases: bool) -> None:
-    """The cluster will certainly refuse it. So the node goes on, and the program need not release the session."""
+    """The cluster is sure to refuse it, so the node keeps serving and the program need not release the session."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
         heard: list[Session] = []
@@ -149,7 +149,7 @@ async def test_two_concurrent_moves_wait_for_one_release() -> None:
 
 @pytest.mark.parametrize("fails", [False, True])
 async def test_a_node_says_goodbye_only_when_all_is_released(fails: bool) -> None:
-    """Otherwise another node could act at once, while the traffic still flows here. It has to wait for the lease."""
+    """Otherwise another node could act immediately, while traffic still flows here. It has to wait for the lease."""
     async with local_cluster(3) as nodes:
         gateway = Gateway(nodes["vpn-1"])
         for session_id in ("a", "b"):
@@ -167,7 +167,7 @@ async def test_a_node_says_goodbye_only_when_all_is_released(fails: bool) -> Non
 
 
 async def test_a_node_that_stops_hands_leadership_over_before_it_releases() -> None:
-    """From the release until another node takes over, nobody serves the clients. An election then would add to that."""
+    """Clients are not served from the release until another node takes over. An election would prolong that."""
     async with local_cluster(3) as nodes:
         node = nodes[nodes["vpn-1"].status()["leader"]]
         gateway = Gateway(node)
@@ -192,7 +192,7 @@ async def test_a_node_that_stops_also_releases_what_it_has_just_lost() -> None:
 
 @pytest.mark.plain
 async def test_a_node_that_stops_also_releases_what_it_gets_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its caller had asked before, and the program may serve the session by now."""
+    """Its caller had asked earlier, and the program may be serving the session by now."""
     async with local_cluster(3) as nodes:
         leader = nodes["vpn-1"].status()["leader"]
         node = next(node for node in nodes.values() if node.node_id != leader)
@@ -271,7 +271,7 @@ async def test_a_program_without_on_release_is_notified_that_a_move_has_failed()
 
 
 async def test_calls_that_queue_behind_a_hung_release_share_its_wait(monkeypatch):
-    """Otherwise each would wait for all before it, and end long after its timeout."""
+    """Otherwise each would wait for all before it, and return long after its timeout."""
     monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 0.5)
     async with serving(1) as (_, node, gateway):
         gateway.may_end.clear()

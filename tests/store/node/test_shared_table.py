@@ -20,7 +20,7 @@ from tests.store.node.one_node import blocking_node, config_in
 
 
 async def test_all_nodes_know_the_table() -> None:
-    """Whoever names an old version is refused, and has a table by then that is new enough to decide again."""
+    """A caller that passes an old version is refused, and by then has a table that is new enough to decide again."""
     async with local_cluster() as nodes:
         one, two, _ = nodes.values()
         assert one.table() == Table()
@@ -45,7 +45,7 @@ def test_a_full_table_says_what_to_do(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 async def test_a_gateway_gets_the_table_at_startup_and_after_each_change(tmp_path: Path) -> None:
-    """At the next start it does not hear of old tables, although the node goes through all old entries."""
+    """At the next start it gets no old tables, although the node replays all old entries."""
     told: list[Table] = []
     for version in (0, 2):
         told.clear()
@@ -75,7 +75,7 @@ async def test_a_slow_program_gets_the_newest_table() -> None:
 
 
 def test_sticky_nodes_share_no_table(tmp_path: Path) -> None:
-    """Each has a log of its own, so the others would never hear of a change."""
+    """Each has a log of its own, so the others would never learn of a change."""
     config = replace(config_in(tmp_path), strategy="sticky")
     with blocking_node(config) as node, pytest.raises(InvalidArgument, match="share no"):
         node.change_table(0, {"a": b""})
@@ -95,7 +95,7 @@ async def test_every_node_accepts_a_large_change_if_entries_have_room_for_it() -
 
 
 def test_a_large_change_is_not_sent_when_entries_have_become_too_small_for_it() -> None:
-    """An entry beyond the limit would stop the leader. The operations behind it go on."""
+    """An entry beyond the limit would stop the leader. The operations after it continue."""
     proposals = Proposals(pending_ops_max=10)
     large = Ticket(Request(ops.change_table_in_bulk, (0, list(MANY.items()))))
     small = Ticket(Request(ops.drain))

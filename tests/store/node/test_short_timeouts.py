@@ -20,7 +20,7 @@ def with_timing(world, timing):
 
 
 def bring_into_force(world, timing):
-    """Ask whoever leads, again and again, as `raftstore config set` does."""
+    """Keep retrying at the current leader, as `raftstore config set` does."""
     wanted_ms = timing["election_timeout_min_ms"]
 
     def is_in_force():

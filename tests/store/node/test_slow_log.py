@@ -21,7 +21,7 @@ log = logging.getLogger("raftstore.node")
 
 
 class Gated(logging.Handler):
-    """Keeps the messages that begin with "test" or tell of drops, and hangs until `go_on` is set."""
+    """Keeps the messages that start with "test" or report drops, and hangs until `go_on` is set."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
@@ -71,7 +71,7 @@ async def test_the_node_works_while_a_handler_hangs(
 
 
 def test_the_watchdog_fences_while_a_handler_hangs(tmp_path: Path, handler: Gated) -> None:
-    """It logs the loss before it tells the program."""
+    """It logs the loss before it notifies the program."""
     is_fenced = threading.Event()
     with blocking_node(config_in(tmp_path)) as node:
         node.on_fenced(lambda *news: is_fenced.set())

@@ -104,7 +104,7 @@ async def test_the_end_of_the_audit_trail_is_known_before_the_log_is_applied_aga
 
 
 async def test_a_failed_start_leaves_the_directory_free(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After the cause is gone, the next start works."""
+    """Once the cause is fixed, the next start works."""
 
     def unreadable(*_: object) -> None:
         raise StorageError("cannot be restored")
@@ -120,7 +120,7 @@ async def test_a_failed_start_leaves_the_directory_free(tmp_path: Path, monkeypa
 
 @pytest.mark.parametrize("syncs", [0, 4])
 async def test_a_cancelled_start_leaves_the_directory_free(tmp_path: Path, syncs: int) -> None:
-    """The thread that opens the log, or the audit files, goes on after the caller has gone."""
+    """The thread that opens the log, or the audit files, keeps running after the caller has gone."""
     left, is_waiting, goes_on = iter(range(syncs)), threading.Event(), threading.Event()
 
     def before_sync() -> None:
@@ -145,7 +145,7 @@ async def test_a_cancelled_start_leaves_the_directory_free(tmp_path: Path, syncs
 
 
 async def test_a_cancelled_start_closes_the_audit_files_only_when_they_are_open(tmp_path: Path) -> None:
-    """Otherwise a thread would go on to write them while the next node has the directory."""
+    """Otherwise a thread would keep writing them while the next node has the directory."""
     steps: list[str] = []
     goes_on = threading.Event()
 
@@ -166,7 +166,7 @@ async def test_a_cancelled_start_closes_the_audit_files_only_when_they_are_open(
     await until(lambda: bool(steps))
     start.cancel()
     await asyncio.sleep(0)
-    await asyncio.to_thread(goes_on.set)  # This comes after all that the cancelled start has given to a thread.
+    await asyncio.to_thread(goes_on.set)  # This runs after all thread jobs of the cancelled start.
     with pytest.raises(asyncio.CancelledError):
         await start
     assert steps == ["opens", "is open", "closes"]
@@ -174,7 +174,7 @@ async def test_a_cancelled_start_closes_the_audit_files_only_when_they_are_open(
 
 @pytest.mark.plain
 async def test_an_op_posted_as_the_loop_ends_is_answered(tmp_path: Path) -> None:
-    """A caller that comes at the last moment learns that the outcome is unknown, and does not wait for ever."""
+    """A caller that comes at the last moment learns that the outcome is unknown, and does not wait forever."""
     node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
     await node.start()
     node._bridge.inbox.post = lambda task: None  # type: ignore[method-assign]  # posted, but never run
@@ -186,7 +186,7 @@ async def test_an_op_posted_as_the_loop_ends_is_answered(tmp_path: Path) -> None
 
 
 async def test_a_disk_that_fails_during_a_stop_is_reported_and_does_not_block_it(tmp_path: Path) -> None:
-    """Everything acknowledged is durable already. So the node ends, frees its directory and reports the failure."""
+    """Everything acknowledged is durable already. So the node stops, frees its directory and reports the failure."""
     disk = DiskThatFails()
     node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True, environment=Environment(disk=lambda: disk))
     await node.start()
@@ -224,7 +224,7 @@ async def test_a_disk_that_hangs_during_a_stop_does_not_block_it(
 async def test_hanging_readers_of_audit_files_do_not_block_a_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They wait for one thread of their own, and leave those to the node that its event loop has."""
+    """They wait for a single thread of their own, and leave the event loop's threads to the node."""
     is_reading, answers = threading.Event(), threading.Event()
 
     def read(_trail: AuditTrail, _after: int) -> Iterator[dict[str, Any]]:
@@ -264,7 +264,7 @@ async def test_readers_of_events_learn_that_the_node_has_stopped(tmp_path: Path,
 
 
 async def test_a_failed_node_that_is_stopped_ends_no_more_sessions(tmp_path: Path) -> None:
-    """Otherwise a task would keep trying for ever on the loop of the embedding program."""
+    """Otherwise a task would keep trying forever on the loop of the embedding program."""
     config = replace(config_in(tmp_path), strategy="sticky")
     async with LocalNode(config, "vpn-1", insecure=True, own_thread=False) as node:
         await node.create(binding=BINDING)
@@ -277,7 +277,7 @@ async def test_a_failed_node_that_is_stopped_ends_no_more_sessions(tmp_path: Pat
 
 @pytest.mark.plain
 async def test_a_node_that_cannot_maintain_its_files_stops_serving(tmp_path: Path) -> None:
-    """It would go on without snapshots otherwise, until its memory or its disk is full, and nobody would know."""
+    """Otherwise it would run without snapshots until its memory or disk was full, and no one would know."""
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
         node._runtime.persistence.tick = lambda: {}["missing"]  # type: ignore[method-assign]
         async with asyncio.timeout(PATIENCE_S):
@@ -289,7 +289,7 @@ async def test_a_stop_ends_the_wait_for_a_failure(tmp_path: Path, own_thread: bo
     """The caller gets an error, and no task stays behind on the node's event loop."""
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=own_thread) as node:
         waiting = asyncio.create_task(node.wait_failed())
-        await node.create("alice")  # Meanwhile the wait begins.
+        await node.create("alice")  # Meanwhile the wait starts.
     assert asyncio.all_tasks(node._bridge.loop) <= {asyncio.current_task(), waiting}
     with pytest.raises(Unavailable) as refused:
         await asyncio.wait_for(waiting, PATIENCE_S)
@@ -308,7 +308,7 @@ def test_the_api_is_imported_before_the_node_runs(tmp_path: Path) -> None:
 
 async def test_a_stop_lets_waiting_calls_finish_before_it_closes_the_loop(tmp_path: Path) -> None:
     """A task that is still pending when its loop closes makes asyncio log "Task was destroyed but it is pending"."""
-    node = Node(config_in(tmp_path), "vpn-1", insecure=True)  # Nobody bootstraps it, so it never becomes ready.
+    node = Node(config_in(tmp_path), "vpn-1", insecure=True)  # It is never bootstrapped, so it never becomes ready.
     await node.start(wait_ms=None)
     waiting = asyncio.create_task(node.wait_ready(60_000))
     await asyncio.sleep(0)  # The call reaches the node's loop before the stop does.

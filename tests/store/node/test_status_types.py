@@ -1,4 +1,4 @@
-"""What a real node answers has exactly the keys and the types that `raftstore.status` declares."""
+"""A real node's responses have exactly the keys and types that `raftstore.status` declares."""
 
 import asyncio
 from pathlib import Path

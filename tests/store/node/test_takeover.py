@@ -1,4 +1,4 @@
-"""When a gateway is gone, the living ones take its sessions over, by themselves or because an operator orders it."""
+"""When a gateway is gone, the live ones take over its sessions, automatically or on an operator's request."""
 
 import asyncio
 from collections import Counter
@@ -16,7 +16,7 @@ from raftstore.testing.waiting import until
 from tests.support.data_path import write_reserved
 from tests.support.virtual_cluster import BINDING
 
-TIMING = {"lease_ttl_ms": 1_200}  # The tests wait until a lost node may not act any more.
+TIMING = {"lease_ttl_ms": 1_200}  # The tests wait until a lost node may no longer act.
 NAMES = [f"s{i}" for i in range(12)]
 
 pytestmark = pytest.mark.usefixtures("without_tls")
@@ -34,7 +34,7 @@ async def owners(node: Node) -> dict[str, Session]:
 
 
 async def test_the_live_nodes_take_over_automatically() -> None:
-    """Clients that were attached stay attached. The programs hear first that a node is gone, and then what they got."""
+    """Attached clients stay attached. The programs learn first that a node is gone, and then what they got."""
     async with local_cluster(3, takeover="auto", timing=TIMING) as nodes:
         heard: dict[str, list[tuple[str, str]]] = {"vpn-1": [], "vpn-2": []}
         for name, news in heard.items():
@@ -92,7 +92,7 @@ async def test_sessions_that_follow_an_anchor_come_in_few_operations(entry_bytes
 
 
 async def test_an_operator_requests_the_takeover_of_all_sessions() -> None:
-    """Until then nobody takes them. All living nodes share them, although only one was asked."""
+    """Until then no node takes them. All live nodes share them, although only one was asked."""
     async with local_cluster(3, timing=TIMING) as nodes:
         await fill(nodes["vpn-3"])
         with pytest.raises(Rejected) as refused:
@@ -120,7 +120,7 @@ async def test_an_operator_requests_the_takeover_of_all_sessions() -> None:
 
 
 async def test_a_takeover_request_survives_a_concurrent_change_of_the_table() -> None:
-    """The order removes what a node without a gate has reported there, and other gateways report at that moment."""
+    """The request removes the report of a node without a gate, while other gateways write their own reports."""
     async with local_cluster(3, timing={"lease_ttl_ms": 1_200}) as nodes:
         first, second, gone = nodes.values()
         await write_reserved(first, "vpn-3", b'{"has_gate": false}')
@@ -193,7 +193,7 @@ async def test_another_node_takes_what_the_chosen_node_does_not(monkeypatch: pyt
 
 @pytest.mark.plain
 async def test_a_program_learns_of_a_session_before_it_learns_of_its_loss(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Here the new owner loses its lease in the moment in which it gets the session."""
+    """Here the new owner loses its lease just as it gets the session."""
     tell_lost = Replica._report_lost
 
     def lose_lease(self: Replica) -> None:

@@ -1,4 +1,4 @@
-"""A session carries a small value for its next owner, and only those who may steer the session see it."""
+"""A session carries a small value for its next owner, and only callers that may control the session see it."""
 
 import copy
 import logging

@@ -7,7 +7,7 @@ from tests.support.node_parts import MS, FakeClock
 
 
 def test_the_watchdog_reports_each_stall_once() -> None:
-    """It reports a stall once it lasts longer than the bound, and then only the next one."""
+    """It reports a stall when it exceeds the bound, and then nothing until the next stall."""
     clock, stalls = FakeClock(), []
     pulse_ns = clock.ns
     watchdog = Watchdog(clock=clock, stall_max_ms=100, last_tick_ns=lambda: pulse_ns, on_stall=stalls.append)
@@ -27,7 +27,7 @@ def test_the_watchdog_reports_each_stall_once() -> None:
 
 
 def test_the_watchdog_checks_from_its_own_thread() -> None:
-    """It works while the loop's thread stands still, and ends on request."""
+    """It works while the loop's thread is stalled, and stops on request."""
     told = threading.Event()
     watchdog = Watchdog(
         clock=FakeClock(), stall_max_ms=4, last_tick_ns=lambda: 0, on_stall=lambda stalled_ms: told.set()

@@ -1,4 +1,4 @@
-"""Drives one ownership machine the way a small cluster would, with a clock that moves only when a test says so."""
+"""Drives one ownership machine the way a small cluster would, with a clock that moves only on demand."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Driver:
         return self.raw(encode_batch(self.now_ms, wall_ms, jump, groups))
 
     def change_map(self, members: str | Iterable[Member] = "abc", level: int = 1, **settings: Setting) -> Step:
-        """Put a cluster map into the log. It has no other members and settings than these."""
+        """Put a cluster map with exactly these members and settings into the log."""
         self.map_version += 1
         all_members = [member if isinstance(member, Member) else Member(member, "h:1") for member in members]
         return self.raw(encode_map(self.map_version, all_members, settings, level=level, stamp_ms=self.now_ms))

@@ -1,4 +1,4 @@
-"""What the events of the machine say about the address of a client."""
+"""What the machine's events record about a client's address."""
 
 import pytest
 

@@ -15,7 +15,7 @@ LEASE_MS = 3_030  # 3000 ms and one percent of drift
 
 @pytest.fixture
 def short(driver):
-    """A machine with a short lease, in which "a" owns a session, and the leases from before have run out."""
+    """A machine with a short lease, in which "a" owns a session and the earlier leases have expired."""
     driver.session("attached")
     driver.change_map(level=3, short_lease_ms=500)
     driver.pass_ms(LEASE_MS, alive="abc")

@@ -100,7 +100,7 @@ def test_an_auditor_recomputes_the_chain_from_json_lines_alone(new_driver):
 
 
 def test_an_event_names_the_requester(driver):
-    """The name stands around the operation. The next operation of the same group does not inherit it."""
+    """The name wraps the operation. The next operation of the same group does not inherit it."""
     named = pack_op(ops.create, 91, FAR_MS, ("s", B1, 600_000, None), "alice")
     refused = pack_op(ops.renew, 92, FAR_MS, ("s", 7, 600_000), "local:root")
     plain = pack_op(ops.renew, 93, FAR_MS, ("s", 1, 600_000))
@@ -116,7 +116,7 @@ def test_an_event_names_the_requester(driver):
 
 @pytest.mark.parametrize("name", ["", "a" * 65, "two words", "\n", 7, None])
 def test_an_invalid_name_fails_only_its_operation(driver, name):
-    """A node that lies can put nothing else into the trail, and `apply` goes on."""
+    """A faulty node cannot put anything else into the trail, and `apply` continues."""
     op = [ops.renew.number, 91, FAR_MS, "s", 1, 600_000]
     driver.session("attached")
     driver.batch((*NODE_A, [msgpack.packb([name, op]), msgpack.packb(op)]))
@@ -128,7 +128,7 @@ def test_an_invalid_name_fails_only_its_operation(driver, name):
 
 
 def test_a_batch_without_events_leaves_the_head_unchanged(driver):
-    """Lease renewals and empty batches are no events. A refused renewal is one, so it extends the chain."""
+    """Lease renewals and empty batches are not events. A refused renewal is one, so it extends the chain."""
     head = driver.machine.head
     driver.do("a", ops.renew_lease)
     driver.batch()
@@ -221,7 +221,7 @@ def test_a_malformed_op_is_refused_alone(driver):
 
 @pytest.mark.parametrize("field", FIELDS)
 def test_an_invalid_line_is_not_an_event(driver, field):
-    """`event_of` refuses a line in which a field is missing or has another type."""
+    """`event_of` refuses a line in which a field is missing or has the wrong type."""
     driver.change_map(level=2)
     driver.session("attached")
     shown = event_as_dict(driver.applied.events[0])

@@ -64,7 +64,7 @@ def test_low_seq_forgets_results_and_never_goes_back(driver):
 
 
 def test_a_huge_jump_of_low_seq_costs_no_more_than_the_stored_results(driver):
-    """The machine goes through the results that it remembers, not through every number of the leap."""
+    """The machine iterates over the results that it remembers, not over every skipped number."""
     driver.batch(("a", 101, ops.SEQ_MAX, []))
     assert driver.machine.remembered["a"].results == {}
     assert driver.machine.remembered["a"].low_seq == ops.SEQ_MAX

@@ -1,4 +1,4 @@
-"""One operation takes many sessions over, and each fares as in a failover of its own."""
+"""One operation takes over many sessions, each with the same result as an individual failover."""
 
 from __future__ import annotations
 

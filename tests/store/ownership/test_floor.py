@@ -1,4 +1,4 @@
-"""Ended sessions: who may begin one again and when, how they are forgotten, and that no version ever goes back."""
+"""Ended sessions: who may revive one and when, how they are forgotten, and that no version ever goes back."""
 
 import pytest
 
@@ -24,14 +24,14 @@ def sweep(driver, session_id="s", node="b"):
 
 
 def jump_to(driver, now_ms):
-    """Let time pass, at the end of which all nodes renew their leases."""
+    """Advance time, and then let all nodes renew their leases."""
     driver.now_ms = now_ms
     for node in driver.machine.nodes.values():
         driver.do(node.node_id, ops.renew_lease, inc=node.incarnation)
 
 
 def test_an_ended_session_is_revived_above_its_last_version_and_epoch(driver):
-    """It belongs to whoever asked, and the nonces that it has seen stay used."""
+    """It belongs to the requester, and the nonces that it has seen stay used."""
     driver.do("a", ops.create, "s", B1, 600_000, "terminate")
     driver.do("a", ops.reattach, "s", 1, B1, 7)
     driver.do("a", ops.terminate, "s", 2, "POLICY")
@@ -45,7 +45,7 @@ def test_an_ended_session_is_revived_above_its_last_version_and_epoch(driver):
 
 
 def test_only_an_ended_session_can_be_revived_and_only_at_its_version(driver):
-    """Whoever does not name the version that stands gets the session, and changes nothing."""
+    """A caller that does not pass the current version gets the session record back, and changes nothing."""
     assert revive(driver, "a", 1) == ("SESSION_NOT_FOUND", None)
     driver.session("attached")
     assert revive(driver, "a", 1)[0] == "SESSION_EXISTS"
@@ -62,7 +62,7 @@ def test_only_an_ended_session_can_be_revived_and_only_at_its_version(driver):
     assert revive(driver, "a", 1, "short")[0] == "SESSION_EXPIRED"
 
 
-# -- when its last owner has certainly stopped -----------------------------------------------------------------------
+# -- when its last owner is known to be stopped ----------------------------------------------------------------------
 
 
 def ended_by_operator(driver):
@@ -89,21 +89,21 @@ def ended_after_a_failover(driver):
 
 
 def ended_by_its_ttl(driver):
-    """The owner counts the time to live by its own clock, which may be late."""
+    """The owner measures the TTL on its own clock, which may be behind."""
     driver.do("a", ops.create, "s", B1, 1_000)
     driver.now_ms += 1_000
     sweep(driver)
 
 
 def ended_by_a_sweep_of_the_owner(driver):
-    """The owner leads. It proposes a sweep without having stopped before."""
+    """The owner is the leader. It proposes a sweep without having stopped first."""
     driver.do("a", ops.create, "s", B1, 1_000)
     driver.now_ms += 1_000
     sweep(driver, node="a")
 
 
 def ended_before_the_owner_restarted(driver):
-    """A newer process of the owner is no proof that the older one has stopped."""
+    """A newer process of the owner does not prove that the older one has stopped."""
     ended_by_operator(driver)
     driver.do("a", ops.join, inc=999)
 
@@ -115,7 +115,7 @@ def ended_by_a_newer_process(driver):
 
 
 def ended_after_a_newer_process_left(driver):
-    """That process has stopped, and says nothing about the older one."""
+    """That process has stopped, which proves nothing about the older one."""
     driver.session("attached")
     driver.do("a", ops.join, inc=999)
     driver.do("a", ops.leave, inc=999)
@@ -137,7 +137,7 @@ ENDINGS = [
 
 @pytest.mark.parametrize("end", ENDINGS)
 def test_an_id_waits_until_the_lease_of_its_last_owner_has_ended(driver, end):
-    """Nobody may begin the id before that, and the machine does not forget it, however full the table is."""
+    """No node may reuse the id before that, and the machine does not forget it, however full the table is."""
     driver.change_map(tombstone_keep_ms=1, sessions_max=1)
     end(driver)
     record = driver.machine.sessions["s"]
@@ -173,8 +173,8 @@ def test_there_is_no_wait_for_an_owner_that_ended_the_session_itself_or_has_left
 def test_no_resume_of_cluster_time_ends_the_wait(driver, told_ms, jump_ms):
     """After a stop of all nodes, cluster time may jump by hours. A process that lived through it may still act.
 
-    The time that a voter tells the new leader does not count either, because the voter's clock may be ahead of the one
-    by which the owner got its lease.
+    The time that a voter reports to the new leader does not count either, because the voter's clock may be ahead of the
+    one by which the owner got its lease.
     """
     driver.change_map(clock_resume_max_ms=KEEP_MS)
     ended_by_operator(driver)
@@ -192,7 +192,7 @@ def test_no_resume_of_cluster_time_ends_the_wait(driver, told_ms, jump_ms):
 
 
 def test_a_forgotten_id_restarts_above_everything_that_was_forgotten(driver):
-    """Also when a snapshot was restored in between."""
+    """This also holds if a snapshot was restored in between."""
     driver.session("terminated", "old")
     for version in range(1, 9):
         driver.do("a", ops.renew if version > 1 else ops.create, "s", version - 1 or B1, 600_000)
@@ -212,7 +212,7 @@ def test_a_forgotten_id_restarts_above_everything_that_was_forgotten(driver):
 
 
 def test_too_many_tombstones_are_forgotten_early_and_the_oldest_first(driver):
-    """They may fill half of the room that living sessions leave."""
+    """They may fill half of the room that live sessions leave."""
     index = DueIndex(driver.machine)
     driver.change_map(sessions_max=14)
     for number in range(12):
@@ -229,7 +229,7 @@ def test_too_many_tombstones_are_forgotten_early_and_the_oldest_first(driver):
 
 
 def test_the_index_offers_a_tombstone_until_it_is_forgotten_and_no_other(driver):
-    """Also one that began again in the meantime, and ended again."""
+    """This includes one that was revived in the meantime, and ended again."""
     driver.change_map(tombstone_keep_ms=5_000)
     index = DueIndex(driver.machine)
     for op in ((ops.create, "s", B1, 600_000), (ops.terminate, "s", 1, "X")):
@@ -251,7 +251,7 @@ def test_the_index_offers_a_tombstone_until_it_is_forgotten_and_no_other(driver)
 
 
 def test_a_new_index_offers_an_old_tombstone_immediately(driver):
-    """A node makes a new index when it has loaded a snapshot."""
+    """A node builds a new index after loading a snapshot."""
     driver.change_map(tombstone_keep_ms=1_000)
     driver.do("a", ops.create, "s", B1, 600_000)
     driver.do("a", ops.terminate, "s", 1, "X")

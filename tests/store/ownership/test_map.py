@@ -53,7 +53,7 @@ def test_only_members_that_may_own_sessions_get_a_lease(new_driver, members, ans
 
 
 def test_a_node_that_is_added_again_may_join_again(driver):
-    """The lease of its former process still counts."""
+    """The lease of its previous process still counts."""
     driver.session("attached")
     driver.change_map("bc")
     assert driver.do("a", ops.join, inc=111)[0] == "NODE_NOT_LIVE"
@@ -66,7 +66,7 @@ def test_a_node_that_is_added_again_may_join_again(driver):
 
 
 def test_a_removed_owner_keeps_its_sessions_until_its_lease_has_ended(driver):
-    """It may not have heard of its removal, so it may still act. Nobody may take its sessions over before that ends."""
+    """It may not know of its removal, so it may still act. No node may take over its sessions before then."""
     driver.session("attached")
     driver.change_map("bc")
     driver.now_ms += LEASE_MS - 1
@@ -91,7 +91,7 @@ def test_a_removed_owner_is_protected_by_the_lease_of_its_older_process_too(driv
 
 
 def test_a_removed_node_is_forgotten_when_nothing_depends_on_it(driver):
-    """Its record stays while it owns a session, or while one of its processes may still act. Then a new map ends it."""
+    """Its record stays while it owns a session, or one of its processes may still act. Then a new map removes it."""
     driver.session("attached")
     driver.session("terminated", "ended")
     driver.change_map("bc")
@@ -126,7 +126,7 @@ def test_a_removed_node_without_sessions_is_remembered_while_a_lease_runs(driver
 
 
 def test_the_machine_takes_its_parameters_from_the_settings_of_cluster_conf():
-    """If a name were different in one of the two places, the default would count and nobody would notice."""
+    """If a name differed between the two places, the default would silently apply."""
     nodes = [{"id": "a", "peer": "h:1"}]
     config = {
         "cluster": "c",
@@ -160,14 +160,14 @@ def test_the_machine_takes_its_parameters_from_the_settings_of_cluster_conf():
 
 
 def test_a_missing_or_invalid_setting_gets_its_default(driver):
-    """The machine must have an answer for whatever the log holds. The other settings of the same map count."""
+    """The machine must handle whatever the log contains. The other settings of the same map still apply."""
     for name, value in (("nope", 1), ("lease_ttl_ms", 0), ("lease_ttl_ms", "3"), ("partition_policy", "guess")):
         driver.change_map(**{"sessions_max": 5, name: value})
         assert driver.machine.params == {**DEFAULTS, "sessions_max": 5}
 
 
 def test_a_new_lease_length_applies_from_the_next_renewal(driver):
-    """A lease that runs keeps its end. Its holder still counts on it, so a renewal must not shorten it either."""
+    """A running lease keeps its expiry. Its holder still relies on it, so a renewal must not shorten it either."""
     before = driver.machine.nodes["a"].lease_until_ms
     assert driver.change_map(lease_ttl_ms=100).node_changed
     assert driver.machine.nodes["a"].lease_until_ms == before
@@ -269,7 +269,7 @@ def test_a_map_with_a_time_beyond_all_bounds_is_malformed(driver, changes):
 
 
 def test_an_operation_of_a_higher_level_waits_for_it(new_driver, monkeypatch):
-    """Until then replicas with the new release judge it exactly as those do that have never heard of it."""
+    """Until then replicas of the new release treat it exactly like replicas that do not know it."""
     new = ops.Operation(0, "rest", level=2)
 
     def entries(driver):

@@ -1,4 +1,4 @@
-"""One operation moves many sessions, and each fares as in a freeze and a transfer of its own."""
+"""One operation moves many sessions, each with the same result as an individual freeze and transfer."""
 
 from __future__ import annotations
 

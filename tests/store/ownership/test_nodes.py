@@ -1,4 +1,4 @@
-"""Nodes: incarnations, leases, fences, and how cluster time goes on after a stop of the whole cluster."""
+"""Nodes: incarnations, leases, fences, and how cluster time continues after a stop of the whole cluster."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_newer_incarnation_fences_ops_of_the_older(driver):
 
 
 def test_a_restarted_owner_binds_nothing_before_the_older_lease_has_lapsed(driver):
-    """The older process may still be alive, so nobody may bind its sessions until its lease ends."""
+    """The older process may still be alive, so no process may bind its sessions until its lease ends."""
     driver.session("attached")
     driver.now_ms += 1_000
     assert driver.do("a", ops.join, inc=111)[0] == "OK"
@@ -100,7 +100,7 @@ def test_a_third_incarnation_inherits_the_fence_of_the_first(driver):
 
 
 def test_a_process_that_left_is_out_immediately_and_permanently(driver):
-    """Other nodes can take its sessions over at once. The same process can neither act nor join again."""
+    """Other nodes can take its sessions over immediately. The same process can neither act nor join again."""
     driver.session("attached")
     assert driver.do("a", ops.leave)[0] == "OK"
     for build, *args in ((ops.reattach, "s", 1, B1), (ops.renew_lease,), (ops.join,)):
@@ -173,7 +173,7 @@ def test_cluster_time_never_goes_back(driver):
 
 
 def test_a_clock_resume_jumps_and_rearms_every_running_lease(driver):
-    """After a stop of the whole cluster, TTLs count the time of the stop. Leases that ran before it start anew."""
+    """After a full cluster stop, TTLs include the downtime. Leases that were running before it restart."""
     driver.session("attached")
     driver.do("c", ops.leave)
     driver.now_ms += 100
@@ -187,7 +187,7 @@ def test_a_clock_resume_jumps_and_rearms_every_running_lease(driver):
 
 
 def test_a_clock_resume_rearms_fences_of_older_incarnations_too(driver):
-    """After the stop nobody knows how much is left of an older process's lease either, so its fence starts anew."""
+    """After the stop the remainder of an older process's lease is unknown too, so its fence restarts."""
     driver.session("attached")
     assert driver.do("a", ops.join, inc=111)[0] == "OK"
     driver.batch(jump=50_000)

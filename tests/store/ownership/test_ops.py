@@ -50,7 +50,7 @@ def test_a_packed_op_is_well_formed(op):
 
 @pytest.mark.parametrize("op", GOOD_OPS)
 def test_an_op_with_a_part_missing_added_or_of_another_kind_is_malformed_or_valid_never_an_error(op):
-    """Puts each foreign value in the place of each item. The check always answers and never raises."""
+    """Substitutes each foreign value for each item. The check always returns and never raises."""
     items = batches.unpack(op)
     assert not is_well_formed(items[:-1], 1)
     assert not is_well_formed(items + [None], 1)
@@ -93,7 +93,7 @@ GOOD: list[tuple[ops.Field, list[Any]]] = [
 
 @pytest.mark.parametrize(("field", "values"), BAD, ids=lambda value: getattr(value, "name", ""))
 def test_a_value_out_of_bounds_is_refused_with_the_name_of_its_field(field: ops.Field, values: list[Any]) -> None:
-    """Fields convert no types: `True` is not a number, and bytes are not text."""
+    """Fields coerce no types: `True` is not a number, and bytes are not text."""
     for value in values:
         with pytest.raises(InvalidArgument) as caught:
             field.validate(value)
@@ -134,7 +134,7 @@ def test_joining_packed_groups_gives_the_batch_that_packing_all_at_once_would(co
 
 
 def test_a_group_must_come_from_its_sender_and_be_within_the_bound():
-    """A leader refuses a group that names another sender, is too large, is cut short or has bytes behind its end."""
+    """A leader refuses a group that names another sender, is too large, is truncated or has trailing bytes."""
     group = batches.pack_group("a", 7, 0, [pack(ops.join, 1, 9)] * 3)
     assert batches.is_well_formed_group(group, "a", 7, 3) == 3
     assert batches.is_well_formed_group(group, "b", 7, 3) is None

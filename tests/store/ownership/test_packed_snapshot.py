@@ -1,4 +1,4 @@
-"""From protocol level 4 on, a snapshot holds the sessions as memory does."""
+"""From protocol level 4 on, a snapshot stores sessions in their in-memory form."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def chunks_of(machine):
 
 
 def forged(machine, change):
-    """Return a snapshot in which `change(ids, bodies)` has edited the sessions, with a checksum that fits the edit."""
+    """Return a snapshot in which `change(ids, bodies)` has edited the sessions, with a matching checksum."""
     header, piece, *rest, trailer = chunks_of(machine)
     _, ids, bodies = msgpack.unpackb(piece)
     change(ids, bodies)

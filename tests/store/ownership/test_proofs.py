@@ -1,4 +1,4 @@
-"""`reconnect` spends a proof of freshness in the transition that binds, and `login` begins a life without any."""
+"""`reconnect` spends a proof of freshness in the transition that binds, and `login` starts a life without any."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What people can read from the machine: its nodes, and why it would refuse a reattach."""
+"""What can be read from the machine: its nodes, and why it would refuse a reattach."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ def test_events_come_back_as_they_were() -> None:
 @pytest.mark.parametrize("after", range(8))
 @pytest.mark.parametrize("limit", [1, 2, 3, 100])
 def test_reading_after_a_number_works_over_batches_of_any_size(after: int, limit: int) -> None:
-    """Some batches have no events, and a reader may begin in the middle of one."""
+    """Some batches have no events, and a reader may start in the middle of one."""
     found = filled(1, 0, 3, 2, 1).after(after, limit)
     assert found == [event(number) for number in range(after + 1, 8)][:limit]
 

@@ -1,4 +1,4 @@
-"""A restored cluster: nobody can act before the former owners have certainly stopped, and then sessions go on."""
+"""A restored cluster: no node can act until the old owners must have stopped, and then sessions continue."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ B1 = ("t1", "udp", "198.51.100.7:51820")
 
 
 def restored(driver, **settings):
-    """Let the driver go on with the restored state of its cluster, under a map with these settings."""
+    """Let the driver continue with the restored state of its cluster, under a map with these settings."""
     driver.machine.cluster_map = driver.machine.cluster_map or map_with()
     driver.machine = begin_again(driver.machine, map_with(**settings), wall_ms=WALL_MS)
     assert check_state(driver.machine) == []
@@ -23,7 +23,7 @@ def restored(driver, **settings):
 
 
 def test_no_node_joins_before_every_old_lease_has_expired(driver):
-    """Otherwise a session could be created or taken over while a node of the former cluster still acts for it."""
+    """Otherwise a session could be created or taken over while a node of the old cluster still acts for it."""
     driver.session("attached")
     restored(driver)
     driver.now_ms += 3_029
@@ -35,7 +35,7 @@ def test_no_node_joins_before_every_old_lease_has_expired(driver):
 
 @pytest.mark.parametrize(("before", "after"), [(8_000, 3_000), (3_000, 8_000)])
 def test_the_longer_lease_counts(new_driver, before, after):
-    """The former nodes hold leases by the former settings. The new cluster may have changed them."""
+    """The old nodes hold leases under the old settings. The new cluster may have changed them."""
     driver = new_driver("")
     driver.raw(encode_map(1, MEMBERS, {"lease_ttl_ms": before}, stamp_ms=driver.now_ms))
     driver.do("a", ops.join)
@@ -55,7 +55,7 @@ def test_a_file_from_before_the_first_join_delays_the_new_cluster_too(new_driver
 
 
 def test_the_wait_restarts_when_the_cluster_serves(driver):
-    """Nobody has counted the time between the restore and the first leader."""
+    """The time between the restore and the first leader was not measured."""
     restored(driver)
     driver.now_ms += 3_000
     driver.batch(jump=0)
@@ -65,7 +65,7 @@ def test_the_wait_restarts_when_the_cluster_serves(driver):
 
 @pytest.mark.parametrize("state", ["attached", "recovering", "frozen", "transferred"])
 def test_clients_reattach_at_the_owner_for_a_whole_window(driver, state):
-    """Whatever was under way, the owner has the session without a binding. The window begins when nodes can join."""
+    """Whatever was in flight, the owner has the session without a binding. The window opens when nodes can join."""
     driver.session(state)
     owner = driver.machine.sessions["s"].owner
     restored(driver)
@@ -86,7 +86,7 @@ def test_the_old_numbers_are_refused(driver):
 
 
 def test_the_audit_trail_names_the_restore(driver):
-    """The chain goes on from the former head. Only the change that gives the first seat is a restore."""
+    """The chain continues from the previous head. Only the change that gives the first seat is a restore."""
     restored(driver)
     head, seated = driver.machine.head, driver.machine.cluster_map.with_member(Member("a", "a:1", store_id=7))
     applied = driver.raw(pack_map_entry(MapEntry(driver.now_ms, WALL_MS, "a test", seated)))

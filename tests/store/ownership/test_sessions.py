@@ -1,4 +1,4 @@
-"""The store of sessions behaves like a dict, however much of it is packed, and a frozen state of it never changes."""
+"""The session store behaves like a dict, however much of it is packed, and a frozen state never changes."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ STEPS = st.lists(st.tuples(st.sampled_from(WHAT), st.sampled_from(IDS)), max_siz
 def test_it_behaves_like_a_dict_whatever_is_packed_or_frozen(steps: list[tuple[str, str]], kept: int) -> None:
     """After every step the store has the content of a plain dict, and frozen states still have their old content.
 
-    Its sum is that of a new store with the same content.
+    Its checksum is that of a new store with the same content.
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "UNPACKED_KEPT", kept)
@@ -82,7 +82,7 @@ def test_it_behaves_like_a_dict_whatever_is_packed_or_frozen(steps: list[tuple[s
 
 @pytest.mark.usefixtures("small")
 def test_a_corrupted_session_is_detected_when_a_snapshot_is_written() -> None:
-    """One bit flips in a packed session that nobody touches."""
+    """One bit flips in a packed session that is never accessed."""
     sessions = Sessions()
     for session_id in IDS:
         sessions[session_id] = record(session_id)
@@ -96,7 +96,7 @@ def test_a_corrupted_session_is_detected_when_a_snapshot_is_written() -> None:
 
 @pytest.mark.usefixtures("small")
 def test_records_stay_in_the_order_of_their_creation_when_some_are_unpacked() -> None:
-    """Neither a change nor packing moves a record, even if somebody read a frozen state in between."""
+    """Neither a change nor packing moves a record, even if a frozen state was read in between."""
     sessions = Sessions()
     for session_id in IDS[:2]:
         sessions[session_id] = record(session_id)
@@ -180,7 +180,7 @@ def test_recent_changes_stay_unpacked_and_older_ones_are_packed(monkeypatch: pyt
 
 @pytest.mark.usefixtures("small")
 def test_another_thread_is_never_shown_an_older_record_again() -> None:
-    """Looks after every single change of the store's parts, because another thread may read between any two of them."""
+    """Checks after every single change of the store's parts, because another thread may read between any two."""
     sessions, seen = Sessions(), [0]
 
     def look() -> None:
@@ -218,7 +218,7 @@ def test_another_thread_is_never_shown_an_older_record_again() -> None:
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("is_read", [False, True])
 def test_another_thread_finds_a_removed_session_as_it_was_last_or_not_at_all(is_read: bool) -> None:
-    """An older record, which is packed, must not show up while the newest one goes."""
+    """An older, packed record must not reappear while the newest one is being removed."""
     sessions = Sessions()
     sessions["s"] = record("s", 1)
     sessions.pack_some()

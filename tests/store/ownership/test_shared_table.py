@@ -33,7 +33,7 @@ def test_of_two_changes_that_are_based_on_the_same_version_one_succeeds(driver):
 
 
 def test_several_entries_change_atomically_and_none_removes_an_entry(driver):
-    """Nobody can see a part of the change, because an older table stays as it was."""
+    """No reader can see a partial change, because an older table stays as it was."""
     change(driver, 0, alice=b"1", bob=b"2")
     before = driver.machine.table
     assert change(driver, 1, alice=None, bob=b"3", carol=b"") == "OK"
@@ -70,7 +70,7 @@ def test_a_node_without_a_lease_changes_nothing(driver):
 
 
 def test_a_snapshot_holds_the_table(driver, monkeypatch):
-    """It has more entries than one piece of the snapshot."""
+    """It has more entries than fit into one chunk of the snapshot."""
     monkeypatch.setattr(snapshot, "SLICE_RECORDS", 40)
     for version in range(3):
         change(driver, version, **{f"n{version}-{i}": bytes([i]) for i in range(30)})
@@ -94,7 +94,7 @@ def test_nodes_notice_that_their_tables_differ(driver):
 
 
 def test_a_restored_cluster_keeps_the_table_above_every_previous_version(driver):
-    """The former cluster may have made changes that are lost. Whoever has seen them must look again."""
+    """The old cluster may have made changes that are lost. A caller that saw them must read the table again."""
     change(driver, 0, alice=b"1")
     driver.machine.cluster_map = map_with()
     restored = begin_again(driver.machine, map_with(), wall_ms=WALL_MS)
@@ -104,7 +104,7 @@ def test_a_restored_cluster_keeps_the_table_above_every_previous_version(driver)
 
 
 class Untouchable(dict):
-    """Entries that nobody may read or copy."""
+    """Entries that must not be read or copied."""
 
     def _touched(self, *_):
         raise AssertionError("somebody has read the entries of the table")
@@ -113,7 +113,7 @@ class Untouchable(dict):
 
 
 def test_sessions_change_without_touching_the_table(driver):
-    """So a table of any size costs a session nothing. Neither does it delay the begin of a snapshot."""
+    """So a table of any size costs a session nothing. Nor does it delay the start of a snapshot."""
     driver.machine.table = Table(1, Untouchable(alice=b"1"))
     driver.machine.apply(driver.index + 1, 1, encode_batch(driver.now_ms, 0, None, [CREATES]))
     assert "s" in driver.machine.sessions
@@ -132,7 +132,7 @@ def test_the_largest_change_fits_into_the_smallest_entry():
 
 
 def test_level_2_has_larger_changes(driver):
-    """At level 1 this machine must decide like those of the release before."""
+    """At level 1 this machine must decide like the previous release."""
     many = [(f"client-{number}", b"x" * 100) for number in range(ops.BULK_CHANGES_MAX)]
     assert driver.do("a", ops.change_table_in_bulk, 0, many)[0] == "MALFORMED"
 

@@ -69,7 +69,7 @@ def test_a_restored_machine_is_identical_and_stays_identical(driver):
 
 
 def test_a_frozen_state_is_not_touched_by_what_follows(driver):
-    """Another thread can write the frozen state later, while the machine goes on changing."""
+    """Another thread can write the frozen state later, while the machine keeps changing."""
     history(driver)
     frozen = FrozenState(driver.machine)
     digest = state_digest(driver.machine)
@@ -95,7 +95,7 @@ def test_many_sessions_and_results_come_in_slices(driver):
 
 
 def test_a_slice_of_the_largest_records_is_a_chunk_that_can_be_stored(driver):
-    """Fills a slice with records whose texts and numbers are as large as they can be."""
+    """Fills a slice with records whose strings and numbers are as large as they can be."""
     text, number = "~" * ops.ID_CHARS_MAX, ops.NUMBER_MAX
     binding = "\n".join(["~" * ops.BINDING_TEXT_CHARS_MAX] * 3)
     largest = SessionRecord(
@@ -123,7 +123,7 @@ def test_a_snapshot_has_a_header_its_parts_and_their_counts(driver):
 
 
 def test_a_snapshot_whose_checksum_does_not_match_is_refused(driver):
-    """The state that `restore` has built is another one than that which was written."""
+    """The state that `restore` built differs from the one that was written."""
     driver.do("a", ops.join)
     *chunks, trailer = FrozenState(driver.machine).chunks()
     *counts, found_sum, origin = msgpack.unpackb(trailer)

@@ -1,4 +1,4 @@
-"""The sweep ends or changes sessions whose time is up.
+"""The sweep ends or changes sessions that are overdue.
 
 Tests each of its rules, and the index that finds due sessions.
 """
@@ -24,7 +24,7 @@ def swept(driver, actor="b", session_id="s"):
 
 
 def test_a_session_whose_ttl_passed_is_terminated(driver):
-    """The sweep terminates it from the very millisecond at which the TTL ends, and not before."""
+    """The sweep terminates it from the exact millisecond at which the TTL expires, and not before."""
     driver.do("a", ops.create, "s", B1, 3_000)
     driver.now_ms += 2_999
     assert swept(driver, "a").state_version == 1
@@ -45,7 +45,7 @@ def test_a_session_whose_reattach_window_passed_is_terminated(driver):
 
 
 def test_a_stalled_freeze_thaws_at_the_old_owner(driver):
-    """If nobody transfers a frozen session in time, its owner keeps it, without a binding."""
+    """If a frozen session is not transferred in time, its owner keeps it, without a binding."""
     driver.session("frozen")
     driver.pass_ms(9_999, alive="ab")
     assert swept(driver).state_version == 2
@@ -65,7 +65,7 @@ def test_a_transfer_that_is_not_resumed_recovers_at_the_new_owner(driver):
 
 
 def test_bindings_of_a_restarted_owner_are_released_once_the_older_process_is_dead(driver):
-    """A binding ends with its process. The session does not change until that process is certainly dead."""
+    """A binding ends with its process. The session does not change until that process can no longer act."""
     driver.session("attached")
     driver.do("a", ops.join, inc=111)
     assert swept(driver).state_version == 1
@@ -115,7 +115,7 @@ def test_the_policy_of_a_session_is_fixed_at_its_creation(driver):
 
 
 def test_an_older_incarnations_lease_keeps_a_lost_owners_sessions(driver):
-    """The policy "terminate" takes effect only when no process of the owner can act any more."""
+    """The policy "terminate" takes effect only when no process of the owner can still act."""
     driver.do("a", ops.create, "s", B1, 600_000, "terminate")
     driver.do("a", ops.join, inc=111)
     driver.do("a", ops.leave, inc=111)
@@ -189,7 +189,7 @@ def test_a_candidate_is_offered_again_until_the_machine_changed_it(driver):
 
 
 def test_an_extended_session_is_found_at_its_new_time(driver):
-    """The index learns of an earlier due time at once, and of a later one when the old time comes."""
+    """The index learns of an earlier due time immediately, and of a later one when the old time comes."""
     index = DueIndex(driver.machine)
     driver.do("a", ops.create, "s", B1, 3_000)
     index.note(driver.applied.due_earlier)
@@ -218,12 +218,12 @@ def test_the_index_finds_sessions_of_restarted_and_lost_owners(driver):
 
 
 def test_the_index_examines_a_bounded_number_per_call(driver, monkeypatch):
-    """However much is due, each call stays short, and later calls bring the rest."""
+    """However much is due, each call stays short, and later calls return the rest."""
     monkeypatch.setattr(sweeping, "VISITS_MAX", 4)
     for number in range(10):
         driver.do("a", ops.create, f"s{number}", B1, 2_000)
     driver.pass_ms(2_500, alive="b")
-    index = DueIndex(driver.machine)  # A new index has to find all sessions by itself, as after a restart.
+    index = DueIndex(driver.machine)  # A new index has to find all sessions on its own, as after a restart.
     found: list[tuple[str, int]] = []
     for _ in range(12):
         some = index.due(driver.now_ms, 3)
@@ -251,7 +251,7 @@ def test_the_index_is_notified_only_of_sessions_that_may_be_due_earlier_or_have_
 
 
 def test_sessions_that_predate_the_index_are_added_a_few_at_a_time(driver, monkeypatch):
-    """The index finds all sessions of a restored machine in the end, without going through all of them at once."""
+    """The index eventually finds all sessions of a restored machine, without scanning them all in one call."""
     monkeypatch.setattr(sweeping, "VISITS_MAX", 2)
     for name in "vwxyz":
         driver.do("a", ops.create, name, B1, 1_000)
@@ -267,7 +267,7 @@ def test_sessions_that_predate_the_index_are_added_a_few_at_a_time(driver, monke
 
 
 def test_a_session_that_ends_before_it_is_indexed_is_offered_once(driver):
-    """The index hears of the end first, and finds the session among the older ones afterwards."""
+    """The index learns of the end first, and finds the session among the older ones afterwards."""
     driver.change_map(tombstone_keep_ms=1_000)
     driver.do("a", ops.create, "s", B1, 3_000)
     index = DueIndex(driver.machine)

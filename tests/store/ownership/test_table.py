@@ -32,7 +32,7 @@ OPS = {
 }
 
 INVALID = "INVALID_TRANSITION"
-# What the owner is told when it names the right version, for the first four of STATES.
+# The answer that the owner gets with the right version, for the first four of STATES.
 BY_OWNER = {
     "create": ("SESSION_EXISTS", "SESSION_EXISTS", "SESSION_EXISTS", "SESSION_EXISTS"),
     "reattach": ("OK", "OK", "SESSION_FROZEN", "SESSION_FROZEN"),
@@ -50,7 +50,7 @@ BY_OWNER = {
 
 
 def test_every_row_is_tested_here() -> None:
-    """Whoever adds an operation must say here what the machine answers to it."""
+    """A new operation must be listed here, with the machine's answers to it."""
     assert {make(1)[0].number for make in OPS.values()} == {*TABLE, ops.create.number}
 
 
@@ -123,7 +123,7 @@ def test_a_session_of_a_lost_owner_can_be_failed_over_and_nothing_else(state, ve
 
 
 def test_create_with_a_binding_is_attached_at_version_and_epoch_one(driver):
-    """A new session belongs to its creator and begins at version 1, epoch 1."""
+    """A new session belongs to its creator and starts at version 1, epoch 1."""
     _, s = driver.do("a", ops.create, "s", B1, 5_000)
     assert (s.state, s.owner, s.epoch, s.state_version) == (ATTACHED, "a", 1, 1)
     assert (s.created_at_ms, s.expires_at_ms, s.reattach_by_ms) == (1_000, 6_000, None)
@@ -131,7 +131,7 @@ def test_create_with_a_binding_is_attached_at_version_and_epoch_one(driver):
 
 
 def test_create_without_a_binding_is_recovering_within_the_window(driver):
-    """A session that begins without a transport must get one within the reattach window."""
+    """A session that starts without a transport must get one within the reattach window."""
     _, s = driver.do("a", ops.create, "s", None, 600_000)
     assert (s.state, s.reattach_by_ms) == (RECOVERING, 121_000)
     assert driver.machine.sessions.get("s").binding is None
@@ -165,7 +165,7 @@ def test_detach_opens_the_reattach_window(driver):
 
 
 def test_the_last_binding_is_kept_until_the_next_one_or_the_end(driver):
-    """So the new owner of a session can call its client."""
+    """So the new owner of a session can initiate a handshake with its client."""
     driver.session("attached")
     assert to_session(driver.machine.sessions["s"]).last_binding == B1
     for node_id, op, *rest in (
@@ -215,7 +215,7 @@ def test_resume_without_a_binding_is_recovering(driver):
 
 
 def test_thaw_gives_the_session_back_without_a_binding(driver):
-    """The owner may give up a transfer that has not happened yet. The client then has to reattach."""
+    """The owner may abort a transfer that has not happened yet. The client then has to reattach."""
     driver.session("frozen")
     _, s = driver.do("a", ops.thaw, "s", 2)
     assert (s.state, s.owner, s.epoch, s.target) == (RECOVERING, "a", 1, None)
@@ -224,7 +224,7 @@ def test_thaw_gives_the_session_back_without_a_binding(driver):
 @pytest.mark.parametrize("binding", [None, B2])
 @pytest.mark.parametrize("state", ["attached", "recovering", "frozen"])
 def test_failover_makes_the_requester_owner_with_a_new_epoch(driver, state, binding):
-    """Failover works from every state except TERMINATED. The higher epoch tells everybody that the owner changed."""
+    """Failover works from every state except TERMINATED. The higher epoch tells everyone that the owner changed."""
     driver.session(state)
     version = driver.version()
     driver.pass_ms(4_000, alive="bc")
@@ -235,7 +235,7 @@ def test_failover_makes_the_requester_owner_with_a_new_epoch(driver, state, bind
 
 
 def test_termination_leaves_a_tombstone_that_refuses_everything(driver):
-    """Nobody can create a terminated session again, so one id never means two sessions."""
+    """A terminated session cannot be created again, so one id never means two sessions."""
     driver.change_map(level=4)
     driver.session("terminated")
     s = driver.machine.sessions["s"]
@@ -253,7 +253,7 @@ def test_an_operator_terminates_with_the_right_version_only(driver):
 
 
 def test_of_two_nodes_that_race_to_fail_over_one_wins_and_the_other_learns_who(driver):
-    """The loser is told OWNERSHIP_CONFLICT with the new owner, epoch and version."""
+    """The loser gets OWNERSHIP_CONFLICT with the new owner, epoch and version."""
     driver.session("attached")
     driver.pass_ms(4_000, alive="bc")
     driver.seq += 2

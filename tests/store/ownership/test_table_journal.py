@@ -1,4 +1,4 @@
-"""The journal of the shared table names all that differs between two versions, or says that it cannot."""
+"""The shared table's journal lists everything that differs between two versions, or reports that it cannot."""
 
 from random import Random
 

@@ -1,4 +1,4 @@
-"""The machine gives nobody a client whom a gateway without a gate may still serve. Here that gateway is node a."""
+"""The machine gives no node a client that a gateway without a gate may still serve. Here that gateway is node a."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ def test_at_level_1_a_full_cluster_stop_does_not_count_as_time_to_release(driver
 
 @pytest.mark.parametrize(("alive", "stays_held"), [("ab", False), ("b", True)])
 def test_at_level_1_only_a_live_gateway_has_released_an_unbound_session(driver, alive, stays_held):
-    """A gateway that is lost may never have heard that the binding is gone."""
+    """A lost gateway may never have learned that the binding is gone."""
     begin(driver, level=1)
     driver.do("a", ops.detach, "s", 1, "DETACHED")
     driver.pass_ms(driver.machine.sessions["s"].reattach_by_ms - driver.now_ms, alive=alive)

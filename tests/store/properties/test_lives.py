@@ -1,7 +1,7 @@
-"""Random lives of a few ids, which end and begin again all the time, while old operations are sent again.
+"""Random lives of a few ids, which end and restart constantly while old operations are resent.
 
-Two things must hold. No version and no epoch of an id ever goes back. And nobody becomes the owner of an id while a
-process that knows nothing of its loss may still act for it.
+Two things must hold. No version or epoch of an id ever goes back. And no node becomes the owner of an id while a
+process that is unaware of its loss may still act for it.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ Process = tuple[str, int]
 
 
 class Lives:
-    """One machine, three nodes, and an account of who may believe that it owns what.
+    """One machine, three nodes, and a record of who may believe that it owns what.
 
-    `true_ms` is the time that really passes. Cluster time also jumps, as after a stop of all nodes.
+    `true_ms` is real elapsed time. Cluster time also jumps, as after a stop of all nodes.
     """
 
     def __init__(self, seed: int) -> None:
@@ -41,9 +41,9 @@ class Lives:
         self.due = DueIndex(self.machine)
         self.true_ms = self.index = self.seq = 0
         self.incarnation = dict.fromkeys("abc", 1)
-        self.lease_end: dict[Process, int] = {}  # until when a process acts that hears nothing more
+        self.lease_end: dict[Process, int] = {}  # until when a process acts if it receives nothing more
         self.holder: dict[str, Process] = {}
-        self.unaware: dict[str, dict[Process, int]] = {}  # who lost an id without having asked, and acts so much longer
+        self.unaware: dict[str, dict[Process, int]] = {}  # who lost an id unasked, and acts this much longer
         self.best: dict[str, tuple[int, int]] = {}  # the greatest epoch and version of each id
         self.past: list[tuple[str, ops.Operation, tuple[Any, ...]]] = []
         self.silent = ""  # a node that is cut off
@@ -140,7 +140,7 @@ class Lives:
             self.due = DueIndex(self.machine)
 
     def arrive_late(self) -> None:
-        """An operation of the past arrives now. If the version that it names has gone, it changes nothing."""
+        """An old operation arrives now. If the version that it names is outdated, it changes nothing."""
         if not self.past:
             return
         node, op, (sid, *fields) = self.rng.choice(self.past[-60:])
@@ -152,7 +152,7 @@ class Lives:
 
 @pytest.mark.parametrize("first", some_of(range(0, 60, 30)))
 def test_no_life_of_an_id_goes_back_or_overlaps_with_the_one_before(first: int) -> None:
-    """Through operators, sweeps, restarts, jumps of cluster time, full tables and restored snapshots."""
+    """This holds across operators, sweeps, restarts, cluster time jumps, full tables and restored snapshots."""
     seen: Counter[str] = Counter()
     for seed in range(first, first + 30):
         lives = Lives(seed)

@@ -36,7 +36,7 @@ pytestmark = pytest.mark.slow
 
 OPS = 10_000
 PARAMS = {"sessions_max": 60, "tombstone_keep_ms": 9_000}
-FUZZ_ROUND = 400  # Strings for one machine. With many more, a changed time stamp would have ended all its sessions.
+FUZZ_ROUND = 400  # Byte strings per machine. With many more, a changed timestamp would have ended all its sessions.
 FUZZ_STRINGS = int(os.environ.get("RAFTSTORE_FUZZ", "100000"))
 BINDINGS = (("t1", "udp", "198.51.100.7:51820"), ("t2", "tcp", "203.0.113.9:4500"), None)
 
@@ -184,11 +184,11 @@ def test_a_random_history_reaches_every_outcome():
         applied = machine.apply(index, 1, data)
         seen |= {code for _, _, results in applied.groups for _, (code, _) in results}
     assert check_state(machine) == []
-    assert seen == {None, *list(Reason)[:15]}  # all with which the machine refuses, but for MALFORMED
+    assert seen == {None, *list(Reason)[:15]}  # all of the machine's refusal reasons except MALFORMED
 
 
 def mutated(rng: random.Random, data: bytes) -> bytes:
-    """The bytes with random damage."""
+    """Return the bytes with random corruption."""
     changed = bytearray(data)
     for _ in range(rng.choice((1, 1, 2, 8))):
         place = rng.randrange(len(changed) + 1)
@@ -245,7 +245,7 @@ def apply_checked(machine: StateMachine, index: int, data: bytes, known: dict[st
         elif EVENT_NAMES[event[4]] != "Refused" and event[5] is not None:
             record = next(changed)
             old = known.get(record.session_id)
-            if EVENT_NAMES[event[4]] == "SessionCreated" and old is not None:  # the same entry has forgotten it before
+            if EVENT_NAMES[event[4]] == "SessionCreated" and old is not None:  # the same entry forgot it earlier
                 assert old.state == TERMINATED and old.state_version <= floor
                 old = None
             assert check_change(old, record, floor) == []

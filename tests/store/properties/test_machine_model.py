@@ -1,4 +1,4 @@
-"""Compares the ownership machine with a simple model of it that states the rules of ownership again.
+"""Compares the ownership machine with a simple model of it that restates the rules of ownership.
 
 The model shares no code with the machine. After every entry both must agree on every answer and every session.
 """
@@ -286,7 +286,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         for new in applied.changed:
             old = before.get(new.session_id)
             assert check_change(old, new, floor) == []
-            # A replica looks at `owned_since` to see whether a change can have ended its right to act (Replica.apply).
+            # A replica reads `owned_since` to see whether a change can have ended its right to act (Replica.apply).
             stays = old is not None and old.owner == new.owner and STATES[old.state] != "TERMINATED"
             assert new.owned_since == (old.owned_since if old is not None and stays else self.index)
         events = 0 if seen or (op == "renew_lease" and reason is None) else 1
@@ -373,7 +373,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @rule(ends=st.booleans(), wall_ms=st.sampled_from([0, 1, 1_700_000_000_000]), above=st.sampled_from([0, 99]))
     def restore_a_cluster(self, ends: bool, wall_ms: int, above: int) -> None:
-        """Whatever the state is, a restored cluster begins above its numbers, and with nobody who may act."""
+        """Whatever the state is, a restored cluster starts above its numbers, and with no node that may act."""
         former = restore(list(FrozenState(self.machine).chunks()))
         former.cluster_map = FIRST_MAP
         machine = begin_again(former, FIRST_MAP, wall_ms=wall_ms, above=above, end_sessions=ends)
@@ -411,7 +411,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         due = overdue(record, self.machine.nodes, at_ms)
         if due is not None and (STATES[record.state], STATES[due[0]]) == ("FROZEN", "RECOVERING"):
             owner = self.model.nodes[record.owner]
-            return at_ms < max(owner["lease"], owner["fence"])  # At a lost owner it stays frozen, for a takeover.
+            return at_ms < max(owner["lease"], owner["fence"])  # With a lost owner it stays frozen, for a takeover.
         return due is not None
 
     @invariant()
@@ -441,7 +441,7 @@ TestMachineAgainstModel = MachineAgainstModel.TestCase
 
 
 def test_a_frozen_session_is_overdue_only_while_its_owner_is_live():
-    """Few random runs come this far."""
+    """Few random runs get this far."""
     both = MachineAgainstModel()
     both.create("b", "s", None, 600_000, None)
     both.go("b", 1, "freeze", "s", 1, "DRAIN", "a")

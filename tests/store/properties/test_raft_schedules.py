@@ -36,14 +36,14 @@ def test_random_schedules_are_safe_and_converge(mode):
 
 
 def test_the_same_seed_gives_the_same_run():
-    """So every failure can be repeated."""
+    """So every failure can be reproduced."""
     one, two = run(11, "wipe-late-5"), run(11, "wipe-late-5")
     assert one.checker.committed == two.checker.committed
     assert one.cluster.now == two.cluster.now
 
 
 def fails_within(seeds: int, *modes: str, first: int = 0, **kwargs: object) -> bool:
-    """Return whether one of so many seeds fails. To save time, the search begins with `first`, which failed before."""
+    """Return whether one of this many seeds fails. To save time, the search starts at `first`, which failed before."""
     for mode in modes:
         for seed in (*range(first, seeds), *range(first)):
             try:
@@ -74,7 +74,7 @@ def test_the_checker_sees_a_leader_that_counts_itself_too_early(monkeypatch):
 
 
 def test_the_checker_sees_truncation_of_matching_entries():
-    """A follower that cuts its log at every append loses acknowledged entries (H2a)."""
+    """A follower that truncates its log at every append loses acknowledged entries (H2a)."""
 
     class Truncates(HardenedSyncObj):
         def _store_entries(self, entries):
@@ -98,7 +98,7 @@ def test_the_checker_sees_wiped_members_that_count():
 
 
 def refuse_all_but(monkeypatch, allowed):
-    """Let leaders make changes of the cluster map that are refused with these words."""
+    """Let leaders make the cluster map changes that are normally refused with this message."""
 
     def careless(now, wanted, leader):
         refusal = why_not_change(now, wanted, leader)
@@ -114,7 +114,7 @@ def test_the_checker_sees_two_changes_of_the_map_at_a_time(monkeypatch):
 
 
 def test_the_checker_sees_a_map_that_changes_two_seats(monkeypatch):
-    """A majority of the former seats and one of the new seats need not have a common member."""
+    """A majority of the old seats and a majority of the new ones need not have a common member."""
     refuse_all_but(monkeypatch, "at most one member can get or lose its vote")
     assert fails_within(60, "change", "change-wipe", first=16)
 
@@ -135,7 +135,7 @@ def test_the_checker_sees_a_read_lease_that_counts_anyone():
 
 
 def test_the_checker_sees_voters_that_forget_their_leader():
-    """They help a candidate while their leader still reads alone."""
+    """They vote for a candidate while their leader still serves reads locally."""
 
     class Disloyal(HardenedSyncObj):
         def _hears_leader(self, now):
@@ -145,7 +145,7 @@ def test_the_checker_sees_voters_that_forget_their_leader():
 
 
 def test_the_checker_sees_voters_that_forget_their_leader_in_a_restart():
-    """The process before has promised something to the leader, and this one does not know it."""
+    """The previous process made a promise to the leader, and this one does not know about it."""
 
     class Forgetful(HardenedSyncObj):
         def _may_have_heard_leader(self, now):
@@ -155,7 +155,7 @@ def test_the_checker_sees_voters_that_forget_their_leader_in_a_restart():
 
 
 def test_the_checker_sees_a_bootstrap_that_does_not_wait_for_all():
-    """A node that was not asked yet can still belong to another founding."""
+    """A node that was not asked yet can still belong to another bootstrap."""
 
     class Hasty(HardenedSyncObj):
         def _all_have_first_map(self):
@@ -167,7 +167,7 @@ def test_the_checker_sees_a_bootstrap_that_does_not_wait_for_all():
 def test_the_checker_sees_a_map_of_a_leader_without_an_entry_of_its_term(monkeypatch):
     """The map that an earlier leader had left and the new one then have majorities without a common member.
 
-    No random schedule comes this far by chance, so this one is written down.
+    No random schedule gets this far by chance, so this one is scripted.
     """
     change_maps_at_once(HardenedSyncObj)
 
@@ -180,7 +180,7 @@ def test_the_checker_sees_a_map_of_a_leader_without_an_entry_of_its_term(monkeyp
 
 
 def change_maps_at_once(node_class: type[HardenedSyncObj]) -> None:
-    """Let `a` add a voter and get cut off, and let the next leader remove `a` at once."""
+    """Let `a` add a voter and get cut off, and let the next leader remove `a` immediately."""
     cluster = raft_cluster.Cluster("abcd", new=True, node_class=node_class)
     checker = Checker(cluster)
     cluster.connect_all()

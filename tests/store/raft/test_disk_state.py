@@ -1,4 +1,4 @@
-"""What a member does while its disk is in trouble, and how the others go on without it."""
+"""What a member does while its disk is unhealthy, and how the others continue without it."""
 
 import pytest
 
@@ -44,7 +44,7 @@ def test_a_member_whose_disk_is_stalled_leaves_the_election_to_others():
 
 @pytest.mark.parametrize("state", [DiskState.SHORT, DiskState.STALLED, DiskState.FULL])
 def test_leadership_is_never_handed_to_a_member_whose_disk_is_unhealthy(state):
-    """This holds with and without a named target. If no other disk is fine, the leader stays."""
+    """This holds with and without a named target. If no other disk is healthy, the leader stays."""
     cluster, leader, (one, two) = elected(seed=3)
     one.storage.disk = state
     cluster.run_ms(100)
@@ -58,7 +58,7 @@ def test_leadership_is_never_handed_to_a_member_whose_disk_is_unhealthy(state):
 
 
 def test_a_member_that_has_gone_silent_is_not_asked_to_lead():
-    """If a disk hangs while it stores a new term, all answers wait. So an old good answer does not count any more."""
+    """If a disk hangs while it stores a new term, all answers wait. So an old healthy answer no longer counts."""
     cluster, leader, (silent, _) = elected(seed=4)
     cluster.dropped = lambda a, b, m: a == silent.id
     cluster.run_ms(cluster.timing.election_timeout_min_ns // MS + 50)
@@ -67,7 +67,7 @@ def test_a_member_that_has_gone_silent_is_not_asked_to_lead():
 
 
 def test_a_leader_whose_disk_cannot_keep_up_proposes_nothing():
-    """So a bounded amount waits for its disk, even if nobody else can lead."""
+    """So the backlog for its disk is bounded, even if no other member can lead."""
     _, leader, _ = elected(seed=5)
     leader.storage.disk = DiskState.FULL
     assert leader.raft.propose(b"x") is None

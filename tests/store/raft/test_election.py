@@ -20,7 +20,7 @@ def test_votes_once_per_term():
 
 
 def test_a_vote_outlives_a_restart():
-    """Term and vote are on disk before the vote leaves, so a restarted member does not vote again."""
+    """Term and vote are on disk before the vote is sent, so a restarted member does not vote again."""
     node = Alone()
     node.hear("b", request_vote(5))
     node.restart()
@@ -30,7 +30,7 @@ def test_a_vote_outlives_a_restart():
 
 
 def test_no_vote_is_sent_before_it_is_on_disk():
-    """If the member crashes before the write, nobody has seen its vote."""
+    """If the member crashes before the write, no peer has seen its vote."""
     node = Alone()
     node.take()
     node.hear_only("b", request_vote(5))
@@ -44,7 +44,7 @@ def test_no_vote_is_sent_before_it_is_on_disk():
     ("last", "expected"), [((1, 2), False), ((3, 1), False), ((2, 2), True), ((3, 2), True), ((1, 3), True)]
 )
 def test_votes_only_for_logs_at_least_as_up_to_date(last, expected):
-    """The log with the later last term is better. If the terms are equal, the longer one is (section 5.4.1)."""
+    """The log with the later last term is more up to date. With equal terms, the longer one is (section 5.4.1)."""
     node = Alone()
     node.hear("b", append(2, entries=[entry(1, 1), entry(2, 2)]))
     node.cluster.now += 1000 * MS
@@ -98,7 +98,7 @@ def test_a_candidate_raises_its_term_only_after_a_majority_would_vote():
 
 @pytest.mark.parametrize("message", [request_vote(9, (99, 9)), pre_vote(9, (99, 9))])
 def test_a_member_that_hears_from_a_leader_supports_no_candidate(message):
-    """For the minimum election timeout after a leader's message, a member votes for nobody and keeps its term."""
+    """For the minimum election timeout after a leader's message, a member grants no vote and keeps its term."""
     node = Alone()
     node.hear("b", heartbeat(1))
     node.cluster.now += 250 * MS
@@ -117,7 +117,7 @@ def test_a_transfer_overrides_stickiness():
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_rejoining_node_does_not_depose_the_leader(seed):
-    """A member that was cut off for long finds the same leader in the same term."""
+    """A member that was cut off for a long time finds the same leader in the same term."""
     cluster = Cluster(seed=seed)
     leader = cluster.elect()
     term = leader.raft.term
@@ -187,7 +187,7 @@ def test_no_campaign_while_a_snapshot_is_installed():
 
 
 def test_a_single_member_leads_and_commits_alone():
-    """A cluster of one needs nobody else, but it commits only what is on its disk."""
+    """A cluster of one needs no other member, but it commits only what is on its disk."""
     cluster = Cluster("a", auto_sync=False)
     node = cluster["a"]
     cluster.run_ms(700, 5)

@@ -10,7 +10,7 @@ from tests.support.raft_messages import entry
 
 
 def journal(count=0, base=0):
-    """A journal with `count` durable entries of term 1. Its disk finishes nothing by itself."""
+    """A journal with `count` durable entries of term 1. Its disk finishes nothing on its own."""
     disk = MemoryStorage()
     return HardenedJournal(
         disk, base=SnapshotInfo(base, 1, 0, b""), entries=[entry(base + i + 1, 1) for i in range(count)]
@@ -29,7 +29,7 @@ def test_a_new_log_starts_at_a_base_of_zero():
 
 
 def test_entries_must_be_consecutive():
-    """A gap in the log is a bug of the caller."""
+    """A gap in the log is a bug in the caller."""
     log = journal(2)
     with pytest.raises(IndexError):
         log.add(b"x", 5, 1)
@@ -67,7 +67,7 @@ def test_the_durable_mark_follows_the_jobs():
 
 
 def test_a_truncation_lowers_the_durable_mark():
-    """Removed entries are not durable any more, and their replacements are only after their own write."""
+    """Removed entries are no longer durable, and their replacements are durable only after their own write."""
     log = journal()
     add(log, *[entry(i, 1) for i in range(1, 6)])
     first = log.submit()
@@ -81,7 +81,7 @@ def test_a_truncation_lowers_the_durable_mark():
 
 
 def test_a_truncation_is_submitted_after_the_entries_that_it_removes():
-    """The storage gets appends and cuts in the order in which they happened."""
+    """The storage gets appends and truncations in the order in which they happened."""
     log = journal()
     add(log, entry(1, 1), entry(2, 1))
     log.truncate_from(2)
@@ -103,7 +103,7 @@ def test_term_and_vote_are_stored_together_and_once():
 
 
 def test_compaction_moves_the_base():
-    """Entries up to the new base are gone, and those behind it stay."""
+    """Entries up to the new base are gone, and those after it stay."""
     log = journal(9)
     log.compact(4)
     assert (log.base_index, log.term_at(log.base_index), log.last_index) == (4, 1, 9)
@@ -111,7 +111,7 @@ def test_compaction_moves_the_base():
 
 
 def test_reset_starts_again_at_the_snapshot():
-    """Earlier entries and unfinished writes do not count any more."""
+    """Earlier entries and unfinished writes no longer count."""
     log = journal()
     add(log, entry(1, 1))
     job = log.submit()
@@ -148,7 +148,7 @@ def test_clearing_is_refused():
     [(10, 3, 1000, 7), (10, 100, 1000, 0), (10, 100, 50, 5), (10, 100, 9, 10), (4, 2, 1000, 2), (10, 0, 1000, 10)],
 )
 def test_the_newest_entries_stay_within_both_bounds(last, entries_max, bytes_max, base):
-    """A cut keeps entries for slow followers, up to a number and a size. An entry that is too large for that goes."""
+    """Compaction keeps entries for slow followers, up to a count and a size. An entry that is too large is dropped."""
     journal = HardenedJournal(MemoryStorage())
     for index in range(1, 11):
         journal.add(bytes(10), index, 1)
@@ -157,6 +157,6 @@ def test_the_newest_entries_stay_within_both_bounds(last, entries_max, bytes_max
 
 @pytest.mark.parametrize("last", [1, 7, 20])
 def test_a_compaction_before_the_base_keeps_the_base(last):
-    """A newer snapshot was installed while the node wrote its own, so there is nothing left to cut."""
+    """A newer snapshot was installed while the node wrote its own, so there is nothing left to compact."""
     log = journal(3, base=20)
     assert log.base_that_keeps(last, 2, 1000) == 20

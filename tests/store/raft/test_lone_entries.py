@@ -55,7 +55,7 @@ def test_a_lone_entry_goes_to_a_majority_first_and_to_the_others_with_the_next_h
 
 
 def test_a_follower_that_is_served_later_does_not_count():
-    """Until a follower has the entry, the leader alone is no majority."""
+    """Until a follower has the entry, the leader alone is not a majority."""
     node = Leader()
     index = node.propose()
     node.member.sync()
@@ -79,7 +79,7 @@ def test_all_followers_are_asked_when_the_first_are_slow(slow):
     node.answer(other, index)
     assert node.raft.commit_index == index
     node.propose()
-    assert other in node.asked()  # They get it at once while the problem lasts.
+    assert other in node.asked()  # They get it immediately while the problem lasts.
 
 
 def test_the_fastest_follower_is_asked_first():

@@ -1,6 +1,6 @@
-"""Cluster maps in the log: which one is in force, whose answers count, and how a cluster begins.
+"""Cluster maps in the log: which one is in effect, whose answers count, and how a cluster is bootstrapped.
 
-Dissertation, chapter 4. In place of its servers there are data directories (raftstore/members/__init__.py).
+Dissertation, chapter 4. Data directories take the place of its servers (raftstore/members/__init__.py).
 """
 
 import pytest
@@ -15,7 +15,7 @@ SMALL = SLOW.without_member("c")  # version 3
 
 
 def founded(ids: str = "abc", seed: int = 0, delay_ms: float = 1) -> Cluster:
-    """A cluster that has begun as production does."""
+    """A cluster that was bootstrapped as in production."""
     cluster = Cluster(ids, seed=seed, new=True, delay_ms=delay_ms)
     cluster.connect_all()
     assert cluster.bootstrap()
@@ -24,7 +24,7 @@ def founded(ids: str = "abc", seed: int = 0, delay_ms: float = 1) -> Cluster:
 
 
 def change(cluster: Cluster, wanted: ClusterMap) -> Member:
-    """Let the leader bring in a map, and wait until it is committed."""
+    """Have the leader propose a map, and wait until it is committed."""
     leader = cluster.elect()
     leader.clock.ns = cluster.now
     assert leader.change_map(wanted) is None
@@ -44,9 +44,9 @@ def version(node: Alone) -> int:
     return found.version if found else 0
 
 
-# --- which map is in force --------------------------------------------------------------------------------------
+# --- which map is in effect -------------------------------------------------------------------------------------
 def test_a_map_is_in_effect_from_the_append():
-    """Nobody waits for the commit. Otherwise two leaders could count by different maps for any time."""
+    """No member waits for the commit. Otherwise two leaders could count by different maps indefinitely."""
     node = Alone()
     node.hear("b", append(1, entries=[entry(1, 1), map_entry(2, 1, SLOW), map_entry(3, 1, SMALL)]))
     assert node.raft.commit_index == 0
@@ -55,7 +55,7 @@ def test_a_map_is_in_effect_from_the_append():
 
 
 def test_the_previous_map_is_restored_when_the_log_is_truncated():
-    """Another leader has replaced the entry, so this map has never come true."""
+    """Another leader has replaced the entry, so this map was never committed."""
     node = Alone()
     node.hear("b", append(1, entries=[entry(1, 1), map_entry(2, 1, SLOW), map_entry(3, 1, SMALL)]))
     node.hear("b", append(2, (2, 1), [entry(3, 2)]))
@@ -77,7 +77,7 @@ def test_a_snapshot_brings_its_map():
 
 
 def test_a_newer_map_after_a_snapshot_stays_in_effect():
-    """The snapshot holds an older map than the entries that this log keeps behind it."""
+    """The snapshot holds an older map than the entries that this log keeps after it."""
     node = Alone()
     entries = [map_entry(1, 1, SLOW), *(entry(i, 1) for i in range(2, 10)), map_entry(10, 1, SMALL)]
     node.hear("b", append(1, entries=entries))
@@ -124,7 +124,7 @@ def test_an_empty_directory_counts_for_nothing_until_it_has_its_seat():
 
 
 def test_a_directory_that_comes_back_still_has_its_seat():
-    """For example, a volume was mounted late, and the node began with an empty directory."""
+    """For example, a volume was mounted late, and the node started with an empty directory."""
     cluster = founded()
     leader = cluster.elect()
     away, other = (i for i in cluster.ids if i != leader.id)
@@ -138,7 +138,7 @@ def test_a_directory_that_comes_back_still_has_its_seat():
 
 
 def test_a_directory_inherits_no_answers_of_the_one_before():
-    """A node runs on another directory for a moment. What that one has answered does not count for the first one."""
+    """A node briefly runs on another directory. That directory's answers do not count for the first one."""
     node = Alone()
     node.lead()
     node.hear("b", ack(1, 1))
@@ -160,7 +160,7 @@ def test_a_directory_inherits_no_answers_of_the_one_before():
 
 
 def test_a_directory_is_up_to_date_only_if_its_answers_would_count():
-    """Until it connects anew, it has named no cluster, so its seat would be worth nothing."""
+    """Until it reconnects, it has named no cluster, so its seat would be useless."""
     node = Alone()
     node.lead()
     node.replace_disk("c")
@@ -181,7 +181,7 @@ def test_a_new_leader_knows_immediately_who_is_up_to_date():
 
 
 def test_a_silent_member_is_not_up_to_date():
-    """It may be dead though its connection still stands. Without it, the map must keep the others."""
+    """It may be dead although its connection is still open. Without it, the map must keep the others."""
     cluster = founded()
     leader = cluster.elect()
     silent, other = (i for i in cluster.ids if i != leader.id)
@@ -193,7 +193,7 @@ def test_a_silent_member_is_not_up_to_date():
 
 
 def test_a_new_member_catches_up_first_and_then_gets_its_seat():
-    """While it catches up, nobody waits for it."""
+    """While it catches up, no commit waits for it."""
     cluster = founded()
     for number in range(20):
         cluster.commit(b"%d" % number)
@@ -210,7 +210,7 @@ def test_a_new_member_catches_up_first_and_then_gets_its_seat():
 
 @pytest.mark.parametrize("is_read", [False, True])
 def test_a_new_disk_gets_its_seat_under_load(is_read):
-    """The log never stands still, and answers take longer than a heartbeat interval."""
+    """The log never stops growing, and answers take longer than a heartbeat interval."""
     cluster = founded(delay_ms=40)
     leader = cluster.elect()
     empty = next(i for i in cluster.ids if i != leader.id)
@@ -226,7 +226,7 @@ def test_a_new_disk_gets_its_seat_under_load(is_read):
 
 
 def test_a_removed_member_no_longer_gets_entries():
-    """It would learn that it was removed before that is certain, and could not help the others to a leader."""
+    """It would learn of its removal before that is committed, and could not help the others elect a leader."""
     cluster = founded()
     leader = cluster.elect()
     gone, other = (i for i in cluster.ids if i != leader.id)
@@ -243,7 +243,7 @@ def test_a_removed_member_no_longer_gets_entries():
 
 
 def test_a_leader_with_the_only_seat_replicates_to_the_others():
-    """Nobody has to answer before it commits."""
+    """It commits without waiting for any answer."""
     cluster = founded("ab")
     leader = cluster.elect()
     other = next(i for i in cluster.ids if i != leader.id)
@@ -257,7 +257,7 @@ def test_a_leader_with_the_only_seat_replicates_to_the_others():
 
 
 def test_a_candidate_counts_only_seats():
-    """A vote of a directory that has no seat is no vote."""
+    """A vote from a directory without a seat does not count."""
     node = Alone()
     node.cluster.now += 700 * MS
     node.member.step()
@@ -302,7 +302,7 @@ def test_a_new_map_ends_the_read_lease_until_a_majority_has_it():
 
 
 def test_only_members_with_an_entry_of_the_leaders_term_count_for_the_read_lease():
-    """Others may still hold a map of an earlier leader behind what both logs share, with a shorter timeout."""
+    """Others may still hold an earlier leader's map, with a shorter timeout, after the common prefix of the logs."""
     node = Alone("abcde", timing=LEASED)
     node.hear("b", append(1, entries=[map_entry(1, 1, first_map("abcde").with_settings({"x": 1}))]))
     node.lead(2)
@@ -331,9 +331,9 @@ def test_a_member_that_acknowledges_a_longer_timeout_promises_it_immediately(mes
     assert [m["granted"] for m in node.hear("c", request_vote(9, (99, 9)))] == [True]
 
 
-# --- the founding -------------------------------------------------------------------------------------------------
+# --- the bootstrap ------------------------------------------------------------------------------------------------
 def begin(cluster: Cluster, limit_ms: int = 4000) -> bool:
-    """Let an operator try to begin a cluster, again and again. Returns whether all nodes serve in the end."""
+    """Have an operator keep trying to bootstrap a cluster. Returns whether all nodes eventually serve."""
     for _ in range(limit_ms // 5):
         for i in cluster.ids:
             if not cluster[i].up:
@@ -368,7 +368,7 @@ def test_an_interrupted_bootstrap_continues(who, steps):
 @pytest.mark.parametrize("who", "abc")
 @pytest.mark.parametrize("steps", range(18))
 def test_a_directory_that_is_lost_during_the_bootstrap_makes_no_second_cluster(who, steps):
-    """Either the cluster has begun, or nobody leads until all nodes begin with an empty directory."""
+    """Either the cluster is bootstrapped, or no node leads until all nodes start with an empty directory."""
     cluster = Cluster(new=True)
     cluster.connect_all()
     cluster.bootstrap()
@@ -397,7 +397,7 @@ def test_a_bootstrap_never_revokes_a_vote():
 
 
 def test_the_first_map_may_arrive_twice():
-    """The founder sends it again if it connects anew before the node has the first copy on disk."""
+    """The bootstrapping node resends it if it reconnects before the node has the first copy on disk."""
     cluster = Cluster(new=True, auto_sync=False)
     node = cluster["b"]
     cluster.connect_all()
@@ -407,7 +407,7 @@ def test_the_first_map_may_arrive_twice():
 
 
 def test_no_other_node_leads_a_cluster_that_is_not_bootstrapped():
-    """The others have stored the first map, but they do not know whether everybody has."""
+    """The others have stored the first map, but they do not know whether everyone has."""
     cluster = Cluster(new=True)
     cluster.connect_all()
     cluster.bootstrap()
@@ -419,7 +419,7 @@ def test_no_other_node_leads_a_cluster_that_is_not_bootstrapped():
 
 
 def test_a_node_of_another_cluster_is_ignored():
-    """It has the same name, because somebody has founded two clusters with one configuration."""
+    """It has the same name, because two clusters were bootstrapped with one configuration."""
     node = Alone()
     node.raft.peer_connected("b", 2, "d" * 32)
     assert node.hear("b", append(7, entries=[entry(1, 7)])) == []

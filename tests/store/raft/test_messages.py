@@ -1,4 +1,4 @@
-"""When each Raft message may leave, and which values its fields may have."""
+"""When each Raft message may be sent, and which values its fields may have."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def make():
 
 
 def test_acknowledgements_wait_for_the_log():
-    """An answer leaves only when everything written before it is on disk."""
+    """An answer is sent only when everything written before it is on disk."""
     log, box, sent = make()
     log.add(*entry(1, 1))
     box.send(Peer("b"), ack(1, 1))
@@ -34,7 +34,7 @@ def test_acknowledgements_wait_for_the_log():
 
 @pytest.mark.parametrize("message", [append(1), heartbeat(1), request_vote(1), vote(1), ack(1, 0)])
 def test_everything_waits_for_term_and_vote(message):
-    """No message of a term leaves before that term is on disk."""
+    """No message of a term is sent before that term is on disk."""
     log, box, sent = make()
     log.setCurrentTerm(1, "a")
     box.send(Peer("b"), message)
@@ -54,7 +54,7 @@ def test_a_leaders_stream_does_not_wait_for_its_own_log():
 
 
 def test_waiting_messages_keep_their_order():
-    """Messages leave in the order in which they were sent."""
+    """Messages go out in the order in which they were queued."""
     log, box, sent = make()
     for index in (1, 2, 3):
         log.add(*entry(index, 1))

@@ -54,6 +54,6 @@ def test_a_cluster_runs_where_unpickling_is_poisoned():
 
 
 def test_no_module_names_pickle():
-    """The library below uses pickle, but only in methods that never run here."""
+    """The underlying library uses pickle, but only in methods that never run here."""
     for path in Path(raftstore.__file__).parent.rglob("*.py"):
         assert "import pickle" not in path.read_text(), path

@@ -20,7 +20,7 @@ def test_a_rejection_that_an_acknowledgement_overtook_changes_nothing() -> None:
 
 
 def test_a_rejection_never_undoes_what_was_acknowledged() -> None:
-    """Whatever the follower suggests, the leader continues behind the last acknowledged entry."""
+    """Whatever the follower suggests, the leader continues after the last acknowledged entry."""
     progress = caught_up(10)
     progress.sent(14, 100)
     progress.reject(rejected_prev=14, hint_next=2)

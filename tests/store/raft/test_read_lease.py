@@ -1,4 +1,4 @@
-"""The read lease: while nobody can have replaced the leader, it reads from memory (dissertation, section 6.4.1)."""
+"""The read lease: while the leader cannot have been replaced, it reads from memory (dissertation, section 6.4.1)."""
 
 from dataclasses import replace
 
@@ -79,7 +79,7 @@ def test_five_members_need_two_answers():
 
 
 def test_it_ends_with_the_leadership():
-    """A leader that learns of a higher term has no lease any more."""
+    """A leader that learns of a higher term no longer has a lease."""
     node = leading()
     node.hear("b", ack(1, 1, sent_ns=sent_now(node)))
     assert holds(node)
@@ -88,7 +88,7 @@ def test_it_ends_with_the_leadership():
 
 
 def test_there_is_no_lease_while_a_commit_is_not_applied_here():
-    """Another node could answer its caller before this leader could show the result. So it has no lease meanwhile."""
+    """Another node could answer its caller before this leader could show the result."""
     node = leading()
     node.raft.timing = replace(LEASED, apply_entries_max=1)
     node.hear("b", ack(1, 1, sent_ns=sent_now(node)))

@@ -53,7 +53,7 @@ def test_an_answer_to_a_previous_process_of_the_leader_confirms_nothing():
 
 
 def test_five_members_need_two_answers():
-    """The leader and one of four others are no majority."""
+    """The leader and one of four others are not a majority."""
     cluster = Cluster("abcde", seed=3)
     leader = cluster.elect()
     cluster.commit(b"x")
@@ -99,7 +99,7 @@ def test_reads_fail_when_leadership_is_lost():
 
 
 def test_a_read_from_within_the_failure_callback_is_refused():
-    """If a callback starts another read, it is refused and does not wait for ever."""
+    """If a callback starts another read, it is refused and does not wait forever."""
     node = Alone()
     node.lead()
     node.hear("b", ack(1, 1))
@@ -128,7 +128,7 @@ def test_one_round_confirms_many_reads():
 
 
 def test_waiting_reads_are_bounded():
-    """Beyond the bound a read is refused at once."""
+    """Beyond the bound a read is refused immediately."""
     node = Alone()
     node.lead()
     node.hear("b", ack(1, 1))

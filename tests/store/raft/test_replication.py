@@ -12,7 +12,7 @@ def answers(messages):
 
 
 def test_appends_only_after_a_matching_entry():
-    """If the entry before is missing, the follower stores nothing and answers where the leader should continue."""
+    """If the preceding entry is missing, the follower stores nothing and replies where the leader should continue."""
     node = Alone()
     out = node.hear("b", append(1, (5, 1), [entry(6, 1)]))
     assert node.terms() == []
@@ -48,7 +48,7 @@ def test_a_conflict_with_a_committed_entry_stops_the_node(message):
 
 
 def test_the_hint_skips_a_whole_term():
-    """However many entries the conflicting term has, the leader goes back behind it in one step."""
+    """However many entries the conflicting term has, the leader skips back past it in one step."""
     node = Alone()
     node.hear("b", append(3, entries=[entry(1, 1), *[entry(i, 3) for i in range(2, 60)]]))
     out = node.hear("c", append(4, (50, 2), []))
@@ -107,7 +107,7 @@ def test_a_leader_counts_itself_only_when_its_own_disk_is_done():
 
 
 def test_a_majority_of_followers_commits_without_the_leaders_disk():
-    """If both followers have the entry on disk, a slow disk of the leader delays nobody."""
+    """If both followers have the entry on disk, a slow disk at the leader does not delay the commit."""
     node = Alone()
     node.lead()
     node.hear("b", ack(1, 1))
@@ -229,7 +229,7 @@ def test_catching_up_always_terminates(seed):
 
 
 def test_applies_in_order_once_and_in_bounded_steps():
-    """Each step applies a part of a long backlog and asks for the next step at once."""
+    """Each step applies a part of a long backlog and asks for the next step immediately."""
     node = Alone()
     bound = node.raft.timing.apply_entries_max
     total = bound * 2 + 10
@@ -244,7 +244,7 @@ def test_applies_in_order_once_and_in_bounded_steps():
 
 
 def test_a_backlog_of_large_entries_is_applied_in_equally_small_steps():
-    """The size of entries counts too, so that the event loop does not stand still after a restart."""
+    """The size of entries counts too, so that the event loop does not stall after a restart."""
     node = Alone()
     large = node.raft.timing.apply_bytes_max // 2
     node.member.clock.ns = node.cluster.now
@@ -257,7 +257,7 @@ def test_a_backlog_of_large_entries_is_applied_in_equally_small_steps():
 
 
 def test_an_entry_that_fits_no_frame_is_refused():
-    """A payload beyond the bound is a bug of the caller and is never appended (H13)."""
+    """A payload beyond the bound is a bug in the caller and is never appended (H13)."""
     node = Alone()
     node.lead()
     with pytest.raises(ValueError, match="at most"):

@@ -1,4 +1,4 @@
-"""A cluster that begins with a snapshot: who may lead it, and when."""
+"""A cluster that starts from a snapshot: who may lead it, and when."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def put_back(cluster: Cluster, node_id: str, *, version: int = 1, cluster_id: st
 
 
 def test_a_restored_node_leads_when_all_others_know_its_cluster() -> None:
-    """Its id need not be the smallest. Those who store the first map must not campaign with their empty logs."""
+    """Its id need not be the smallest. Nodes that store the first map must not campaign with their empty logs."""
     cluster = Cluster(new=True)
     put_back(cluster, "b")
     cluster.connect("a", "b")
@@ -47,12 +47,12 @@ def test_no_node_leads_if_two_nodes_were_restored() -> None:
 
 
 def test_a_recovered_node_leads_alone_and_replicates_to_the_others() -> None:
-    """Somebody has said that the others are gone. They come back with empty directories, one by one."""
+    """An operator has declared the others gone. They come back with empty directories, one by one."""
     cluster = Cluster(new=True)
     put_back(cluster, "c", version=2)
     cluster.elect()
     cluster.connect("a", "c")
-    cluster.propose(cluster["c"], b"lone")  # It needs no answer, because nobody else has a seat.
+    cluster.propose(cluster["c"], b"lone")  # It needs no answer, because no other node has a seat.
     cluster.run_until(lambda: len(cluster["a"].raft.seats) == 2)
     cluster.connect_all()
     cluster.run_until(lambda: len(cluster["b"].raft.seats) == 3)

@@ -215,7 +215,7 @@ def test_a_bad_copy_is_sent_again_from_the_start():
 
 
 def test_the_log_is_compacted_only_up_to_a_durable_snapshot():
-    """Cutting is refused without a snapshot, and beyond the last applied entry."""
+    """Compaction is refused without a snapshot, and beyond the last applied entry."""
     node = Alone()
     node.hear("b", append(1, entries=[entry(i, 1) for i in range(1, 5)], commit=4))
     with pytest.raises(InvariantViolation):
@@ -247,7 +247,7 @@ def test_a_deposed_leaders_chunk_is_answered_with_the_term():
 
 
 def test_a_follower_that_can_store_nothing_is_not_flooded():
-    """Its disk is full, so it answers that it has nothing. The leader tries again, but only slowly."""
+    """Its disk is full, so it answers that it has nothing. The leader retries, but only slowly."""
     cluster, leader, away = behind()
     cluster[away].storage.receive = lambda snapshot, offset, data: 0
     cluster.sent = []

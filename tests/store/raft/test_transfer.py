@@ -75,7 +75,7 @@ def test_no_transfer_without_an_eligible_target():
 
 
 def test_only_the_current_leader_can_request_a_transfer():
-    """A member ignores a request to lead from anybody else, or from an old term."""
+    """A member ignores a request to lead from anyone else, or from an old term."""
     cluster = Cluster(seed=4)
     leader = cluster.elect()
     one, two = (m for m in cluster.members.values() if m is not leader)

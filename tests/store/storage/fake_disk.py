@@ -53,7 +53,7 @@ class FakeDisk(MemoryDisk):
             apply_name(self._durable_names, change)
 
     def _count_call(self) -> None:
-        """Count a call, and raise if it is the one that must not succeed."""
+        """Count a call, and raise if it is the one that must fail."""
         self.calls += 1
         if self.calls == self.crash_at:
             raise PowerLoss
@@ -62,7 +62,7 @@ class FakeDisk(MemoryDisk):
 
     # --- faults --------------------------------------------------------------------------------------
     def kill(self) -> FakeDisk:
-        """End the program but not the machine: everything can still be read, and nothing more becomes durable."""
+        """Kill the program but not the machine: everything can still be read, and nothing more becomes durable."""
         self.locked.clear()
         self.crash_at = self.fail_at = 0
         return self

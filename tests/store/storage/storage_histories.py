@@ -1,4 +1,4 @@
-"""Runs operations on a data directory until power is lost, and checks that it then holds what it must."""
+"""Runs operations on a data directory until power is lost, and checks its contents afterwards."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def write_snapshot(store: Store, index: int, term: int) -> None:
 
 
 def receive(store: Store, index: int, term: int) -> None:
-    """Take a snapshot that another node of the cluster wrote, as a peer would send it, and tell the log."""
+    """Receive a snapshot that another node of the cluster wrote, as a peer would send it, and notify the log."""
     data, sha256 = foreign_snapshot(index, term)
     receiver = store.begin_receiving(SnapshotInfo(index, term, len(data), sha256))
     for offset in range(0, len(data), 1000):
@@ -63,8 +63,8 @@ def foreign_snapshot(index: int, term: int) -> tuple[bytes, bytes]:
 def run_until_power_loss(disk: FakeDisk, operations: Iterable[Operation]) -> list[Expected]:
     """Run the operations and return the states that the disk may hold.
 
-    That is one state if all operations ended. Otherwise it is the state before and the state after the one that was cut
-    short.
+    That is one state if all operations completed. Otherwise it is the state before and the state after the one that was
+    interrupted.
     """
     before = Expected()
     after = before

@@ -47,7 +47,7 @@ def open_store(
 
 
 def entry(index: int, term: int = 1, size_bytes: int = 20) -> Entry:
-    """An entry whose payload says its term and index."""
+    """An entry whose payload contains its term and index."""
     return (f"{term}/{index}:".encode().ljust(size_bytes, b"."), index, term)
 
 

@@ -55,7 +55,7 @@ def script() -> Iterator[Operation]:
     yield append(*entries(1, 3))
     yield append(entry(4, 1, 1500))
     yield append(entry(5, 1, 1700), entry(6, 1, 1700))
-    yield append(*entries(7, 9, size_bytes=900))  # Here the second segment begins.
+    yield append(*entries(7, 9, size_bytes=900))  # The second segment starts here.
     yield hard_state(2, None)
     yield truncate(8)
     yield append(*entries(8, 12, term=2, size_bytes=800))

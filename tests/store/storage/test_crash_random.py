@@ -81,7 +81,7 @@ class History:
 
 
 def open_and_stop(disk: FakeDisk, call: int) -> None:
-    """Open the directory and lose power in that call, if opening takes so many calls."""
+    """Open the directory and lose power in that call, if opening takes that many calls."""
     disk.crash_at = call
     with contextlib.suppress(PowerLoss):
         open_store(disk, seed=call)[0].abandon()

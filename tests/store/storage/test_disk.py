@@ -26,7 +26,7 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Disk, str]:
 
 
 def test_a_file_grows_where_space_cannot_be_reserved(tmp_path, monkeypatch):
-    """That is so with musl on older NFS. A full disk is still an error."""
+    """This happens with musl on older NFS. A full disk is still an error."""
     errors = [errno.EOPNOTSUPP, errno.ENOSPC]
 
     def fail(*_):
@@ -147,7 +147,7 @@ def test_the_fake_disk_forgets_what_was_not_synced() -> None:
 def test_a_directory_of_a_process_that_was_killed_becomes_durable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The directory may not be on the disk yet. So whoever uses it next must sync the directory above it."""
+    """The directory may not be on disk yet, so its next user must sync the parent directory."""
     synced: list[str] = []
     monkeypatch.setattr(OsDisk, "sync_dir", lambda _, path: synced.append(path))
     (tmp_path / "data").mkdir()

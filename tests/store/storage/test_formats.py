@@ -1,4 +1,4 @@
-"""A file of another release is called that, and nothing deletes or changes a file that it cannot read."""
+"""A file from another release is reported as such, and nothing deletes or changes a file that it cannot read."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def hard_state_copy(fields, version=1, seq=1):
 
 
 def assert_refused(data, path: Path, version, words):
-    """The start and `verify` name the file and its version, speak of no damage, and change nothing."""
+    """Startup and `verify` name the file and its version, report no damage, and change nothing."""
     before = files(data)
     with pytest.raises(FormatError, match=words) as refusal:
         open_store(DISK, str(data))
@@ -120,7 +120,7 @@ def test_a_snapshot_of_another_version(data, name, content, version, words):
 
 
 def test_the_frame_of_a_snapshot_of_data_format_1_can_be_read(tmp_path):
-    """The upgrade reads it so."""
+    """The upgrade relies on this."""
     (tmp_path / "old").write_bytes(snapshot_of(1))
     file = DISK.open(str(tmp_path / "old"), read_only=True)
     assert check_file(file, "old", 1_000)[0].index == 4

@@ -137,7 +137,7 @@ def test_power_loss_leaves_the_old_vote_or_the_new_one_intact() -> None:
 
 
 def test_impossible_states_are_refused() -> None:
-    """A term that goes back and a name that is too long are bugs of the caller."""
+    """A term that goes back and a name that is too long are bugs in the caller."""
     store = ready_store(FakeDisk(), term=3)
     with pytest.raises(ValueError, match="term 2 is lower than the stored term 3"):
         store.set_hard_state(HardState(2, None))

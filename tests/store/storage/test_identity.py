@@ -1,4 +1,4 @@
-"""The identity file says whose data directory it is, its strategy, and the random number that names the directory."""
+"""The identity file records a data directory's owner, its strategy, and the random number that identifies it."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_a_directory_without_a_promise_is_refused_too(strategy: str) -> None:
 
 
 def test_an_empty_directory_takes_the_new_strategy() -> None:
-    """The error advises to use an empty directory, and that works."""
+    """The error recommends an empty directory, and that works."""
     disk = FakeDisk()
     used_directory(disk, "shared")
     store, found = open_store(disk, "/elsewhere", strategy="sticky")
@@ -121,7 +121,7 @@ def test_a_store_that_names_no_strategy_is_shared() -> None:
 
 
 def test_a_foreign_directory_is_reported_as_foreign_first() -> None:
-    """The error about the owner comes before the one about the strategy, which advises to use an empty directory."""
+    """The error about the owner comes before the one about the strategy, which recommends an empty directory."""
     disk = FakeDisk()
     ready_store(disk).close()
     with pytest.raises(StorageError, match="belongs to node 'n1' of cluster 'c', not to node 'n2'"):
@@ -199,10 +199,10 @@ def test_a_strategy_from_the_future_is_refused_by_name() -> None:
 
 
 def test_a_directory_keeps_its_store_id_over_restarts() -> None:
-    """The first start chooses the number, and it is on the disk before anybody hears of it.
+    """The first start chooses the number, and it is on disk before any other node learns it.
 
-    The cluster counts the votes of a node by this number. If it got lost after others had heard of it, the node would
-    have no vote any more.
+    The cluster counts a node's votes by this number. If it were lost after others had learned it, the node would lose
+    its vote.
     """
     for seed in range(20):
         disk = FakeDisk()
@@ -225,6 +225,6 @@ def test_no_two_directories_have_the_same_store_id() -> None:
 
 
 def test_a_store_id_is_never_zero() -> None:
-    """Even if the operating system gives zeros, the number is not 0, because 0 means that there is no directory."""
+    """Even if the operating system returns zeros, the number is not 0, because 0 means that there is no directory."""
     _, found = Store.open(FakeDisk(), DATA, cluster="c", node_id="n1", limits=SMALL, entropy=bytes)
     assert found.store_id != 0

@@ -44,7 +44,7 @@ def test_a_healthy_directory_is_reported_as_healthy() -> None:
 
 
 def test_verifying_changes_nothing_and_needs_no_lock() -> None:
-    """People can inspect a directory while a node uses it."""
+    """A directory can be inspected while a node uses it."""
     disk = FakeDisk()
     store = ready_store(disk)
     append(store, entries(1, 3))
@@ -66,7 +66,7 @@ def test_damage_is_reported_with_its_location() -> None:
 
 
 def test_an_unfinished_tail_is_a_note() -> None:
-    """The next start cuts it off, and it holds nothing that was acknowledged."""
+    """The next start truncates it, and it holds nothing that was acknowledged."""
     disk = worked()
     path = sorted(path for path in disk.names if path.endswith(".wal"))[-1]
     end = len(bytes(disk.names[path].current).rstrip(b"\0"))

@@ -204,7 +204,7 @@ def test_sizes_out_of_bounds_are_refused_before_anything_is_stored() -> None:
 
 
 def test_an_installed_snapshot_keeps_the_log_it_is_part_of() -> None:
-    """If the log holds the snapshot's last entry, later entries stay. If not, all go (Raft paper, section 7)."""
+    """Later entries stay only if the log holds the snapshot's last entry (Raft paper, section 7)."""
     for term, expected in ((1, entries(10, 12)), (2, [])):
         disk = FakeDisk()
         store = ready_store(disk, term=2)
@@ -227,7 +227,7 @@ def test_a_snapshot_ahead_of_the_stored_term_takes_the_term_without_a_vote() -> 
 
 
 def test_a_full_disk_costs_the_snapshot_and_nothing_else() -> None:
-    """The store removes the unfinished file and goes on."""
+    """The store removes the unfinished file and continues."""
     disk = FakeDisk()
     store = ready_store(disk)
     append(store, entries(1, 3))
@@ -243,7 +243,7 @@ def test_a_full_disk_costs_the_snapshot_and_nothing_else() -> None:
 
 @pytest.mark.parametrize("received", [False, True])
 def test_a_snapshot_that_does_not_fit_leaves_room_for_the_next_log_file(received: bool) -> None:
-    """A log that cannot go on would stop the node. So the snapshot has to fail first, whoever has written it."""
+    """A log that cannot grow would stop the node, so the snapshot has to fail first, whichever node wrote it."""
     disk = FakeDisk()
     store = ready_store(disk)
     append(store, entries(1, 3))
@@ -265,7 +265,7 @@ def test_a_snapshot_that_does_not_fit_leaves_room_for_the_next_log_file(received
 
 
 def test_a_received_snapshot_that_the_disk_refuses_starts_over() -> None:
-    """A failed write or sync discards what was received and says why. A new receiver then begins from 0."""
+    """A failed write or sync discards what was received and reports why. A new receiver then starts from 0."""
     announced, data = sender()
     problems = 0
     for call in range(1, 10):  # Each call up to the sync before the rename.

@@ -1,4 +1,4 @@
-"""The data directory as a whole: whose it is, who may use it, and what happens when the disk fails."""
+"""The data directory as a whole: who owns it, who may use it, and what happens when the disk fails."""
 
 from __future__ import annotations
 
@@ -166,7 +166,7 @@ def test_a_failed_call_poisons_the_store() -> None:
 
 
 def test_a_failed_publication_of_a_snapshot_is_fatal() -> None:
-    """If the rename of a snapshot fails, nobody knows what the directory holds, so the store stops."""
+    """If renaming a snapshot fails, the directory's contents are unknown, so the store stops."""
     disk = FakeDisk()
     store = ready_store(disk)
     append(store, entries(1, 3))
@@ -179,7 +179,7 @@ def test_a_failed_publication_of_a_snapshot_is_fatal() -> None:
 
 
 def test_a_full_disk_at_a_new_segment_stops_the_node_and_loses_nothing() -> None:
-    """Each new segment reserves its room. Without it the store stops, and keeps what it acknowledged."""
+    """Each new segment preallocates its space. If it cannot, the store stops, and keeps what it acknowledged."""
     disk = FakeDisk()
     store = ready_store(disk)
     disk.capacity_bytes = disk.capacity_bytes - disk.free_bytes("/") + 5000

@@ -1,4 +1,4 @@
-"""The write-ahead log: it returns what was synced, cuts off torn writes and refuses damage."""
+"""The write-ahead log: it returns what was synced, truncates torn writes and refuses damage."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_a_conflict_voids_entries_without_touching_them() -> None:
     ],
 )
 def test_an_invalid_append_is_refused_entirely(bad: list[Entry], why: str) -> None:
-    """If one entry has a wrong index, term or size, the caller has a bug, and the log takes none of the entries."""
+    """If one entry has a wrong index, term or size, the caller has a bug, and the log accepts none of the entries."""
     disk = FakeDisk()
     store = ready_store(disk)
     append(store, entries(1, 1))
@@ -134,7 +134,7 @@ def test_a_recovered_log_knows_which_segments_are_still_needed() -> None:
 
 
 def test_damage_before_a_newly_started_segment_is_refused() -> None:
-    """A new segment begins only when all before it is durable, so the damage is no torn write."""
+    """A new segment starts only when everything before it is durable, so the damage is not a torn write."""
     disk = FakeDisk()
     store = ready_store(disk)
     append(store, entries(1, 2), entries(3, 3))
@@ -182,7 +182,7 @@ def test_a_segment_keeps_its_length_when_the_configured_one_changes() -> None:
 
 
 def test_a_log_cut_anywhere_in_its_last_group_loses_that_group_only() -> None:
-    """However much of an unacknowledged write survives, the entries before it stay, and the start reports the cut."""
+    """However much of an unacknowledged write survives, earlier entries stay, and startup reports the truncation."""
     disk = FakeDisk()
     store = ready_store(disk)
     append(store, entries(1, 2))
@@ -204,7 +204,7 @@ def test_a_log_cut_anywhere_in_its_last_group_loses_that_group_only() -> None:
 
 @pytest.mark.slow
 def test_any_flipped_byte_of_a_closed_log_is_harmless_or_refused() -> None:
-    """After an orderly stop no flipped byte changes or loses an entry, because the start refuses damage."""
+    """After a clean shutdown no flipped byte changes or loses an entry, because startup refuses a damaged log."""
     disk = FakeDisk()
     store = ready_store(disk)
     groups = [entries(1, 2), entries(3, 3), [entry(4, size_bytes=33)]]
@@ -228,7 +228,7 @@ def test_any_flipped_byte_of_a_closed_log_is_harmless_or_refused() -> None:
 
 
 def test_a_flipped_byte_is_refused_as_soon_as_the_next_group_or_the_mark_is_written() -> None:
-    """Whatever follows a damaged group proves that the group was durable, so the damage is no torn write."""
+    """Whatever follows a damaged group proves that the group was durable, so the damage is not a torn write."""
     disk = FakeDisk()
     store = ready_store(disk)
     append(store, entries(1, 2))
@@ -319,7 +319,7 @@ def test_a_payload_that_looks_like_a_group_is_only_a_payload() -> None:
 
 
 def test_reordered_bytes_of_the_unsynced_group_never_prevent_a_start() -> None:
-    """A crash may leave any mixture of the last write's bytes. The log cuts them off and does not call them damage."""
+    """A crash may leave any mixture of the last write's bytes. The log truncates them and reports no damage."""
     for seed in range(300):
         disk = FakeDisk()
         store = ready_store(disk)
@@ -363,7 +363,7 @@ def test_a_record_larger_than_a_segment_gets_a_segment_of_its_own_size() -> None
     store, _ = open_store(disk, limits=small)
     store.set_hard_state(HardState(1, None))
     append(store, entries(1, 2), entries(3, 3, size_bytes=100_000), entries(4, 4), entries(5, 20, size_bytes=2_000))
-    store.abandon()  # This is a crash, but everything that was synced must be there.
+    store.abandon()  # This is a crash, but everything that was synced must survive.
     sizes = [disk.open(path).size() for path in segments(disk)]
     assert sizes[0] == 12_288 and 100_000 < sizes[1] < 110_000 and set(sizes[2:]) == {12_288}
     store, found = open_store(disk.restart(random.Random(1)), limits=small)

@@ -21,7 +21,7 @@ PATIENCE_S = 20
 
 
 class Scene:
-    """A worker, and an event loop that runs what the worker posts only when the test says so."""
+    """A worker, and an event loop that runs what the worker posts only on demand."""
 
     def __init__(self, backlog_bytes_max: int = 100_000) -> None:
         self.disk = FakeDisk()
@@ -62,7 +62,7 @@ def scene() -> Iterator[Scene]:
 
 
 def gated(worker: StorageWorker) -> threading.Event:
-    """Block the worker's thread in a job, so that later jobs gather. Set the returned event to let it continue."""
+    """Block the worker's thread in a job, so that later jobs queue up. Set the returned event to let it continue."""
     gate, entered = threading.Event(), threading.Event()
     worker.submit(lambda store: (entered.set(), gate.wait(PATIENCE_S)))
     assert entered.wait(PATIENCE_S)
@@ -116,7 +116,7 @@ def test_jobs_that_queue_up_during_a_sync_share_the_next_one(scene: Scene) -> No
 
 
 def test_the_log_is_marked_once_the_worker_is_idle() -> None:
-    """The mark proves later that the last group was durable. Nobody waits for it, so the worker writes it when idle."""
+    """The mark later proves that the last group was durable. Nothing waits for it, so it is written when idle."""
     scene, marked = Scene(), threading.Event()
     mark = scene.store.mark
     scene.store.mark = lambda: (mark(), marked.set())  # type: ignore[method-assign]
@@ -127,7 +127,7 @@ def test_the_log_is_marked_once_the_worker_is_idle() -> None:
 
 
 def test_the_backlog_is_counted_and_bounded() -> None:
-    """Beyond its bound the worker says that it is full. Beyond twice the bound it refuses jobs."""
+    """Beyond its bound the worker reports that it is full. Beyond twice the bound it refuses jobs."""
     scene = Scene(backlog_bytes_max=1000)
     worker = scene.worker
     gate = gated(worker)
@@ -148,7 +148,7 @@ def test_the_backlog_is_counted_and_bounded() -> None:
 
 
 def test_a_large_job_that_fills_the_backlog_is_accepted_and_leaves_room() -> None:
-    """All entries of one turn of the event loop become one job, and each was accepted while there was room."""
+    """All entries of one event loop iteration become one job, and each was accepted while there was room."""
     scene = Scene(backlog_bytes_max=1000)
     worker = scene.worker
     gate = gated(worker)
@@ -172,7 +172,7 @@ def test_a_failed_disk_is_reported_once_and_nothing_after_it_is_durable(scene: S
 
 
 def test_a_bug_in_a_job_stops_the_worker_too(scene: Scene) -> None:
-    """The disk is not at fault if entries do not follow each other. Even so, no later job may become durable."""
+    """The disk is not at fault if entries are not consecutive. Even so, no later job may become durable."""
     scene.worker.append(entries(5, 5))
     scene.worker.append(entries(1, 1))
     scene.run_until(lambda: scene.failures)
@@ -181,7 +181,7 @@ def test_a_bug_in_a_job_stops_the_worker_too(scene: Scene) -> None:
 
 
 def test_free_space_is_queried_once_at_a_time(scene: Scene) -> None:
-    """Several requests at once get one answer. After that the node can ask again."""
+    """Concurrent requests get one answer. After that the node can ask again."""
     gate = gated(scene.worker)
     before = scene.worker.submitted
     for _ in range(5):
@@ -195,7 +195,7 @@ def test_free_space_is_queried_once_at_a_time(scene: Scene) -> None:
 
 
 def test_a_snapshot_is_written_while_the_log_continues(scene: Scene) -> None:
-    """The worker makes entries durable between two chunks of a snapshot. Afterwards it can shorten the log."""
+    """The worker makes entries durable between two chunks of a snapshot. Afterwards it can compact the log."""
     worker, done = scene.worker, list[SnapshotInfo | Exception | None]()
     worker.append(entries(1, 3))
     scene.run_until(lambda: worker.durable == 1)
@@ -221,7 +221,7 @@ def test_a_snapshot_is_written_while_the_log_continues(scene: Scene) -> None:
 
 
 def test_a_received_snapshot_is_finished_in_the_background_and_installed_in_order(scene: Scene) -> None:
-    """The worker syncs, checks and installs it. The log then continues behind the snapshot."""
+    """The worker syncs, checks and installs it. The log then continues after the snapshot."""
     store, _ = open_store(FakeDisk(), node_id="n2")
     announced, data = sent_by(store)
     worker, done = scene.worker, list[SnapshotInfo | Exception | None]()
@@ -240,7 +240,7 @@ def test_a_received_snapshot_is_finished_in_the_background_and_installed_in_orde
 
 
 def test_a_hanging_disk_holds_one_slot_however_much_of_a_snapshot_arrives() -> None:
-    """Pieces beyond a bound are not taken: the peer sends them again. Nothing of that stops the node."""
+    """Pieces beyond a bound are dropped, and the peer resends them. None of this stops the node."""
     store, _ = open_store(FakeDisk(), limits=replace(SMALL, snapshot_unsynced_bytes_max=100))
     store.set_hard_state(HardState(1, None))
     receiver = store.begin_receiving(SnapshotInfo(9, 1, 10_000, bytes(32)))
@@ -256,7 +256,7 @@ def test_a_hanging_disk_holds_one_slot_however_much_of_a_snapshot_arrives() -> N
             worker.store_received(receiver)
     assert taken == 200
     may_store.set()
-    posted.get(timeout=PATIENCE_S)()  # says that everything is stored
+    posted.get(timeout=PATIENCE_S)()  # reports that everything is stored
     assert receiver.take(taken, bytes(50)) == 250
     worker.close()
     store.close()
@@ -271,7 +271,7 @@ def sent_by(store: Store) -> tuple[SnapshotInfo, bytes]:
 
 
 def test_a_snapshot_without_room_is_reported_and_the_log_continues(scene: Scene) -> None:
-    """A full disk prevents the snapshot, but the worker goes on."""
+    """A full disk prevents the snapshot, but the worker continues."""
     worker, done = scene.worker, list[SnapshotInfo | Exception | None]()
     scene.disk.capacity_bytes = scene.disk.capacity_bytes - scene.disk.free_bytes("/") + 300
     worker.write_snapshot(3, 1, [bytes(900)], done.append)
@@ -313,7 +313,7 @@ def test_a_bug_in_the_chunk_generator_stops_the_worker(scene: Scene) -> None:
 
 
 def test_snapshot_jobs_are_bounded() -> None:
-    """More snapshot jobs than ASIDE_JOBS_MAX at once are refused."""
+    """More than ASIDE_JOBS_MAX concurrent snapshot jobs are refused."""
     scene = Scene()
     may_go_on = threading.Event()
 
@@ -330,7 +330,7 @@ def test_snapshot_jobs_are_bounded() -> None:
 
 
 def test_closing_finishes_what_is_queued() -> None:
-    """The worker finishes all jobs that it took before `close`."""
+    """The worker finishes all jobs that it accepted before `close`."""
     scene = Scene()
     for index in range(1, 51):
         scene.worker.append(entries(index, index))
@@ -339,7 +339,7 @@ def test_closing_finishes_what_is_queued() -> None:
 
 
 def test_one_job_of_any_size_is_accepted_when_nothing_waits() -> None:
-    """A leader may send more entries at once than the bound of a follower, whose disk then has nothing else to do."""
+    """A leader may send more entries in one go than a follower's bound, while that follower's disk is idle."""
     scene = Scene(backlog_bytes_max=200)
     last = scene.worker.append(entries(1, 1, size_bytes=500))
     scene.run_until(lambda: scene.worker.durable == last)

@@ -1,4 +1,4 @@
-"""Whatever a peer, a stranger or the machine does costs a node a bounded amount, and the node recovers by itself."""
+"""Nothing that a peer, an unauthenticated client or the host does has unbounded cost, and the node recovers."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_a_peer_that_pings_and_never_reads_is_dropped(run: Run, pki: Pki) -> Non
 
 
 def test_a_burst_below_the_bound_drops_no_peer(run: Run, pki: Pki) -> None:
-    """Many megabytes sent at once reach a peer that reads."""
+    """Many megabytes sent in a burst reach a peer that reads."""
 
     async def main() -> None:
         # Heartbeats must not help to empty the queue.
@@ -103,7 +103,7 @@ def test_a_burst_below_the_bound_drops_no_peer(run: Run, pki: Pki) -> None:
 
 
 def test_one_frame_larger_than_the_queue_reaches_a_peer_that_reads(run: Run, pki: Pki) -> None:
-    """An old log entry can be larger than today's bound of the queue. It must not end the link."""
+    """An old log entry can be larger than the queue's current bound. It must not close the link."""
 
     async def main() -> None:
         limits = replace(QUICK, send_queue_bytes_max=1 << 16, idle_timeout_ms=60_000)
@@ -138,7 +138,7 @@ def test_a_silent_peer_is_dropped_as_idle(run: Run, pki: Pki) -> None:
 def test_a_link_that_keeps_stalling_after_its_hello_names_the_mtu(
     run: Run, pki: Pki, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """That is how a path looks that passes the small packets of a handshake, and drops large ones."""
+    """This is the symptom of a path that passes the small packets of a handshake but drops large ones."""
 
     async def main() -> None:
         b = make(pki, "b", AB)
@@ -173,7 +173,7 @@ def test_an_idle_link_between_live_nodes_stays_up(run: Run, pki: Pki) -> None:
 
 
 def test_a_frozen_process_is_detected_and_comes_back(run: Run, pki: Pki, tmp_path: Path) -> None:
-    """A stopped process keeps its sockets open. The node drops it as idle and links it again when it continues."""
+    """A stopped process keeps its sockets open. The node drops it as idle and reconnects when it resumes."""
 
     async def main() -> None:
         b = make(pki, "b", AB)
@@ -226,7 +226,7 @@ def _root() -> Path:
 
 
 def test_a_huge_frame_of_a_member_cuts_it_off(run: Run, pki: Pki) -> None:
-    """If a frame announces a length beyond the bound, the node ends the link and reads none of it."""
+    """If a frame announces a length beyond the bound, the node closes the link and reads none of it."""
 
     async def main() -> None:
         b = make(pki, "b", AB)
@@ -269,7 +269,7 @@ def test_a_hanging_name_server_delays_nothing_else(run: Run, pki: Pki, monkeypat
 
 
 def test_a_hanging_name_server_does_not_keep_a_process_from_exiting() -> None:
-    """The process does not wait for lookups that it has begun."""
+    """The process does not wait for lookups that it has started."""
     code = """
         import asyncio, socket, time
         from raftstore.testing.waiting import until
@@ -369,7 +369,7 @@ def test_a_listening_socket_that_fails_is_reopened_on_its_port(run: Run, pki: Pk
 
 
 def test_a_node_recovers_from_running_out_of_descriptors(pki: Pki) -> None:
-    """Meanwhile the node closes new connections and logs that once. Later, members link again."""
+    """Meanwhile the node closes new connections and logs that once. Later, members reconnect."""
     code = """
         import asyncio, logging, os, resource, socket, sys
         from pathlib import Path
@@ -446,7 +446,7 @@ async def test_a_second_lookup_needs_no_new_thread(monkeypatch: pytest.MonkeyPat
 
 
 async def test_a_process_without_a_free_thread_looks_names_up_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The dialer takes this for a failed attempt and goes on. Any other error would end it for ever."""
+    """The dialer treats this as a failed attempt and continues. Any other error would stop it permanently."""
 
     def start(_thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")

@@ -35,13 +35,13 @@ FOUNDERS = ("vpn-1", "vpn-3")
 
 
 def verdict(hello: Hello, known: KnownMap) -> Refusal | None:
-    """What vpn-2 says while it knows that map."""
+    """The hello that vpn-2 sends while it has that map."""
     local = replace(LOCAL, known=lambda: known)
     return judge(hello, local, FOUNDERS, certified=PeerName("test", hello.node_id), dialed=None)
 
 
 def test_a_hello_survives_the_wire() -> None:
-    """What is said is what is heard."""
+    """Decoding returns what was encoded."""
     known = KnownMap(OURS, 7, frozenset(("vpn-2",)), 3)
     hello = replace(LOCAL, known=lambda: known, levels=(2, 4)).hello(9)
     assert decode_hello(encode_hello(hello)) == hello == Hello("test", "vpn-2", 22, 2, OURS, 7, 3, 2, 4, 9)
@@ -73,12 +73,12 @@ def test_a_node_must_be_who_it_says_it_is(
 @pytest.mark.parametrize(
     ("node_id", "their_map", "our_map", "reason"),
     [
-        # Nobody has a map yet, so the table of cluster.conf decides.
+        # Neither node has a map yet, so the table in cluster.conf decides.
         ("vpn-1", ("", 0), ("", 0, ""), None),
         ("vpn-9", ("", 0), ("", 0, ""), "NOT_A_MEMBER"),
-        # Only this node has none. It cannot know whether the other one is a member.
+        # Only this node has no map. It cannot know whether the other one is a member.
         ("vpn-9", (OURS, 5), ("", 0, ""), None),
-        # Only the other node has none. Then the map decides, and not cluster.conf.
+        # Only the other node has no map. Then the map decides, not cluster.conf.
         ("vpn-9", ("", 0), (OURS, 5, "vpn-2 vpn-9"), None),
         ("vpn-1", ("", 0), (OURS, 5, "vpn-2 vpn-9"), "NOT_A_MEMBER"),
         # Both have one.
@@ -93,7 +93,7 @@ def test_a_node_must_be_who_it_says_it_is(
 def test_the_newer_map_decides_who_belongs_to_the_cluster(
     node_id: str, their_map: tuple[str, int], our_map: tuple[str, int, str], reason: str | None
 ) -> None:
-    """A node is refused only if it certainly does not belong here. A newer map may name it."""
+    """A node is refused only if it definitely does not belong here. A newer map may name it."""
     cluster_id, version, members = our_map
     hello = HELLO._replace(node_id=node_id, cluster_id=their_map[0], map_version=their_map[1])
     refusal = verdict(hello, KnownMap(cluster_id, version, frozenset(members.split())))
@@ -172,7 +172,7 @@ def test_deeply_nested_bytes_are_refused() -> None:
 
 
 def test_a_refusal_is_truncated_and_made_printable() -> None:
-    """Words of the other side cannot forge lines in our log, nor fill it."""
+    """Text from the peer can neither forge lines in our log nor fill it."""
     refusal = Refusal(RefusalReason.REMOVED, "a\nb\x1b[2J" + "x" * 10_000, 12)
     heard = decode_refusal(encode_refusal(refusal))
     assert (heard.reason, heard.map_version) == (RefusalReason.REMOVED, 12)
@@ -183,7 +183,7 @@ def test_a_refusal_is_truncated_and_made_printable() -> None:
 
 
 def test_one_node_of_each_pair_dials_first() -> None:
-    """Of two nodes exactly one dials at once."""
+    """Of two nodes exactly one dials immediately."""
     assert dials_first("vpn-1", "vpn-2")
     assert not dials_first("vpn-2", "vpn-1")
 
@@ -199,11 +199,11 @@ class Crossing:
         self.rule = rule
         self.current: dict[str, Dial | None] = {"a": None, "b": None}
         self.closed: set[tuple[str, Dial]] = set()  # which node has closed which connection
-        # For each connection and receiver, what is on its way. The opener has said hello.
+        # For each connection and receiver, what is in flight. The opener has sent its hello.
         self.coming = {(dial, node): ["hello"] if node != dial[0] else [] for dial in dials for node in "ab"}
 
     def deliver(self, dial: Dial, node: str) -> None:
-        """Let the next news about a connection reach a node, which acts as `PeerLinks` does."""
+        """Deliver the next event of a connection to a node, which acts as `PeerLinks` does."""
         other = "b" if node == "a" else "a"
         news = self.coming[dial, node].pop(0)
         if (node, dial) in self.closed:
@@ -229,7 +229,7 @@ class Crossing:
 
 
 def endings(dials: tuple[Dial, Dial], rule: Rule) -> set[tuple[Dial | None, Dial | None]]:
-    """Which connections a and b have at the end, for every order in which the news can arrive."""
+    """Which connections a and b end up with, for every order in which the events can arrive."""
     found = set()
     waiting = [Crossing(dials, rule)]
     while waiting:
@@ -254,14 +254,14 @@ def test_two_crossing_connections_leave_one_in_any_order(dials: tuple[Dial, Dial
 
 
 def test_a_new_process_wins() -> None:
-    """Whatever its number is, and whoever has opened the connection."""
+    """This holds regardless of its number and of who opened the connection."""
     for opener in "ab":
         assert replaces(Origin(2, opener, 1), Origin(1, "a", 9))
     assert not replaces(Origin(1, "a", 9), Origin(1, "a", 9))
 
 
 def test_members_with_old_snapshots_do_not_refuse_each_other() -> None:
-    """vpn-1 was removed with version 12 and taken back with version 20. Both nodes have that only in their logs."""
+    """vpn-1 was removed with version 12 and added again with version 20. Both nodes have that only in their logs."""
     both = frozenset(("vpn-1", "vpn-2"))
     known = {"vpn-1": KnownMap(OURS, 6, both, 1, 24), "vpn-2": KnownMap(OURS, 12, both, 1, 24)}
     hello = LocalIdentity("test", "vpn-1", 11, 1, known=lambda: known["vpn-1"]).hello(1)

@@ -1,4 +1,4 @@
-"""The life of a link: it opens, carries messages in order, ends and comes back. On asyncio and on uvloop."""
+"""The life cycle of a link: it opens, carries messages in order, closes and reconnects. On asyncio and uvloop."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_three_nodes_link_and_exchange_messages_in_order(run: Run, pki: Pki) -> 
 
 
 def test_many_messages_of_one_step_are_one_batch(run: Run, pki: Pki) -> None:
-    """Messages that are sent together leave in one write. The receiver's handler learns when it has got all of them."""
+    """Messages that are sent together go out in one write. The receiver's handler is notified after the last one."""
 
     async def main() -> None:
         a, b = (make(pki, name, AB) for name in AB)
@@ -67,7 +67,7 @@ def test_many_messages_of_one_step_are_one_batch(run: Run, pki: Pki) -> None:
 
 
 def test_both_sides_know_whom_they_talk_to(run: Run, pki: Pki) -> None:
-    """What the hello says, the address and the round trip are there to be read."""
+    """The hello, the address and the round-trip time are available."""
 
     async def main() -> None:
         a = make(pki, "a", AB, store_id=77)
@@ -114,7 +114,7 @@ def test_a_restarted_peer_is_linked_again(run: Run, pki: Pki) -> None:
 
 
 def test_a_newer_connection_supersedes_the_previous_one(run: Run, pki: Pki) -> None:
-    """The old connection ends before the new one begins, and the handler gets none of its later frames."""
+    """The old connection closes before the new one opens, and the handler gets none of its later frames."""
 
     async def main() -> None:
         b = make(pki, "b", AB)
@@ -163,7 +163,7 @@ def test_frames_already_read_from_a_dropped_connection_are_not_delivered(run: Ru
 
 
 def test_a_late_older_connection_does_not_supersede(run: Run, pki: Pki) -> None:
-    """A connection that the same process dialed earlier, and that arrives later, ends."""
+    """A connection that the same process dialed earlier, but that arrives later, is closed."""
 
     async def main() -> None:
         b = make(pki, "b", AB)
@@ -230,7 +230,7 @@ def test_an_isolated_node_is_cut_from_exactly_the_named_peers(run: Run, pki: Pki
 
 
 def test_insecure_links_work_on_loopback_and_nowhere_else(run: Run, caplog: pytest.LogCaptureFixture) -> None:
-    """Without certificates a node listens on loopback only, and says which addresses it does not dial."""
+    """Without certificates a node listens on loopback only, and logs which addresses it does not dial."""
 
     async def main() -> None:
         a, b = make(None, "a", AB), make(None, "b", AB)
@@ -333,7 +333,7 @@ def test_host_names_and_ipv6_are_dialed(run: Run, pki: Pki) -> None:
 
 
 def test_sending_never_blocks_and_never_raises(run: Run, pki: Pki) -> None:
-    """`send` returns False before the start and after the end, and for a message that is too large."""
+    """`send` returns False before start and after close, and for a message that is too large."""
 
     async def main() -> None:
         limits = replace(QUICK, frame_bytes_max=1_000)
@@ -368,7 +368,7 @@ def test_what_was_sent_before_close_still_arrives(run: Run, pki: Pki) -> None:
 
 
 async def test_backoff_doubles_to_its_bound_and_resets_after_a_lasting_link() -> None:
-    """While links fail or break soon, a node dials more and more rarely."""
+    """While links fail or break quickly, a node dials less and less often."""
     dialer = Dialer(make(None, "a", AB, limits=LinkLimits(backoff_min_ms=50, backoff_max_ms=1_000)).links, "b", ())
     for bound in (50, 100, 200, 400, 800, 1_000, 1_000):
         assert bound / 2 <= dialer.backoff_ms(None) <= bound
@@ -378,7 +378,7 @@ async def test_backoff_doubles_to_its_bound_and_resets_after_a_lasting_link() ->
 
 
 def test_closing_twice_or_before_start_is_harmless(run: Run, pki: Pki) -> None:
-    """So a node whose start fails half-way can always close its links."""
+    """So a node whose start fails halfway can always close its links."""
 
     async def main() -> None:
         a = make(pki, "a", AB)

@@ -1,4 +1,4 @@
-"""Links follow the cluster map: who is connected, who dials whom, and what a node hears when it was removed."""
+"""Links follow the cluster map: who is connected, who dials whom, and what a node learns when it is removed."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ pytestmark = pytest.mark.slow
 
 Run = Callable[[Callable[[], Any]], None]
 AB = ("a", "b")
-EAGER = replace(QUICK, dial_delay_ms=0)  # Both nodes dial at once.
+EAGER = replace(QUICK, dial_delay_ms=0)  # Both nodes dial at the same time.
 
 
 def map_of(members: str, version: int) -> Callable[[], KnownMap]:
-    """What a node says that has applied this map."""
+    """The hello of a node that has applied this map."""
     return lambda: KnownMap(CLUSTER_ID, version, frozenset(members))
 
 
@@ -31,7 +31,7 @@ def test_the_node_with_the_larger_id_dials_if_the_other_one_does_not(run: Run, p
 
     async def main() -> None:
         a, b = make(pki, "a", AB), make(pki, "b", AB, limits=replace(QUICK, dial_delay_ms=20))
-        async with running(a), running(b):  # so that neither hears where the other one is
+        async with running(a), running(b):  # so that neither learns where the other one is
             b.locate("a", a.bound)
             await linked(a, b)
             b.links.drop("a")
@@ -41,7 +41,7 @@ def test_the_node_with_the_larger_id_dials_if_the_other_one_does_not(run: Run, p
 
 
 def test_nodes_that_dial_each_other_simultaneously_keep_one_connection(run: Run, pki: Pki) -> None:
-    """Each of them may end one connection that the other one has opened, and then both stay with the same."""
+    """Each may close one connection that the other opened, and then both keep the same one."""
 
     async def main() -> None:
         nodes = [make(pki, name, "abcd", limits=EAGER) for name in "abcd"]
@@ -67,7 +67,7 @@ def _passes(one: Any, other: Any) -> bool:
 
 
 def test_links_follow_the_members(run: Run, pki: Pki) -> None:
-    """Who is not named any more loses the connection and is not dialed again, and who is named again gets one."""
+    """A node that leaves the map is disconnected and not dialed again. One that is added again is reconnected."""
 
     async def main() -> None:
         a, b, c = (make(pki, name, "abc") for name in "abc")
@@ -105,7 +105,7 @@ def test_links_may_follow_before_they_start(run: Run, pki: Pki) -> None:
 
 
 def test_each_address_is_tried_until_the_peer_answers(run: Run, pki: Pki) -> None:
-    """At the first address nobody listens, and at the second one there is another node by now."""
+    """Nothing listens at the first address, and the second one now belongs to another node."""
 
     async def main() -> None:
         a, b, c = (make(pki, name, "abc") for name in "abc")
@@ -121,7 +121,7 @@ def test_each_address_is_tried_until_the_peer_answers(run: Run, pki: Pki) -> Non
 
 
 def test_after_a_new_hello_nothing_from_the_previous_connections_arrives(run: Run, pki: Pki) -> None:
-    """Not even what came together with the message that gave the cluster id. The handler is told after that message."""
+    """Not even frames that came with the message that gave the cluster id. The handler is notified after it."""
 
     async def main() -> None:
         known = KnownMap()
@@ -158,7 +158,7 @@ def test_after_a_new_hello_nothing_from_the_previous_connections_arrives(run: Ru
 
 @pytest.mark.parametrize("removed", AB)
 def test_a_removed_node_learns_which_map_removed_it(run: Run, pki: Pki, removed: str) -> None:
-    """Whichever of the two nodes has dialed. Here only a does."""
+    """This holds whichever node dialed. Here only a does."""
 
     async def main() -> None:
         (kept,) = set(AB) - {removed}
@@ -174,7 +174,7 @@ def test_a_removed_node_learns_which_map_removed_it(run: Run, pki: Pki, removed:
 
 
 def test_a_new_node_keeps_trying_until_it_is_a_member(run: Run, pki: Pki) -> None:
-    """The others may hear only later that it was added."""
+    """The others may learn only later that it was added."""
 
     async def main() -> None:
         members = "b"
@@ -189,7 +189,7 @@ def test_a_new_node_keeps_trying_until_it_is_a_member(run: Run, pki: Pki) -> Non
 
 
 def test_the_number_of_connected_unknown_nodes_is_bounded(run: Run) -> None:
-    """Nodes with a newer map are accepted, and beyond the bound the oldest of them gives way. Members stay."""
+    """Nodes with a newer map are accepted, and beyond the bound the oldest of them is dropped. Members stay."""
 
     async def main() -> None:
         b = make(None, "b", AB, limits=replace(QUICK, unknown_peers_max=3, idle_timeout_ms=60_000))

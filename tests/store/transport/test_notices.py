@@ -1,4 +1,4 @@
-"""What a node logs about links and strangers: each problem once, and a bounded number of lines."""
+"""What a node logs about links and unauthenticated peers: each problem once, and a bounded number of lines."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.links import Pki, make, running
 
 
 class Timers:
-    """Replaces the event loop's `call_later`, so that time passes only when the test says so."""
+    """Replaces the event loop's `call_later`, so that time passes only on demand."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -61,7 +61,7 @@ def test_unauthenticated_peers_with_many_addresses_do_not_flood_the_log(
 def test_a_suppressed_message_is_logged_in_the_next_period(
     notices: Notices, timers: Timers, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A message that was left out is logged as soon as there is room again."""
+    """A suppressed message is logged as soon as there is room again."""
     for number in range(LINES_MAX):
         notices.say(f"connection from 192.0.2.{number}", "no answer in time")
     notices.say("link to vpn-2", "cannot reach it")
@@ -85,7 +85,7 @@ def test_unauthenticated_peers_do_not_hide_the_problems_of_the_node(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Lines about strangers have a limit of their own. When they reach it, lines about other things still appear."""
+    """Messages about them have their own rate limit. When it is reached, other messages still appear."""
     monkeypatch.setattr(counters, "LINES_MAX", 2)
 
     async def main() -> None:

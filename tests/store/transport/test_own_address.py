@@ -71,7 +71,7 @@ def test_a_node_reports_when_its_address_is_lost_and_when_it_is_back(
 
 
 def test_a_node_keeps_its_socket_while_its_name_resolves_elsewhere(host, pki: Pki, addresses, caplog) -> None:
-    """Other machines may still know the former address."""
+    """Other machines may still know the previous address."""
 
     async def main() -> None:
         address("add", FIRST)

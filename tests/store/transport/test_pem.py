@@ -1,4 +1,4 @@
-"""PEM files as people save them give the same as clean ones, or one line with the file and the cause."""
+"""PEM files as users save them load like clean ones, or give a one-line error with the file and the cause."""
 
 import itertools
 import json
@@ -141,7 +141,7 @@ def test_a_file_in_the_wrong_place_or_form_is_named(files):
 
 
 def test_a_key_with_the_length_of_another_kind_is_damaged(files):
-    """It says Ed448, and has the 32 bytes of Ed25519."""
+    """It claims to be Ed448, but has the 32 bytes of Ed25519."""
     der = bytes.fromhex("302e020100300506032b657104220420") + bytes(32)
     files.key.write_bytes(Block("", "PRIVATE KEY", der).pem())
     assert "vpn-1.key: line 1: this private key is damaged" in refusal(files)
@@ -170,7 +170,7 @@ def test_without_memfd_plain_files_still_work(files, monkeypatch):
 
 
 def test_our_certificates_pass_the_strict_checks_of_newer_pythons(files):
-    """`ssl.create_default_context` turns them on since 3.13, and programs give such contexts to the client."""
+    """`ssl.create_default_context` enables them since 3.13, and programs pass such contexts to the client."""
     contexts = server_context(files), client_context(files)
     for context in contexts:
         context.verify_flags |= ssl.VERIFY_X509_STRICT

@@ -1,4 +1,4 @@
-"""Nodes that start together miss each other at first. Only trouble that lasts is worth a warning."""
+"""Nodes that start together miss each other at first. Only a lasting failure is worth a warning."""
 
 import asyncio
 import logging

@@ -49,7 +49,7 @@ def test_an_id_names_the_two_clusters_before_it() -> None:
 def test_a_node_of_the_old_cluster_is_notified_whichever_side_dials(
     run: Run, pki: Pki, old_id: str, new_id: str, successor: str
 ) -> None:
-    """The former cluster has led too, and that does nothing to its successor."""
+    """The old cluster has had a leader too, which does not affect its successor."""
 
     async def main() -> None:
         old, new = member(pki, old_id, FIRST), member(pki, new_id, successor)
@@ -84,7 +84,7 @@ def test_other_clusters_are_only_refused(
     "caller", ["node", "revoked node", "operator", "other authority", "other name", "other id", "released node"]
 )
 def test_only_a_valid_certificate_of_a_node_is_trusted(run: Run, tmp_path: Path, caller: str) -> None:
-    """Each caller greets as a node of the successor, and sends its refusal without waiting for an answer."""
+    """Each caller sends a hello as a node of the successor, and then its refusal without waiting for an answer."""
     pki = Pki(tmp_path / "ours")
     files = pki.node("a")
     refusal = TOLD
@@ -116,7 +116,7 @@ def test_only_a_valid_certificate_of_a_node_is_trusted(run: Run, tmp_path: Path,
 
 
 def test_a_connection_that_was_asked_back_never_opens(run: Run, pki: Pki) -> None:
-    """Not even if the caller greets again, as a member."""
+    """Not even if the caller sends another hello, as a member."""
 
     async def main() -> None:
         old = member(pki, "b", FIRST)

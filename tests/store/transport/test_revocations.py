@@ -1,4 +1,4 @@
-"""The file `revoked` as people save and type it. Nothing that it may mean lets anybody in."""
+"""The `revoked` file as users save and type it. No possible reading of it lets a revoked certificate in."""
 
 import math
 import random
@@ -50,7 +50,7 @@ def test_a_comment_after_a_time_lets_the_newer_certificate_in(tmp_path):
 
 @pytest.fixture(params=["UTC0", "CET-1CEST,M3.5.0,M10.5.0/3", "CST6CDT,M3.2.0,M11.1.0"])
 def zone(request, monkeypatch):
-    """The nodes of a cluster may be in several zones, and all must read the same."""
+    """The nodes of a cluster may be in different time zones, and all must read the same time."""
     with monkeypatch.context() as patch:
         patch.setenv("TZ", request.param)
         time.tzset()
@@ -74,7 +74,7 @@ def test_a_printed_time_is_read_back_or_refuses_all(tmp_path, zone):
 
 
 def test_a_partly_parsed_time_refuses_all_certificates(tmp_path, zone):
-    """Its beginning alone is an earlier time, which would let the stolen certificate in."""
+    """Its prefix alone is an earlier time, which would let the stolen certificate in."""
     forms = ["2026-12-22 10.30", "2026-12-22 10:30 CST", "2026-12-22 10 pm", "2026-12-22 noon", "2026-12-22 25:00"]
     forms += ["2026-12-22 10:30 UTC -8", "22.12.2026", "yesterday", "now", "2h", "10:30", "20261222s", "1797933600"]
     for form in forms:
@@ -106,6 +106,6 @@ def test_the_file_and_the_reports_about_it_are_bounded(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("line", ["bob\n", "bob 2026-12-22T10:00:00Z\n\n"])
 def test_a_line_in_another_encoding_still_counts_when_the_file_is_rewritten(tmp_path, line):
-    """Read as UTF-16, the line is a few Chinese letters."""
+    """Read as UTF-16, the line is a few Chinese characters."""
     before = read(tmp_path, "alice\n".encode("utf-16") + line.encode()).before
     assert read(tmp_path, with_lines(tmp_path / "ca.pem", [])).before["bob"] == before["bob"]

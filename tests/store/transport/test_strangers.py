@@ -1,4 +1,4 @@
-"""A node closes and counts connections that prove no membership. If nodes disagree, both sides log why."""
+"""A node closes and counts unauthenticated connections. If nodes disagree, both sides log why."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ async def tls_stranger(address: Endpoint, made: ssl.SSLContext) -> None:
 
 
 def test_no_peer_gets_in_without_our_certificate_or_with_older_tls(run: Run, pki: Pki, tmp_path: Path) -> None:
-    """Tries no certificate, TLS 1.2, an expired certificate, one of a foreign authority, and one of an API client."""
+    """Tries no certificate, TLS 1.2, an expired certificate, one from a foreign CA, and an API client's."""
 
     async def main() -> None:
         b = make(pki, "b", AB)
@@ -93,7 +93,7 @@ def test_no_peer_gets_in_without_our_certificate_or_with_older_tls(run: Run, pki
 
 
 def test_a_member_cannot_speak_for_another(run: Run, pki: Pki) -> None:
-    """The node refuses a member that gives the name of another one, and counts it as unauthenticated."""
+    """The node refuses a member that claims the name of another one, and counts it as unauthenticated."""
 
     async def main() -> None:
         c = make(pki, "c", "abc")
@@ -184,7 +184,7 @@ def test_the_dialer_checks_who_answers(run: Run, pki: Pki, caplog: pytest.LogCap
 
 
 def test_a_foreign_server_is_not_talked_to(run: Run, pki: Pki, tmp_path: Path) -> None:
-    """If a server of another authority answers, the node sends it nothing and counts it."""
+    """If a server with a certificate from another CA answers, the node sends it nothing and counts it."""
 
     async def main() -> None:
         a, b = make(pki, "a", AB), make(Pki(tmp_path / "foreign"), "b", AB)
@@ -276,7 +276,7 @@ def test_messages_before_the_hello_are_never_delivered(run: Run, pki: Pki) -> No
 
 
 class Touch:
-    """An object whose pickle creates a file when somebody unpickles it."""
+    """An object whose pickle creates a file when it is unpickled."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -308,7 +308,7 @@ def test_pickled_objects_run_nothing(run: Run, tmp_path: Path) -> None:
 
 
 def test_garbage_of_any_kind_closes_only_its_own_connection(run: Run, pki: Pki) -> None:
-    """After random bytes at every stage of a connection, the node can still link its members."""
+    """After random bytes at every stage of a connection, the node can still connect to its members."""
 
     async def main() -> None:
         b = make(pki, "b", AB)
@@ -345,7 +345,7 @@ def test_a_hello_beyond_the_small_bound_is_cut_off(run: Run, pki: Pki) -> None:
 
 
 def test_silent_and_slow_peers_hit_the_handshake_timeout(run: Run, pki: Pki) -> None:
-    """The node closes a silent stranger, and a member that never finishes its hello."""
+    """The node disconnects a silent unauthenticated peer, and a member that never finishes its hello."""
 
     async def main() -> None:
         b = make(pki, "b", AB, limits=replace(QUICK, handshake_timeout_ms=150))

@@ -160,7 +160,7 @@ def test_a_reload_reads_files_that_look_unchanged_once(pki: Pki) -> None:
 
 
 def test_the_advice_for_the_next_certificate_keeps_name_and_role(pki: Pki) -> None:
-    """Without the role, an operator who followed it would be able only to read."""
+    """Without the role, an operator who followed the advice would get read-only access."""
     issued = {
         "client alice new/ --role operator": issue_client(pki.ca, CLUSTER, "alice", OPERATOR),
         "client radius new/ --role gateway --node vpn-2": issue_client(pki.ca, CLUSTER, "radius", "gateway", "vpn-2"),
@@ -223,7 +223,7 @@ def test_changed_files_are_read_again_and_bad_ones_ignored(pki: Pki, caplog: pyt
 
 
 def test_files_that_cannot_be_used_yet_are_tried_again(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a revocation a new certificate is valid from that moment on, and this clock may be behind."""
+    """After a revocation a new certificate is valid only from that moment on, and this clock may be behind."""
     now, soon = datetime.now(UTC), timedelta(minutes=1)
     files = pki.put("renewed", issue_node(pki.ca, CLUSTER, "vpn-1"))
     contexts = TlsContexts(files, CLUSTER, "vpn-1")
@@ -285,7 +285,7 @@ def test_a_name_cannot_imply_a_role(pki: Pki) -> None:
         ("  alice   2026-12-22T11:00:00+01:00 # lost in a train", 1_797_933_600),
         ("alice 2026-12-22T10:00", 1_797_933_600),
         ("alice 2026-12-22", 1_797_897_600),
-        # If nobody can tell the time, every certificate of that name is refused.
+        # If the time cannot be parsed, every certificate with that name is refused.
         ("alice", math.inf),
         ("alice yesterday", math.inf),
         ("alice 2026-12-22\nalice\nalice 2026-12-23", math.inf),
@@ -294,19 +294,19 @@ def test_a_name_cannot_imply_a_role(pki: Pki) -> None:
     ],
 )
 def test_a_line_revokes_what_is_older_than_its_time(tmp_path: Path, line: str, before: float | None) -> None:
-    """People write these lines too. A time without a zone is in UTC."""
+    """Users write these lines too. A time without a zone is in UTC."""
     (tmp_path / "revoked").write_text(f"\n{line}\nbob 2020-01-01\n")
     assert read_revoked(tmp_path / "ca.pem").get("alice") == before
 
 
 def test_a_name_that_is_revoked_for_years_to_come_gets_no_certificate(pki: Pki) -> None:
-    """It would end before it begins."""
+    """It would expire before it became valid."""
     with pytest.raises(TransportError, match="all certificates of this name are revoked"):
         issue_node(replace(pki.ca, revoked={"vpn-1": time.time() + 1e9}), CLUSTER, "vpn-1")
 
 
 def test_a_list_that_cannot_be_read_is_named(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
-    """A node does not start without it, because it might accept a stolen key. A running node keeps the former list."""
+    """A node does not start without it, because it might accept a stolen key. A running node keeps the old list."""
     files = pki.node("vpn-1")
     contexts = TlsContexts(files, CLUSTER, "vpn-1")
     broken = Path(files.ca).with_name("revoked")
@@ -329,7 +329,7 @@ def test_a_revocation_counts_although_another_file_cannot_be_used(tmp_path: Path
 
 
 def test_a_list_that_is_edited_in_place_and_keeps_its_size_is_read_again(tmp_path: Path) -> None:
-    """That happens when somebody corrects a name or a time."""
+    """That happens when a name or a time is corrected."""
     files = Pki(tmp_path).node("vpn-1")
     listed = Path(files.ca).with_name("revoked")
     listed.write_text("alise\n")
@@ -341,7 +341,7 @@ def test_a_list_that_is_edited_in_place_and_keeps_its_size_is_read_again(tmp_pat
 
 
 def test_a_long_list_is_read_while_the_node_keeps_running(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may take longer than a lease. The former list counts meanwhile, and a change in that time is not missed."""
+    """It may take longer than a lease. The previous list applies meanwhile, and a change in that time is not missed."""
     files = pki.node("vpn-1")
     listed = Path(files.ca).with_name("revoked")
     listed.write_text("alice\n")
@@ -367,14 +367,14 @@ def test_a_long_list_is_read_while_the_node_keeps_running(pki: Pki, monkeypatch:
         return "carol" in contexts.revocations.before
 
     wait_until(knows_carol)
-    assert looks[-1] != looks[-2]  # So the connections that are open get checked again.
+    assert looks[-1] != looks[-2]  # So the open connections are checked again.
     listed.unlink()
 
 
 def test_the_log_warns_once_a_day_that_a_certificate_expires(
     pki: Pki, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It begins 30 days before the end. A node that runs for years must not surprise anybody."""
+    """Warnings start 30 days before expiry, so that a node that runs for years causes no surprise."""
     past = datetime.now(UTC) - timedelta(days=701)
     contexts = TlsContexts(pki.put("old", issue_node(pki.ca, CLUSTER, "vpn-1", now=past)), CLUSTER, "vpn-1")
     began = time.time()

@@ -73,7 +73,7 @@ async def servers(size=3, *, settings=None, is_worker=False, **options):
 @asynccontextmanager
 async def cut_off(server, witness):
     """The block runs while the other server knows that this one's lease has ended."""
-    await witness.node.read_table()  # A node that it has not heard of yet would count as gone.
+    await witness.node.read_table()  # A node that it has not seen yet would count as gone.
     server.node.isolate(set(server.node.config.node_ids))
     await until(lambda: witness.node._runtime.takeovers.is_gone(server.id))
     yield

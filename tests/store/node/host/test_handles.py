@@ -1,4 +1,4 @@
-"""A handle turns false for good, says why, and does the routine work of its session."""
+"""A handle turns false permanently, reports why, and does the routine work for its session."""
 
 import asyncio
 
@@ -78,7 +78,7 @@ async def test_a_stall_ends_the_handle_even_if_it_is_not_checked_meanwhile(is_wo
         runtime = server.node._runtime
         runtime._watchdog.stop()
         server.node._call(lambda _: wait_until(lambda: not runtime.core.lease.may_act))
-        reasons = {"LOOP_STALLED", "LEASE_LAPSED"} if is_worker else {"LOOP_STALLED"}  # Its deadline may be first.
+        reasons = {"LOOP_STALLED", "LEASE_LAPSED"} if is_worker else {"LOOP_STALLED"}  # Its deadline may come first.
         assert await old.wait_ended() in reasons
         assert await server.arrival() and not old
 

@@ -1,4 +1,4 @@
-"""`login` always begins a new life."""
+"""`login` always starts a new life."""
 
 import asyncio
 

@@ -46,7 +46,7 @@ async def test_a_replay_evicts_no_client(proof, is_worker):
         released.clear()
         assert await refusal_of(first.reconnect(**proof, binding=handle.binding)) is Reason.REPLAY_DETECTED
         assert await refusal_of(second.reconnect(**proof)) is Reason.REPLAY_DETECTED
-        # The owner checks it too, because the asking node may have looked before it was spent.
+        # The owner checks it too, because the requesting node may have checked before it was spent.
         digest = checked_proof(proof.get("counter"), proof.get("token"))
         asked = HandOverRequest("alice", proof.get("counter"), token=digest)
         answer = await first.node._bridge.run(hand_over(first.node._runtime, second.id, asked))

@@ -34,7 +34,7 @@ SHORT_DEADLINE = {"timing": {"lease_ttl_ms": 10_000, "loop_stall_max_ms": 1_500}
 
 
 class Bare:
-    """A worker that does only what a test tells it."""
+    """A worker that does only what the test requests."""
 
     async def connect(self, node, version=1):
         self.reader, self.writer = await asyncio.open_unix_connection(socket_of(node))
@@ -53,7 +53,7 @@ class Bare:
         return json.loads(await self.reader.readline())
 
     async def login(self, session_id="alice"):
-        """Return when the deadline ends under which this worker serves the session."""
+        """Return the deadline under which this worker serves the session."""
         await self.ask("deadline")
         assert "handle" in await self.ask("login", session_id=session_id, binding=address()._asdict())
         asked_ns = now_ns()
