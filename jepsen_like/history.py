@@ -177,7 +177,7 @@ class Op:
 
     @property
     def f(self) -> str:
-        """What the client asked for, such as "reattach"."""
+        """The requested operation, such as "reattach"."""
         return str(self.invoke["f"])
 
     @property
@@ -188,7 +188,7 @@ class Op:
 
     @property
     def node(self) -> str | None:
-        """The node that the client asked."""
+        """The node that received the request."""
         node: str | None = self.invoke.get("node")
         return node
 
@@ -249,7 +249,7 @@ class Op:
 
     @property
     def op_ids(self) -> list[str]:
-        """All ids under which the op is in the log."""
+        """All of the op's ids in the log."""
         one = self.field("op_id")
         several = self.field("op_ids") or []
         return [str(op_id) for op_id in ([] if one is None else [one]) + [i for i in several if i != one]]

@@ -18,7 +18,7 @@ def with_seconds(violation: str) -> str:
 
 
 def session_value(session: Session) -> dict[str, Any]:
-    """Return a session as histories show it."""
+    """Return a session in history format."""
     return {
         "session_id": session.session_id,
         "state": session.state.name,
@@ -31,17 +31,17 @@ def session_value(session: Session) -> dict[str, Any]:
 
 
 def table_value(table: Table) -> dict[str, Any]:
-    """Return the shared table as histories show it."""
+    """Return the shared table in history format."""
     return {"version": table.version, "entries": entries_value(table.entries)}
 
 
 def entries_value(entries: Mapping[str, bytes | None]) -> dict[str, str | None]:
-    """Return entries of the shared table, or changes of them, as histories show them."""
+    """Return entries of the shared table, or changes to them, in history format."""
     return {name: None if value is None else value.decode() for name, value in sorted(entries.items())}
 
 
 def state_value(machine: StateMachine) -> dict[str, Any]:
-    """Return a cluster's sessions and table as histories show them."""
+    """Return a cluster's sessions and table in history format."""
     sessions = [session_value(to_session(record)) for record in sorted(machine.sessions.values())]
     return {"sessions": sessions, "table": table_value(machine.table), "floor": machine.floor}
 

@@ -85,7 +85,7 @@ class Load:
         self._stopping.set()
 
     def new_process(self) -> int:
-        """Return a number for a process of the history. After an op of unknown outcome a worker needs a new one."""
+        """Return a new process number for the history. After an op of unknown outcome a worker needs a new one."""
         self._processes += 1
         return self._processes - 1
 

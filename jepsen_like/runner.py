@@ -314,7 +314,7 @@ class Run:
 
 
 async def _until(end_s: float, recorder: Recorder, tasks: Sequence[asyncio.Task[Any]]) -> None:
-    """Wait until that time of the run. Raises the exception of any task that fails earlier."""
+    """Wait until this many seconds into the run. Raises the exception of any task that fails earlier."""
     while (left := [task for task in tasks if not task.done()]) and (left_s := end_s - recorder.now_s()) > 0:
         done, _ = await asyncio.wait(left, timeout=left_s, return_when="FIRST_EXCEPTION")
         for task in done:

@@ -28,7 +28,7 @@ from jepsen_like.checkers.coverage import covered
 from jepsen_like.checkers.verdict import Verdict, worst
 
 OF_A_CHECK = "verdict.txt"  # Only runs of the `check` command have this file.
-DATA_BYTES_MAX = 512 << 20  # The data of a failed run is kept only if it is not larger.
+DATA_BYTES_MAX = 512 << 20  # A failed run's data is kept only up to this size.
 
 
 def make_directory(store: Path, name: str, *, is_test: bool = True) -> Path:

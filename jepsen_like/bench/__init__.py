@@ -2,13 +2,13 @@
 
 plan                     what is measured, and in which order
 peers/                   how the three nodes of each system are started, counted and stopped
-targets/                 one transition and one read on each system, as a caller in its process does them
+targets/                 one transition and one read on each system, as performed by a caller
 host, load               the process with the callers, and the callers
 caller_process           that process as the benchmark sees it
 limits                   how fast the disk, the loopback network and the serializer of this machine are
 trials/                  what a comparison does not show: outages, a minority, idle nodes, many sessions, gateways
 run, parts               the rounds of the comparison, and all parts of a run in order
 results, findings, plot  the tables of the comparison and of the trials, and the plot
-histogram, processes     how latencies are counted, and what processes have used
+histogram, processes     how latencies are counted, and process resource usage
 command                  the command line
 """

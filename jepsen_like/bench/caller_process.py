@@ -62,7 +62,7 @@ class CallerProcesses(ProcessCluster):
     async def answer(self, node: str, within_s: float = ANSWER_TIMEOUT_S) -> dict[str, Any]:
         """Return the next answer. Raises BenchFailed, with the end of the log, if there is none in time."""
         try:
-            # asyncio.wait_for could lose a cancellation that comes together with the answer.
+            # asyncio.wait_for could lose a cancellation that arrives at the same time as the answer.
             async with asyncio.timeout(within_s):
                 line = await self._readers[node].readline()
         except (TimeoutError, ConnectionError):  # The second comes from a process that exited with an unread request.

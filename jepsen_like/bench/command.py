@@ -225,7 +225,7 @@ async def _until_signal(work: Coroutine[Any, Any, dict[str, Any]]) -> dict[str, 
 def complete(
     plan: BenchPlan, measured: Mapping[str, Peer], absent: Mapping[str, str], found: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return everything that bench.json holds."""
+    """Return the contents of bench.json."""
     limits = results.limits(found["limits"])
     summary = results.summary(found["rows"], limits)
     return {

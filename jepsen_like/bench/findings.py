@@ -26,7 +26,7 @@ ASYNCIO_CLIENT = "etcd-aetcd"
 NATIVE_BEST = "etcd-wire"
 NOT_ASKED = "not asked for"
 NOT_COMPARED = f"{NOT_ASKED}: --parts comparison"
-# People read the subject of a target. Programs that read bench.json know it by its key.
+# The subject of a target is for people. Programs that read bench.json identify it by its key.
 SUBJECTS = {
     "1": "throughput",
     "2": "latency",
@@ -150,7 +150,7 @@ def _round_trips_us(known: Mapping[str, float], count: int) -> float:
 
 
 def rows(findings: Sequence[Figure]) -> list[dict[str, Any]]:
-    """Return the findings that have a bound, as the key `targets` holds them."""
+    """Return the findings that have a bound, as stored under `targets`."""
     return [
         {
             "target": finding.target,
@@ -169,7 +169,7 @@ def rows(findings: Sequence[Figure]) -> list[dict[str, Any]]:
 
 
 def figures(findings: Sequence[Figure]) -> list[dict[str, Any]]:
-    """Return the measurements of the requested trials, as the key `figures` holds it."""
+    """Return the measurements of the requested trials, as stored under `figures`."""
     return [
         {"what": finding.what, "measured": finding.measured, "unit": finding.unit, "note": finding.note}
         for finding in findings

@@ -4,7 +4,7 @@ Values are whole nanoseconds. Each value below 2**BITS has a bucket of its own. 
 into 2**BITS buckets, so buckets grow with the value.
 
 Callers only record raw numbers while they are timed, and count them here afterwards, so counting does not change the
-measurement. Processes send each other the counts that are not zero. The histograms of several processes and rounds can
+measurement. Processes send each other the nonzero counts. The histograms of several processes and rounds can
 be added.
 """
 
@@ -31,7 +31,7 @@ def highest(index: int) -> int:
 
 
 class HdrHistogram:
-    """How many latencies fell into each bucket, and the exact longest one."""
+    """How many latencies fell into each bucket, and the exact maximum."""
 
     def __init__(self, values: Iterable[int] = ()) -> None:
         self.counts: dict[int, int] = {}
@@ -77,7 +77,7 @@ class HdrHistogram:
 
     @classmethod
     def from_json(cls, given: Mapping[str, object]) -> HdrHistogram:
-        """Return the histogram that `as_json` has written. Raises ValueError if the input is malformed."""
+        """Parse the output of `as_json`. Raises ValueError if the input is malformed."""
         found = cls()
         counts = given["counts"]
         longest = given["max_ns"]

@@ -44,7 +44,7 @@ class SyncCounter:
 
 
 class CallerHost:
-    """The requests that the benchmark can make. Each method handles one."""
+    """Handles the benchmark's requests, with one method for each."""
 
     def __init__(self, target: Target, syncs: SyncCounter) -> None:
         self._target = target
@@ -52,7 +52,7 @@ class CallerHost:
         self._syncs = syncs
 
     def request(self, name: str) -> Callable[..., Awaitable[dict[str, Any]]]:
-        """Return the request of that name, from here or from the target. Raises AttributeError if neither has it."""
+        """Return the named request handler, from here or from the target. Raises AttributeError if neither has it."""
         found: Callable[..., Awaitable[dict[str, Any]]] = getattr(self, name, None) or getattr(self._target, name)
         return found
 
@@ -70,7 +70,7 @@ class CallerHost:
         return {"leader": await self._target.leader()}
 
     async def counters(self) -> dict[str, Any]:
-        """Return the number of syncs, and what else the target counts."""
+        """Return the number of syncs, and the target's other counters."""
         return {"syncs": self._syncs.count, **self._target.counters()}
 
 

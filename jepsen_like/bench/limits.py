@@ -71,7 +71,7 @@ async def measure(directory: Path) -> dict[str, float]:
 
 @contextlib.contextmanager
 def busy_beside() -> Iterator[None]:
-    """Keep one process of the lowest priority busy within this context.
+    """Run a busy loop at the lowest priority for the duration of the context.
 
     It runs in the session of this process, unlike the nodes. Some kernels first divide CPU time among sessions, so a
     low priority in another session would have no effect against this process.
@@ -83,7 +83,7 @@ def busy_beside() -> Iterator[None]:
     ) as child:
         try:
             assert child.stdout is not None
-            child.stdout.readline()  # Now it runs, and at that priority.
+            child.stdout.readline()  # It is now running at that priority.
             yield
         finally:
             child.kill()
@@ -119,7 +119,7 @@ def sync_ms(directory: Path, size_bytes: int) -> float:
 
 
 def tls_contexts(config: ClusterConfig) -> Contexts:
-    """Return TLS contexts as two nodes of that cluster use them."""
+    """Return the TLS contexts that two nodes of that cluster would use."""
     one, other = (TlsFiles(config.ca_path, n.cert, n.key) for n in config.nodes[:2])
     return client_context(one), server_context(other)
 

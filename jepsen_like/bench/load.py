@@ -22,8 +22,8 @@ from jepsen_like.bench.targets.base import OwningTarget, Refused, Target
 RACERS = 8  # This many callers share a session in the case "race".
 CREATES_AT_ONCE = 64
 FAILURES_MAX = 1_000
-FAILURE_PAUSE_S = 0.25  # A caller waits so long after a failure, so that an election does not cause a thousand of them.
-OWNS_BATCH = 1_000  # The clock is read once for this many calls, because reading it takes about as long as a call.
+FAILURE_PAUSE_S = 0.25  # Pause after a failure, so that one election does not cause a thousand failures.
+OWNS_BATCH = 1_000  # Calls per clock read, because reading the clock takes about as long as a call.
 MIXED = ("change", "read", "change", "read", "change", "read-local", "change", "read", "change", "read")
 
 Op = Callable[[], Awaitable[None]]
@@ -89,7 +89,7 @@ class BenchLoad:
             except Refused:
                 self._refused += 1
                 continue
-            except Exception as problem:  # Each client library has errors of its own. All are counted.
+            except Exception as problem:  # Each client library has its own exceptions. All are counted.
                 self._failures[type(problem).__name__] += 1
                 if self._failures.total() > FAILURES_MAX:
                     raise TooManyFailures(f"{dict(self._failures)}; the last: {problem}") from problem

@@ -22,7 +22,7 @@ PARTS = (COMPARISON, *TRIALS)
 
 
 async def run_parts(plan: BenchPlan, peers: Mapping[str, Peer], trials: Sequence[Trial], say: Say) -> dict[str, Any]:
-    """Run all parts. Returns what `rounds` found, the figures of the trials by name, and the findings of both.
+    """Run all parts. Returns the results of `rounds`, the figures of the trials by name, and the findings of both.
 
     Without peers there is no comparison.
     """

@@ -26,7 +26,7 @@ PLACES = ("leader", "follower", "all")
 class Case:
     """One measurement: what callers do, how many there are for each node, and at which nodes.
 
-    `sessions` is how many the callers of all nodes have together. Each caller has at least one.
+    `sessions` is the total across all callers. Each caller has at least one.
     """
 
     kind: str

@@ -72,7 +72,7 @@ def _rates(axes: Axes, entries: Sequence[Mapping[str, Any]], colours: Mapping[st
 
 
 def _latencies(axes: Axes, rows: Sequence[Mapping[str, Any]], colours: Mapping[str, str]) -> None:
-    """Draw the latency over the share of transitions that were faster. 90 %, 99 % and 99.9 % are equally far apart."""
+    """Draw latency by percentile. 90 %, 99 % and 99.9 % are equally far apart."""
     for peer, colour in colours.items():
         mine = [HdrHistogram.from_json(row["latency"]) for row in rows if (row["peer"], row["case"]) == (peer, SINGLE)]
         latency = merged(mine)

@@ -40,7 +40,7 @@ def rate(before: float | None, after: float | None, seconds: float) -> float | N
 
 
 async def core_percent(pids: Mapping[str, int], seconds: float) -> dict[str, float]:
-    """Watch processes for some time, and return the share of a core that each has used. Skips exited ones."""
+    """Watch processes for some time, and return each one's CPU usage as a share of a core. Skips exited ones."""
     begun = time.monotonic()
     before = {name: cpu_seconds(pid) for name, pid in pids.items()}
     await asyncio.sleep(seconds)
@@ -50,7 +50,7 @@ async def core_percent(pids: Mapping[str, int], seconds: float) -> dict[str, flo
 
 
 def resident_bytes(pid: int) -> int | None:
-    """Return how much memory a process has in use."""
+    """Return a process's memory usage."""
     return _field(Path(f"/proc/{pid}/status"), "VmRSS", 1024)
 
 
@@ -68,7 +68,7 @@ def threads(pid: int) -> int | None:
 
 
 def wakes(pid: int) -> int | None:
-    """Return how often the threads of a process have gone to sleep, which is as often as they were woken."""
+    """Return how many times a process's threads have gone to sleep, which equals the number of wake-ups."""
     try:
         tasks = list(Path(f"/proc/{pid}/task").iterdir())
     except OSError:

@@ -74,7 +74,7 @@ def median(values: Iterable[float | None]) -> float | None:
 
 
 def floor_us(case: str, known: Mapping[str, float]) -> float | None:
-    """Return the least time that an op can take on this machine, or None if there is no such limit for its kind.
+    """Return the minimum latency of an op on this machine, or None if there is no such limit for its kind.
 
     A change needs a sync and a TLS round trip, and a read needs the round trip alone.
     """

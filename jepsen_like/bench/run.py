@@ -26,7 +26,7 @@ CREATES_PER_SECOND_MIN = 100  # at each node. A system that is slower counts as 
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """What all processes of a cluster have used up to one moment."""
+    """A snapshot of the cumulative resource usage of a cluster's processes."""
 
     cpu_seconds: Mapping[str, float | None]
     written_bytes: Mapping[str, int | None]
@@ -97,7 +97,7 @@ def chosen(place: str, nodes: Sequence[str], leader: str) -> list[str]:
 
 
 async def usage(cluster: BenchCluster) -> Usage:
-    """Return what all processes of the cluster have used up to now."""
+    """Return the cumulative resource usage of the cluster's processes."""
     pids = cluster.pids()
     return Usage(
         {name: processes.cpu_seconds(pid) for name, pid in pids.items()},
@@ -108,7 +108,7 @@ async def usage(cluster: BenchCluster) -> Usage:
 
 
 def figures(answers: Sequence[Mapping[str, Any]], before: Usage, after: Usage) -> dict[str, Any]:
-    """Return what one measurement found. Figures "per op" count only the ops that succeeded.
+    """Return the results of one measurement. Figures "per op" count only the ops that succeeded.
 
     The CPU time of the nodes alone is known only if the callers have processes of their own.
     """
@@ -136,7 +136,7 @@ def _grown(before: float | None, after: float | None) -> float | None:
 
 
 def _total(values: Sequence[float | None]) -> float | None:
-    """Return the sum, or None if one value is not known, because the sum would be too small."""
+    """Return the sum, or None if any value is unknown, because the sum would be too small."""
     known = [value for value in values if value is not None]
     return sum(known) if len(known) == len(values) else None
 

@@ -88,7 +88,7 @@ class Account:
         self.steps: dict[str, list[tuple[int, ClientStep]]] = {}
         self.owned_ns: dict[tuple[str, int], int] = {}  # when the node last owned a client under an epoch
         self.lingerings: list[Lingering] = []
-        self.returns: set[Lingering] = set()  # those whose witness first saw the client gone after its release
+        self.returns: set[Lingering] = set()  # those in which the witness first saw the client gone after its release
         self.thrown_out: list[ThrownOut] = []
         self.refusals: list[Note] = []  # of extra calls
         self.repeated: set[tuple[str, int]] = set()  # the clients whose `carry` was repeated, and when
@@ -157,7 +157,7 @@ class Account:
         self._began_ns = note["at"]
         self.calls.clear()
         self._running = {key: span for key, span in self._running.items() if span.witness == PROBE}
-        self._released_ns.clear()  # `prepare` may bring back old clients, if `endpoints` names them.
+        self._released_ns.clear()  # `prepare` may bring back old clients, if `endpoints` lists them.
         for client in self._carried_ns:
             self._step(client, note["at"], ClientStep.RESTARTED)
         if self.is_in_user_space:

@@ -36,7 +36,7 @@ class BaseClients:
         return None
 
     async def move(self, client: str, to: str) -> None:
-        """Ask the client's gateway to hand it over, unless it is there already."""
+        """Ask the client's gateway to hand it over, unless it is already there."""
         session = await self.session(client)
         if session is None or session.state is not SessionState.ATTACHED:
             raise RaftstoreError(f"{client} is not attached to any node")

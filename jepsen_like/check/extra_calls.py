@@ -55,7 +55,7 @@ class ExtraCalls:
             raise problem  # The client may be half installed, so the library removes it.
 
     async def release_absent(self, release: Callable[[str], Awaitable[None]], *, is_first_process: bool) -> None:
-        """Release a client that has left, and one that was never here. Only a node's first process knows the latter."""
+        """Release a client that has left, and one that was never here. Only a node's first process does the latter."""
         kinds = [self._never_here, self._long_gone] if is_first_process else [self._long_gone]
         while kinds:
             await asyncio.sleep(POLL_S)

@@ -96,7 +96,8 @@ class Gateways(Cluster):
 def _kill_descendants(directory: Path) -> None:
     """Kill every process that the gateways started. A data path must outlive a crash, but not the check.
 
-    A daemon leaves its process group, but keeps its environment. No other process has our private directory there.
+    A daemon leaves its process group, but keeps its environment. No other process's environment names our private
+    directory.
     """
     mark = os.fsencode(f"{DIRECTORY_VARIABLE}={directory}{os.sep}")
     deadline = time.monotonic() + EXIT_WAIT_S

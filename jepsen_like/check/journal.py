@@ -30,7 +30,7 @@ now_ns = SystemClock.now_ns
 
 
 def sum_of(entry: bytes) -> str:
-    """Return the checksum that represents an entry in the journal. The entry itself may contain a key."""
+    """Return the checksum that stands for an entry in the journal. The entry itself may contain a key."""
     return blake2b(entry, digest_size=8).hexdigest()
 
 
@@ -65,5 +65,5 @@ class JournalReader:
             try:
                 notes.append(json.loads(line))
             except ValueError:
-                continue  # It is empty or torn. What a torn note announces never happened.
+                continue  # It is empty or torn. The action in a torn note never happened.
         return notes

@@ -90,7 +90,7 @@ class Outcome:
         return [f"{_wrapped(f'Warning: {one.sentences}')}\n{one.lines}".rstrip() for one in found]
 
     def method(self, name: str) -> str:
-        """Return what the user's code calls this method."""
+        """Return this method's name in the user's code."""
         return "acquire" if self.check.subject.hook and name == "carry" else name
 
     def _conviction(self) -> list[str]:
@@ -108,7 +108,7 @@ class Outcome:
         ]
 
     def in_own_words(self, text: str) -> str:
-        """Rewrite a text with the method names of the user's code."""
+        """Rewrite a message to use the user's method names."""
         return text.replace("`carry`", f"`{self.method('carry')}`")
 
     def _fault(self, fault: InjectedFault) -> str:

@@ -15,7 +15,7 @@ from jepsen_like.check.subject import Probe
 from jepsen_like.check.user_code import explain
 
 ROUND_PAUSE_S = 0.02
-PROBE_END_WAIT_S = 2.0  # Then the check ends without the probe.
+PROBE_END_WAIT_S = 2.0  # After this the check stops waiting for the probe.
 
 
 class Answer(NamedTuple):
@@ -61,7 +61,7 @@ class Prober:
                         asked_ns = now_ns()
                         passes = not self._stop.is_set() and self._ask(client, runner)
                         self._answers.append(Answer(client, passes, asked_ns, now_ns()))
-        except BaseException as problem:  # The check shows it, whatever it is.
+        except BaseException as problem:  # The check reports any exception.
             self.failure = explain(problem)
 
     def _ask(self, client: str, runner: asyncio.Runner) -> bool:

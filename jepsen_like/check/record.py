@@ -52,7 +52,7 @@ def _faults(check: Check) -> Iterator[Event]:
 
 
 def _ops(check: Check) -> Iterator[Event]:
-    """Yield the calls into the data paths and the removals as ops. Those that show a session draw its owner."""
+    """Yield the calls into the data paths and the removals as ops. Ops with a session put its owner on the timeline."""
     processes = itertools.count()
 
     def op(f: str, called_ns: int, ended_ns: int, kind: str, value: Any, **where: Any) -> Iterator[Event]:

@@ -24,10 +24,10 @@ from jepsen_like.check.user_code import CouldNotCheck
 from jepsen_like.cluster.cluster import ClusterError
 from raftstore import InvalidArgument, RaftstoreError
 
-JUDGE_S = 0.25  # or ten times as long as the last judging took
+JUDGE_S = 0.25  # or ten times as long as the last evaluation took
 AFTERMATH_S = 5.0  # A client that lingers may be about to be served twice, which is the clearer finding.
 MOVE_AGAIN_S = 0.5
-UNEXPECTED_EXITS_MAX = 5  # Unexpected exits to restart after. One more means no verdict.
+UNEXPECTED_EXITS_MAX = 5  # Restarts allowed after unexpected exits. Beyond that there is no verdict.
 FIRST_ERRORS_MAX = 6  # After this many exceptions before any `carry` has succeeded, there is no verdict.
 
 T = TypeVar("T")
@@ -199,7 +199,7 @@ class Check:
         self.wanted.append(client)
 
     async def change(self, client: str, entry: bytes | None = None) -> None:
-        """Give a client another entry. From then on it counts as served only by a gateway that has carried that."""
+        """Change a client's entry. From then on it counts as served only by a gateway that has carried the new one."""
         if self.subject.hook:
             raise ValueError("the clients of a hook have no entries")
         entry = self._next_entry(client, None) if entry is None else entry
@@ -224,7 +224,7 @@ class Check:
         removal.done_ns = now_ns()
 
     async def try_move(self, client: str, to: str) -> None:
-        """Ask once for a client to be moved. During a fault that may well be refused."""
+        """Request a client move once. During a fault the request may be refused."""
         with contextlib.suppress(RaftstoreError):
             await self._table.move(client, to)
 

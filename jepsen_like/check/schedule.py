@@ -111,9 +111,9 @@ async def _arrives(check: Check, client: str, node: str, since_ns: int) -> bool:
 
 
 async def _changes(check: Check, rng: random.Random, end_s: float) -> None:
-    """Remove and add clients in turn. Some get another entry before their removal.
+    """Remove and add clients in turn. Some get a new entry before they are removed.
 
-    Each of those is removed even if the time is up, because a probe may know only a client's first entry.
+    Each of those is removed even if the time is up, because a probe may support only a client's first entry.
     """
     pause_s = max(1.0, (end_s - asyncio.get_running_loop().time()) / (CLIENT_CHANGES + 1))
     for turn in range(CLIENT_CHANGES // 2):

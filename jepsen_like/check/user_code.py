@@ -89,7 +89,7 @@ def _meant_by(reference: str) -> str | None:
 
 
 def reference_to(thing: Callable[..., Any]) -> str:
-    """Return the text by which `load` finds a class or function in another process."""
+    """Return the reference that `load` uses to find a class or function in another process."""
     name = getattr(thing, "__qualname__", "<")
     file = getattr(inspect.getmodule(thing), "__file__", None)
     if "<" in name or file is None:
@@ -125,7 +125,7 @@ def _import(place: str) -> ModuleType:
 
 
 def _import_file(path: Path) -> ModuleType:
-    """Import a file so that it finds its sibling modules and its parent package."""
+    """Import a file so that it can import its sibling modules and its parent package."""
     root = path.parent
     names = [] if path.stem == "__init__" else [path.stem]
     while (root / "__init__.py").exists() and root.name.isidentifier():

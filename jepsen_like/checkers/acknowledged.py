@@ -4,7 +4,7 @@
     refused           no trail holds a transition of the op
     unknown outcome   there is at most one transition, in an entry that was stamped before the op's deadline
 
-The checker finds the transition of an op by the op's id, where the history knows it. Otherwise it goes by session and
+The checker finds the transition of an op by the op's id, if the history records it. Otherwise it goes by session and
 version, because each version of a session was made by one transition. If a transition belongs to no acknowledged op,
 and matches exactly what a refused op requested but no indeterminate op did, then the refused op caused it. Nodes also
 act on their own (they undo late commits, drain and sweep), but that never looks like a refused op.
@@ -130,7 +130,7 @@ def _versions(op: Op) -> list[tuple[str, int]]:
 
 
 def _name(event: Event) -> str:
-    """Return what a caller asks for to get this transition. The log has other names for a session with a value."""
+    """Return the op that produces this transition. The log has other names for a session with a value."""
     return str(event["op"]).removesuffix("_with_value")
 
 
@@ -227,9 +227,9 @@ def _asked(op: Op) -> list[tuple[str, int]]:
 
 
 def _moved_by_node(event: Event, log: _Log) -> bool:
-    """Whether no caller of this node has moved the session.
+    """Whether the session moved without a request from this node's callers.
 
-    The node does that on its own with an automatic failover, in a drain, or because the client has arrived elsewhere.
+    The node moves it on its own with an automatic failover, in a drain, or because the client has arrived elsewhere.
     """
     if event["reason"] == AUTOMATIC or str(event.get("asked_by")).startswith("node:"):
         return True

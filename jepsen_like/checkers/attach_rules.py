@@ -55,7 +55,7 @@ class Call:
     def __init__(self, event: Event, freezes: Sequence[Fields], *, has_rotted: bool) -> None:
         value = event["value"]
         self.event = event
-        self.has_rotted = has_rotted  # The fault `rot` changes the time of creation, which distinguishes two lives.
+        self.has_rotted = has_rotted  # The fault `rot` changes the creation time, which distinguishes two lives.
         self.asked: Fields = value["asked"]
         self.nonce: int | None = self.asked["nonce"]
         self.has_read: bool = value["looked"]
@@ -82,7 +82,7 @@ class Call:
 
     @property
     def promises_no_effect(self) -> bool:
-        """Whether it was refused. Nothing is left of the steps before a session's end, so that refusal allows them."""
+        """Whether it was refused. A session's end erases earlier steps, so that refusal may follow them."""
         return self.outcome == "fail" and self.reason != "SESSION_TERMINATED"
 
     def __str__(self) -> str:
@@ -177,7 +177,7 @@ def _steps_in_a_race(call: Call, calls: Mapping[int, Call]) -> Iterator[Finding]
         if call.is_used_up(seen) and not call.is_repeated(seen):
             yield WRONG_WINNER, f"asked for a {step['op']}, although its nonce was used up"
         has_begun |= seen is not None and any(freeze["version"] <= seen["state_version"] for freeze in call.freezes)
-        # Only a call that eventually succeeded is known to have still been waiting, and was not about to give up.
+        # Only a call that eventually succeeded is known to have been waiting rather than about to give up.
         competitors = [calls[index] for index in step["waiting"] if calls[index].outcome == "ok"]
         if not has_begun and any(
             competitor.nonce is not None and competitor.nonce > call.nonce for competitor in competitors

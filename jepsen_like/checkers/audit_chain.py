@@ -22,7 +22,7 @@ MISSING = "audit events are missing or out of order"
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
-    """Check the audit trail of every node, and compare the trails with each other. "unknown" if no node left one."""
+    """Check the audit trail of every node, and compare the trails with each other. "unknown" if there are none."""
     errors = Errors(DIFFER, BROKEN, MISSING)
     last_states = finals_of(history, finals)
     trails = trails_of(last_states)

@@ -31,7 +31,7 @@ class Fault(NamedTuple):
 
 
 def faults(history: Iterable[Event]) -> list[Fault]:
-    """Return the faults that a run had.
+    """Return the faults of a run.
 
     A heal ends all open faults of its kind, and a heal without a kind ends all. Some runs record both when a fault was
     ordered and when it took effect (`effective` is true). Then only the effects count.

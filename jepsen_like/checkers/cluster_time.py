@@ -72,9 +72,9 @@ def _passes(events: Sequence[Event], test: Mapping[str, Any], lasted_ms: int, er
 
 
 def _ttls(events: Sequence[Event], ops: Sequence[Op], test: Mapping[str, Any], errors: Errors) -> int:
-    """Look for sessions that changed after their end, or ended too early. Returns how many ends were known."""
+    """Look for sessions that changed after expiring, or ended too early. Returns how many expiry times were known."""
     if not are_all(events):
-        return 0  # a renewal may be among what is missing
+        return 0  # the missing events may include a renewal
     asked = _asked(ops, test.get("ttl_default_ms"))
     ends_ms: dict[str, int] = {}  # of the sessions whose end is known
     known = 0

@@ -13,7 +13,7 @@ from jepsen_like.history import Event, Finals, sessions_of
 
 
 def covered(history: Sequence[Event], finals: Finals, verdicts: Mapping[str, Verdict]) -> dict[str, Any]:
-    """Return statistics for results.json: ops by outcome, faults by kind, and how often sessions changed their owner.
+    """Return statistics for results.json: ops by outcome, faults by kind, and the number of ownership changes.
 
     `unknown_happened` counts the ops of unknown outcome that the audit trail shows. It is None where there is no trail.
     """
@@ -33,7 +33,7 @@ def covered(history: Sequence[Event], finals: Finals, verdicts: Mapping[str, Ver
 
 
 def _owner_changes(history: Sequence[Event], finals: Finals) -> Counter[str]:
-    """Return how often each session has changed its owner.
+    """Return the number of ownership changes of each session.
 
     Each change adds one to the epoch. In a cluster that has forgotten sessions, new sessions start at a higher epoch,
     so the counts are too high.

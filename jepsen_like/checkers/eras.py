@@ -14,7 +14,7 @@ of the previous one, but not what happened after they were saved, so a history w
 
 An op belongs to the era in which it was invoked. Events without a node belong to all eras.
 
-These are errors across eras, because a token of the past could be valid again, or a client would lose its session:
+These are errors across eras, because an old token could be valid again, or a client would lose its session:
 
     an epoch or a version that is not greater than all those issued in earlier eras
     a saved session that is missing from the new cluster's initial state
@@ -56,7 +56,7 @@ def split(history: Sequence[Event], finals: Finals | None = None) -> list[Era]:
     if not any(event["f"] == RESTORE for event in history):
         return [Era(history, finals_of(history, finals))]
     eras: list[list[Event]] = [[]]
-    behind: dict[str | None, int] = {}  # by node, the era of those that still run on old data
+    behind: dict[str | None, int] = {}  # by node, the era of nodes still running on old data
     asked_in: dict[int, int] = {}  # by client, the era of its last request
     for event in history:
         node = event.get("node")

@@ -47,7 +47,7 @@ class Handle:
 
     @property
     def server(self) -> str:
-        """The process that has the handle."""
+        """The process that holds the handle."""
         return str(self.opened["value"].get("worker") or self.opened["value"]["incarnation"])
 
     def has_lapsed_by(self, event: Event) -> bool:

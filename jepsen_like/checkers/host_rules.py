@@ -41,7 +41,7 @@ Finding = tuple[str, str]
 
 
 class SessionHistory:
-    """Everything that one cluster has seen of one session."""
+    """The history of one session in one cluster."""
 
     def __init__(self) -> None:
         self.calls: list[Event] = []
@@ -137,7 +137,7 @@ def _logins(story: SessionHistory) -> Iterator[Finding]:
 
 
 def _evictions(story: SessionHistory) -> Iterator[Finding]:
-    """A handle that ends for a call needs a drain or a call that was fresh when it began."""
+    """If a call ends a handle, there must be a drain, or a call that was fresh when it began."""
     stale = [call for call in story.calls if _is_stale(story, call)]
     fresh = [call for call in story.calls if call not in stale]
     for handle in story.handles:
@@ -192,7 +192,7 @@ def _is_between_bindings(by_version: Mapping[int, Event], version: int, last_val
 
 
 def _last_values(story: SessionHistory, rots: Sequence[Event]) -> Iterator[Finding]:
-    """A process that has ended a handle by choice saves its last value before it moves or reconnects the session."""
+    """A process that ends a handle voluntarily saves its last value before it moves or reconnects the session."""
     by_version = {one["value"]["state_version"]: one for one in story.transitions}
     for handle in story.handles:
         last_value = handle.releases[-1]["value"]["value"] if handle.releases else None

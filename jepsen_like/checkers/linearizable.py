@@ -33,7 +33,7 @@ DRAINS = ("drain", "member")  # During these faults nodes hand sessions over on 
 
 
 class OutOfBudgetError(Exception):
-    """The search took too long, so nothing is known."""
+    """The search took too long, so the result is unknown."""
 
 
 class Budget:
@@ -151,7 +151,7 @@ _Move = tuple[_Link | None, Any]  # None: the model moves on its own
 
 
 def _moves(head: _Link, state: Any, model: Model) -> tuple[list[_Move], Step | None]:
-    """Return what may happen next, the most likely last, and the first step that must have happened by now."""
+    """Return what may happen next, the most likely last, and the first step that must already have happened."""
     found: list[_Move] = []
     first: Step | None = None
     link = head.next
@@ -206,7 +206,7 @@ def _take_out(begin: _Link) -> int:
 
 
 def _put_back(begin: _Link) -> int:
-    """Undo `_take_out`. The links come back in the opposite order, so that each finds its neighbors."""
+    """Undo `_take_out`. The links are restored in reverse order, so that each finds its neighbors."""
     for link in (begin.end, begin):
         if link is not None:
             assert link.previous is not None

@@ -22,9 +22,9 @@ The model of a session follows these rules, and shares nothing with the code und
     failover    any but TERMINATED        ATTACHED or RECOVERING    any other node
     terminate   any but TERMINATED        TERMINATED                owner, or an operator
 
-Each of them needs the version that it names, and adds one. `create` names none. The cluster forgets ended sessions
-after a while, and the floor is the greatest version that it has forgotten. A session gets its value from `create`,
-`revive`, `login`, `set_value` and `reconnect`, keeps it through all other changes, and loses it at its end.
+Each op requires the version that it specifies, and increments it. `create` specifies none. The cluster forgets ended
+sessions after a while, and the floor is the greatest version that it has forgotten. A session gets its value from
+`create`, `revive`, `login`, `set_value` and `reconnect`, keeps it through all other changes, and loses it when it ends.
 
 Some changes happen without a request, for instance when a session's TTL expires. `internal` lists those. The search may
 assume them at any time. A wrong guess is detected, because each one increments the version, which the responses show.
@@ -68,7 +68,7 @@ class Step(NamedTuple):
     ret: int | None
     apply: Apply
     op: Op
-    is_read: bool = False  # leaves the state alone
+    is_read: bool = False  # does not change the state
     before: int = UNBOUNDED  # the highest version at which it can take effect
 
 
@@ -94,7 +94,7 @@ class Model(Protocol):
 
 
 class State(NamedTuple):
-    """A session as the model knows it. Callers see the first six fields."""
+    """The model's state of a session. Callers see the first six fields."""
 
     version: int
     epoch: int
@@ -110,7 +110,7 @@ ABSENT = State(0, 0, None, None, None)
 
 
 class Arguments(NamedTuple):
-    """What the caller of an op asked for."""
+    """The arguments of an op."""
 
     node: str | None
     binding: str | None
@@ -122,7 +122,7 @@ class Arguments(NamedTuple):
 def bound(state: State, owner: str | None, binding: str | None) -> State:
     """Return the session bound at `owner`: ATTACHED with a binding, else RECOVERING.
 
-    A new owner adds one to the epoch.
+    A new owner increments the epoch.
     """
     epoch = state.epoch + (owner != state.owner)
     return State(state.version + 1, epoch, owner, RECOVERING if binding is None else ATTACHED, binding, state.value)
@@ -134,7 +134,7 @@ def moved(state: State, owner: str | None) -> State:
 
 
 def ended(state: State) -> State:
-    """Return the session after its end."""
+    """Return the session in the TERMINATED state."""
     return State(state.version + 1, state.epoch, state.owner, TERMINATED, None)
 
 
@@ -281,7 +281,7 @@ class Session:
         return [_step(op, op.f, op.args.get("expected_version"), op.session)]
 
     def _birth(self, op: Op) -> Step:
-        """Return the step of a `create`: the next life of an id begins where the cluster does not know the id."""
+        """Return the step of a `create`: it starts a new life of an id that is unknown to the cluster."""
         births = None if self._births is None else self._births.get(str(op.key), ())
         seen = None if op.session is None or op.type != "ok" else seen_of(op.session)
 
@@ -297,7 +297,7 @@ class Session:
         return Step(op.call, op.ret, apply, op, before=UNBOUNDED if seen is None else seen[0])
 
     def _begun(self, op: Op) -> Step:
-        """Return the freeze that a migration may have made before it was refused. The node thaws the session then."""
+        """Return the freeze that a migration may have made before it was refused. The node then thaws the session."""
         return _step(op, "freeze", op.args.get("expected_version"), None)._replace(ret=None)
 
     def _reading(self, op: Op) -> list[Step]:
@@ -319,14 +319,14 @@ class Session:
         if state.state == TERMINATED and (self._floor is None or state.version <= self._floor):
             return [ABSENT._replace(version=state.version)]
         if state.state is None and self._births is None:
-            return [ABSENT._replace(version=state.version + 1)]  # The floor rises, when other sessions are forgotten.
+            return [ABSENT._replace(version=state.version + 1)]  # The floor rises when other sessions are forgotten.
         if state.state is None or state.state == TERMINATED:
             return []
         follow = [] if state.state == RECOVERING else [bound(state, state.owner, None)]
         follow += self._handed_over(state)
         follow += [bound(state, node, state.binding) for node in self._successors if node != state.owner]
         # The search tries the last one first. If the session is not found later, it may have moved any number of times
-        # before. Trying all those paths before its end would take too long.
+        # before. Trying all those paths before the termination would take too long.
         return [*follow, ended(state)]
 
     def _handed_over(self, state: State) -> Iterator[State]:
@@ -362,7 +362,7 @@ def _read(op: Op, seen: Seen) -> Step:
 
 
 def _refused_as_orphan(op: Op, seen: Seen) -> Step:
-    """Return the step of a refusal that shows the last live version, although reads may show the end already."""
+    """Return the step of a refusal that shows the last live version, although reads may already show it as ended."""
     tombstone = ended(State(*seen))
 
     def apply(state: State) -> State | None:

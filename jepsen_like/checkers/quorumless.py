@@ -50,7 +50,7 @@ class QuorumTimeline:
         return bool(self._times)
 
     def lacking_since(self, node: str | None, time: int) -> int | None:
-        """Return since when the node has lacked a majority at that time, or None if it has one."""
+        """Return when the node lost its majority, or None if it has one at that time."""
         times = self._times.get(str(node), ())
         place = bisect_right(times, time) - 1
         if place < 0 or self._states[str(node)][place]:

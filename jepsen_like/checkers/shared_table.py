@@ -29,7 +29,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     """Check all reads and changes of the table. "not checked" if there are none."""
     errors = Errors(GIVEN_TWICE, FORKED, WENT_BACK, UNEXPLAINED)
     ops = [op for op in pair(history) if op.f in ("read_table", "change_table")]
-    changes: dict[int, list[Op]] = {}  # by the version on which they are based
+    changes: dict[int, list[Op]] = {}  # by base version
     seen: dict[int, list[tuple[str, Entries]]] = {}  # by version
     _see(seen, "the beginning", first_state(history)["table"])
     for op in ops:

@@ -75,7 +75,7 @@ class Trail(NamedTuple):
 
     @property
     def last(self) -> int:
-        """The number of the last event that the trail knows of."""
+        """The number of the last event that the trail accounts for."""
         ends = [gap.last for gap in self.gaps] + [event["number"] for event in self.events[-1:]]
         return max(ends, default=0)
 
@@ -112,7 +112,7 @@ def trails_of(finals: Mapping[str, Mapping[str, Any]]) -> list[Trail]:
 
 
 def merged(trails: Sequence[Trail]) -> list[Event]:
-    """Return all events that any node has, by number. If nodes differ in an event, this takes the first node's.
+    """Return the events of all nodes, by number. If nodes disagree on an event, the first node wins.
 
     There is only one log, so together the trails are one history.
     """
@@ -150,14 +150,14 @@ def floor_after(event: Event, floor: int) -> int:
 
 
 def op_id(event: Event) -> str:
-    """Return the id of the op that an event belongs to, in the form in which callers know it."""
+    """Return the id of the op that an event belongs to, in the form that callers see."""
     return f"{event['node']}:{event['incarnation']}:{event['seq']}"
 
 
 def fields(event: Event) -> tuple[Any, ...]:
     """Return the event as the tuple that the chain covers.
 
-    Raises ValueError if the event holds a name that the format does not know.
+    Raises ValueError if the event contains a name that the format does not define.
     """
     try:
         return (

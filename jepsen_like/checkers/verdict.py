@@ -11,13 +11,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
-EXAMPLES_MAX = 25  # kept of each kind of error; the others are only counted
+EXAMPLES_MAX = 25  # kept per kind of error; the others are only counted
 
 Valid = bool | Literal["unknown", "not checked"]
 
 
 class ErrorKind(NamedTuple):
-    """All errors of one checker that mean the same."""
+    """One checker's errors of the same kind."""
 
     what: str
     total: int
@@ -53,7 +53,7 @@ class Verdict:
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Verdict:
-        """Return the verdict that `as_dict` has written."""
+        """Parse the output of `as_dict`."""
         return cls(**{**data, "kinds": [ErrorKind(**kind) for kind in data["kinds"]]})
 
 

@@ -70,7 +70,7 @@ def transitions(trails: Sequence[Trail], floor: int) -> tuple[Line, int]:
 def _one_line(
     session_id: str, events: Sequence[Event], begun: Mapping[str, Any] | None, whole: bool, errors: Errors
 ) -> None:
-    """Check that each transition of a session follows from the one before. A restored cluster knows it as `begun`."""
+    """Check that each transition of a session follows from the one before. `begun` is its state after a restore."""
     before: Event | None = None if begun is None else {**begun, "to_state": begun["state"], "number": "Restored"}
     for event in events:
         version = event["state_version"]
@@ -199,7 +199,7 @@ def _never_back(ops: Iterable[Op], errors: Errors) -> None:
 def _nothing_lost(ops: Iterable[Op], finals: Mapping[str, Mapping[str, Any]], floor: int, errors: Errors) -> None:
     """Every node must end with at least the highest version that any caller saw, or have forgotten the session.
 
-    What was forgotten has a version up to the floor.
+    A forgotten session's version is at most the floor.
     """
     last = {node: sessions_of(final) for node, final in finals.items() if final.get("sessions") is not None}
     if not last:

@@ -32,7 +32,7 @@ LOG_SHOWN_CHARS = 1_500
 
 
 class ClusterError(Exception):
-    """The cluster does not do what the run needs. The message says what happened instead."""
+    """The cluster did not behave as the run requires. The message says what happened instead."""
 
 
 class Cluster(ProcessCluster):
@@ -93,7 +93,7 @@ class Cluster(ProcessCluster):
         return self.program.command(self.directory, node, self.hosts)
 
     def _environment_of(self, node: str) -> dict[str, str]:
-        """Return the variables that the node gets besides those of this process."""
+        """Return the node's additional environment variables."""
         return {}
 
     def kill(self, *node_ids: str) -> None:
@@ -179,7 +179,7 @@ class Cluster(ProcessCluster):
         return await self.status(node) is not None
 
     async def serves(self, node: str) -> bool:
-        """Return whether a node serves and votes. If it lost its disk, this means that it has caught up."""
+        """Return whether a node is serving and has its vote. If it lost its disk, this means that it has caught up."""
         status = await self.status(node)
         return status is not None and bool(status.get("ready")) and status.get("role") != "learner"
 
@@ -194,7 +194,7 @@ class Cluster(ProcessCluster):
             return None
 
     async def wait_ready(self, nodes: Sequence[str]) -> None:
-        """Wait until all these nodes serve."""
+        """Wait until all these nodes are serving."""
         await self._wait_for_all(nodes, "serve", self.serves)
 
     async def _wait_for_all(self, nodes: Sequence[str], what: str, holds: Callable[[str], Awaitable[bool]]) -> None:
@@ -246,7 +246,7 @@ class Cluster(ProcessCluster):
         }
 
     def agree(self, finals: Mapping[str, Mapping[str, Any]]) -> bool:
-        """Whether all final states are from the same point of the log, and the audit files hold all events up to it.
+        """Whether all final states are from the same point of the log, and the audit files contain all events up to it.
 
         Equal files are not enough. Nodes write their events only twice a second, so all files may lack the same ones.
         """

@@ -1,8 +1,8 @@
 """Gives each node a disk that can lose power. It is an ext4 file system in a file.
 
-The file system is shut down as in a power cut. That drops everything that it holds in memory, even its
+The file system is shut down as in a power cut. That drops everything it has cached in memory, even its
 journal. With the mount options `noauto_da_alloc,commit=600`, unsynced writes stay in memory for a long time, so after
-the next mount, synced data is there and unsynced data is gone.
+the next mount, synced data survives and unsynced data is gone.
 
 The mounts are in a mount namespace of this process and its children, so they vanish however the process exits.
 This needs root on the machine, because root in a user namespace may not mount file systems from files.

@@ -26,13 +26,13 @@ from jepsen_like.cluster.shim import Shim, ShimError, compile_shim
 from raftstore.testing.child import dies_with_parent, python_environment
 
 COMMAND_WAIT_S = 30.0
-# How long a starving process runs and halts in turn, so that it gets a fifth of a CPU.
+# How long a starved process alternately runs and is stopped, so that it gets a fifth of a CPU.
 RUN_S = 0.02
 HALT_S = 0.08
 REFUSAL_CHARS = 600
 REFUSAL = "move the data directory away"  # part of the message of a node that refuses damaged files
 REPLACED = "to join the new cluster"  # part of the message of a node that has contacted its cluster's replacement
-TOO_OLD = "RELEASE_TOO_OLD"  # part of the message of a node whose release does not speak the protocol level
+TOO_OLD = "RELEASE_TOO_OLD"  # part of the message of a node whose release does not support the protocol level
 
 
 @dataclass
@@ -59,10 +59,10 @@ class FaultyCluster(Cluster):
         self._starving: dict[str, asyncio.Task[None]] = {}
         self.lost_disks: set[str] = set()  # nodes whose disk was wiped or damaged, until they have caught up
         self.may_end: set[str] = set()  # nodes that may exit because their disk has failed
-        self.surprises: list[str] = []  # what nodes have done that no fault explains
+        self.surprises: list[str] = []  # node behavior that no fault explains
         self.damaged: set[str] = set()  # nodes whose files were damaged, so that they may refuse to start
         self.refused: dict[str, str] = {}  # damaged nodes that refused their last start, and what they logged
-        self.rebuilding: set[str] = set()  # nodes that start again with an empty disk, until they serve
+        self.rebuilding: set[str] = set()  # nodes restarted with an empty disk, until they are serving
         # Called with "fault" when a node is rebuilt, and with "heal" when it serves again.
         self.on_rebuild: Callable[[str, str, str], None] = lambda f, node, why: None
         # Writes an event about a node into the history, with the time from `now_ns`.

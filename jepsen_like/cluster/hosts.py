@@ -30,7 +30,7 @@ Pair = tuple[str, str]
 
 
 class Hosts(Protocol):
-    """A place for each node, and the network between them."""
+    """A host for each node, and the network between them."""
 
     kind: str
     unavailable: dict[str, str]  # what this machine cannot do, and why
@@ -42,7 +42,7 @@ class Hosts(Protocol):
         """Return the "host:port" where the node listens."""
 
     async def move(self, node: str) -> None:
-        """Give the node another address, which it uses from its next start on. Until then it is at the old one."""
+        """Give the node another address, effective from its next start. Until then it keeps the old one."""
 
     def udp(self, node: str) -> tuple[str, int]:
         """Return the address where the node answers clients on UDP. It is never cut."""

@@ -17,7 +17,7 @@ from raftstore.system.programs import CommandError, which
 from raftstore.testing.namespace import Namespace
 
 NODE_NET = "10.97.0"  # the network between the nodes, which can be cut
-SECOND = 100  # Each node has a second address there, whose last number is higher by this.
+SECOND = 100  # Each node has a second address there, whose last octet is higher by this offset.
 CLIENT_NET = "10.98.0"  # the network for clients on UDP
 CLIENT_HOST = 254
 _SIOCETHTOOL = 0x8946
@@ -93,7 +93,7 @@ class Network:
         return f"{CLIENT_NET}.{self.number(node)}"
 
     def port(self, node: str) -> str:
-        """Return the device in the switch that leads to this node."""
+        """Return this node's switch port."""
         return f"p{self.number(node)}"
 
     def _wire(self) -> None:

@@ -1,6 +1,7 @@
 """The program that runs as a node: `raftstore run`, or a small gateway that embeds the same node.
 
-A program writes its configuration, and knows how to start its processes. The cluster decides when and where they run.
+A program writes its configuration, and provides the commands that start its processes. The cluster decides when and
+where they run.
 """
 
 from __future__ import annotations

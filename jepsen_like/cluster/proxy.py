@@ -16,8 +16,8 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 READ_BYTES_MAX = 65_536
-DIAL_WAIT_S = 0.2  # how long to keep a connection to a node that does not listen, before it is closed
-PIPES_MAX = 256  # connections at the same time; any more are closed immediately
+DIAL_WAIT_S = 0.2  # how long to keep a connection to a node that is not listening before closing it
+PIPES_MAX = 256  # concurrent connections; any more are closed immediately
 
 
 class Shape(NamedTuple):
@@ -106,7 +106,7 @@ class Proxies:
                     way.cancel()
                 await asyncio.gather(*ways, return_exceptions=True)
         except OSError:
-            await asyncio.sleep(DIAL_WAIT_S)  # the node does not listen
+            await asyncio.sleep(DIAL_WAIT_S)  # the node is not listening
         finally:
             for end in (writer, far):
                 if end is not None:

@@ -55,7 +55,7 @@ class StockCluster(FaultyCluster):
         """Do nothing, because these nodes need no bootstrap."""
 
     async def ask(self, node: str, asked: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Ask a node something. Returns None if it does not answer."""
+        """Send a request to a node. Returns None if it does not respond."""
         if not self.is_running(node) or self.is_frozen(node):
             return None
         lines = Lines(self.endpoint(node))

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from jepsen_like.cluster.proxy import Shape
 
 QUEUE_FRAMES_MAX = 20_000  # frames in the switch; any more are dropped, as in a real switch
-BURST_FRAMES = 64  # taken from one port before the others have their turn
+BURST_FRAMES = 64  # frames read from one port before moving on to the next
 REORDER_EXTRA_MS = 5.0  # extra delay for a frame that others overtake
 FRAME_BYTES_MAX = 65_600
 BROADCAST = b"\xff" * 6
@@ -60,7 +60,7 @@ class Forwarding:
         self._shape = shape
 
     def accept(self, now_ns: int, source: str, frame: bytes) -> None:
-        """Take a frame from a node."""
+        """Accept a frame from a node."""
         target = self._node_at.get(frame[:6])
         if target is not None:
             self._send(now_ns, source, target, frame)
@@ -103,7 +103,7 @@ class Forwarding:
         heapq.heappush(self._queue, Due(at_ns, self._order, f"{source}>{target}", frame))
 
     def due(self, now_ns: int) -> Iterable[tuple[str, bytes]]:
-        """Return all frames that must leave by now, in order, each with the node that gets it."""
+        """Return all frames that must leave by now, in order, each with its destination node."""
         while self._queue and self._queue[0].at_ns <= now_ns:
             found = heapq.heappop(self._queue)
             source, _, target = found.port.partition(">")

@@ -126,7 +126,7 @@ async def rebuild_refusing(cluster: FaultyCluster) -> None:
 
 
 async def back(cluster: FaultyCluster, besides: str | None = None) -> None:
-    """Wait a while until all nodes that lost their disks serve again. Until then no other disk may be lost."""
+    """Wait a bounded time for all nodes that lost their disks to recover. Until then no other disk may be lost."""
 
     async def are_back() -> bool:
         for node in sorted(cluster.lost_disks):
@@ -165,7 +165,7 @@ def damage(data_dir: Path, form: str, which: float, place: float) -> str | None:
 
 
 def written_bytes(path: Path) -> int:
-    """How far a file is filled. Segments are preallocated and padded with zeros."""
+    """Return the used length of a file. Segments are preallocated and padded with zeros."""
     return len(path.read_bytes().rstrip(b"\0"))
 
 

@@ -64,7 +64,7 @@ def check_whole(cluster: FaultyCluster) -> None:
 
 
 async def named(cluster: FaultyCluster, target: str) -> str:
-    """Return the id of the node that a plan means. Raises NotNow if that is the leader and there is none."""
+    """Resolve a plan's target to a node id. Raises NotNow if that is the leader and there is none."""
     if target != LEADER:
         return target
     leader = await cluster.leader()
@@ -87,7 +87,7 @@ def chosen(rng: random.Random, nodes: Sequence[str], forms: Sequence[str]) -> De
 
 
 def minority(rng: random.Random, nodes: Sequence[str]) -> list[str]:
-    """Choose one node or more, but fewer than half. If there is only one node, choose that."""
+    """Choose a nonempty minority of the nodes. If there is only one node, choose that."""
     most = max(1, (len(nodes) - 1) // 2)
     return sorted(rng.sample(list(nodes), rng.randint(1, most)))
 

@@ -1,4 +1,4 @@
-"""Changes the members of the cluster and their timing while it serves, as an operator would."""
+"""Changes the membership and the timing of a running cluster, as an operator would."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ class Members:
             async with Client(cluster.endpoint(node), timeout_s=DRAIN_WAIT_S) as client:
                 with contextlib.suppress(RaftstoreError):
                     await client.drain()
-                with contextlib.suppress(RaftstoreError):  # It refuses if it does not lead.
+                with contextlib.suppress(RaftstoreError):  # It refuses unless it is the leader.
                     await client.transfer_leadership()
         await change(cluster, lambda now: now.without_member(node) if now.member(node) else None)
         if form == "replace":
@@ -124,7 +124,7 @@ class Members:
 
 
 def adding(member: Member) -> Edit:
-    """Return the change that adds this member, unless it belongs to the cluster already."""
+    """Return the change that adds this member, unless it is already in the cluster."""
     return lambda now: None if now.member(member.node_id) else now.with_member(member)
 
 

@@ -124,7 +124,7 @@ def lose(cluster: FaultyCluster, case: Restoration) -> None:
 
 
 def state_in(directory: Path) -> StateMachine:
-    """Return what a stopped node knows, whichever release it runs."""
+    """Return the state of a stopped node, whichever release it runs."""
     with patched(raftstore.manage.backup.saving, "LEVEL_MAX", NEW), stopped_node(directory) as found:
         return found.machine
 

@@ -40,7 +40,7 @@ NEMESES: dict[str, Nemesis] = {
     )
 }
 ALL = "all"
-# Not in ALL, because most checkers know less about a cluster that was lost than about one that survives to the end.
+# Not in ALL, because most checkers can verify less about a lost cluster than about one that survives the run.
 APART = (Restore.name,)
 LANES = 2
 CALM_S = (1.0, 4.0)  # between two faults of a lane

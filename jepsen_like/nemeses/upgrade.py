@@ -126,8 +126,8 @@ async def raise_too_early(cluster: FaultyCluster) -> None:
 async def raise_level(cluster: FaultyCluster, order: Sequence[str]) -> str | None:
     """Raise the protocol level, unless already done. Raises NotNow if that is not confirmed in time.
 
-    If possible, one follower is paused meanwhile, and killed afterwards. Then its log does not say that the level has
-    risen. That node is returned.
+    If possible, one follower is paused meanwhile, and killed afterwards. Its log then has no record of the new level.
+    That node is returned.
     """
     cluster.may_go_back = False  # Even if the answer gets lost, the level may rise from now on.
     statuses = [status for node in order if (status := await cluster.status(node)) is not None]

@@ -16,9 +16,9 @@ from raftstore.system.times import format_time
 RUNS_MAX = 1_000  # At most this many runs are listed. The page says how many older ones there are.
 RESULT_BYTES_MAX = 16 << 20
 FAILED_SHOWN = 6
-RUN_FILES = ("history.jsonl", "test.json", "results.json")  # A directory with one of these is the run of a test.
-BENCH_FILE = "bench.json"  # A directory with this file is the run of a benchmark.
-PICTURES = (".png",)  # shown in the page of a directory
+RUN_FILES = ("history.jsonl", "test.json", "results.json")  # These files mark a test run.
+BENCH_FILE = "bench.json"  # This file marks a benchmark run.
+PICTURES = (".png",)  # shown on a directory's page
 
 
 class Listed(NamedTuple):

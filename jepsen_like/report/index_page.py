@@ -131,7 +131,7 @@ def _said_by(check: Verdict, places: Places) -> str:
 
 
 def _errors(kind: ErrorKind, places: Places) -> str:
-    """Return one kind of error: how many there are, the first examples, and the others behind a click."""
+    """Return one kind of error: how many there are, the first examples, and the rest in a collapsed list."""
     items = []
     for error in kind.examples:
         place = places.find(error)

@@ -26,7 +26,7 @@ _NUMBERS = re.compile(r"(\d+)")
 
 @dataclass
 class Material:
-    """Everything that the pages and plots of a run are made of."""
+    """The input for a run's pages and plots."""
 
     directory: Path
     events: list[Event] = field(default_factory=list)
@@ -56,7 +56,7 @@ class Material:
 
     @property
     def nodes(self) -> list[str]:
-        """The nodes that the run names, and then all others that an event names."""
+        """The run's configured nodes, followed by any others that appear in events."""
         data = [str(node) for node in _list(self.test.get("nodes"))]
         seen = {str(event["node"]) for event in self.events if event.get("node") is not None}
         return data + sorted(seen - set(data), key=natural)
@@ -195,7 +195,7 @@ def _dict(value: Any) -> Mapping[str, Any]:
 
 
 def natural(text: str) -> list[tuple[int, int, str]]:
-    """Return a key for sorting that puts s9 before s10."""
+    """Return a sort key that puts s9 before s10."""
     return [(0, int(part), "") if part.isdigit() else (1, 0, part) for part in _NUMBERS.split(text) if part]
 
 

@@ -26,13 +26,13 @@ class Place(NamedTuple):
 
 
 class Places:
-    """Finds the places that errors are about, in one history."""
+    """Locates errors in one history."""
 
     def __init__(self, events: Iterable[Event]) -> None:
         self._by_index: dict[int, Event] = {}
         self._keys: set[str] = set()
-        self._seen_at: dict[str, int] = {}  # when a simulation found an error while it ran, by the sentence about it
-        self._of_two: set[str] = set()  # those of these sentences that report two owners
+        self._seen_at: dict[str, int] = {}  # when the simulation detected each error, keyed by message
+        self._of_two: set[str] = set()  # the messages that report two owners
         for event in events:
             self._by_index[int(event["index"])] = event
             if event.get("key") is not None:
@@ -49,7 +49,7 @@ class Places:
         return bool(self._of_two)
 
     def worded(self, error: str) -> str:
-        """Return an error as a page shows it."""
+        """Format an error for display."""
         return with_seconds(error) if error in self._seen_at else error
 
     def owners_in(self, error: str, nodes: Collection[str]) -> list[str]:
@@ -71,7 +71,7 @@ class Places:
     def _of_violation(self, error: str) -> Place | None:
         """Return the place of an error that a simulation found while it ran.
 
-        That is the moment at which it was found, and the first session that the sentence names. If two gateways serve
+        That is the moment at which it was found, and the first session in the message. If two gateways serve
         one address, the address replaces the session.
         """
         if error not in self._seen_at:

@@ -64,10 +64,7 @@ def window_s(end_s: float) -> float:
 
 
 def quantile(ordered: Sequence[float], q: float) -> float:
-    """Return the smallest value that at least the share `q` of all values does not exceed.
-
-    The values must be in order.
-    """
+    """Return the nearest-rank quantile `q`. The values must be sorted."""
     return ordered[max(0, min(len(ordered) - 1, -int(-q * len(ordered) // 1) - 1))]
 
 

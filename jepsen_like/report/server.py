@@ -1,6 +1,6 @@
 """Serves a store over HTTP: the list of runs, and their files. It is read-only.
 
-It never serves a file outside the store, whatever the path says and wherever a link leads. Hidden files stay private
+It never serves a file outside the store, regardless of the path or of symlinks. Hidden files stay private
 too, and so does the data of a run's cluster, because that holds keys and certificates.
 """
 

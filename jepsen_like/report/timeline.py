@@ -1,6 +1,6 @@
 """Who owned a session when, according to a history: plain data for the page that draws it.
 
-The page has a lane for each session, with four kinds of things in it:
+The page has a lane for each session, with four kinds of items:
 
     own   What the register returned. A segment starts at the first response with an owner, epoch and state. It is
           confirmed until the last request with the same response. After that it is unconfirmed, until the first
@@ -35,14 +35,14 @@ OPEN = -1  # the duration of an op that never completed
 
 
 class Names:
-    """Gives each text a number, so that the page holds it only once."""
+    """Interns strings, so that the page contains each one only once."""
 
     def __init__(self, texts: Iterable[str] = ()) -> None:
         self.texts = list(texts)
         self._numbers = {text: number for number, text in enumerate(self.texts)}
 
     def number(self, text: Any) -> int:
-        """Return the number of a text, or -1 for None."""
+        """Return the string's index, adding it if it is new. Returns -1 for None."""
         if text is None:
             return -1
         text = str(text)
@@ -178,7 +178,7 @@ class Timeline:
         return lanes
 
     def _bars(self, sights: Mapping[str, Sequence[dual_owner.Sighting]]) -> dict[str, list[list[int]]]:
-        """By session: [begin, end, node, epoch, how many sights, 1 if exact]"""
+        """By session: [begin, end, node, epoch, number of sightings, 1 if exact]"""
         lanes: dict[str, list[list[int]]] = {}
         left = BARS_MAX
         total = 0
@@ -235,7 +235,7 @@ class Timeline:
         return found[-FAULTS_MAX:]
 
     def _bad(self) -> dict[str, list[list[Any]]]:
-        """By session: [begin, end, checker, text, 1 if it says that two owned, the two if a simulation names them]"""
+        """By session: [begin, end, checker, text, 1 for dual ownership, both owners if a simulation names them]"""
         lanes: dict[str, list[list[Any]]] = {}
         count = 0
         for checker, error in _objections(self.material):
@@ -255,14 +255,14 @@ class Timeline:
 
 
 def evenly(places: Sequence[int], most: int) -> list[int]:
-    """Return at most `most` of the places, picked evenly from all of them."""
+    """Return at most `most` of the places, sampled evenly."""
     if len(places) <= most:
         return list(places)
     return [places[number * len(places) // most] for number in range(most)]
 
 
 def _objections(material: Material) -> Iterable[tuple[str, str]]:
-    """Yield each error with its checker. If no checker looked for two owners, this does so here."""
+    """Yield each error with its checker. If no checker looked for two owners, this runs that check."""
     for check in material.checks:
         for error in check.errors:
             yield check.checker, error

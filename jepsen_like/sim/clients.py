@@ -107,7 +107,7 @@ class Clients(SimLoad):
         return b"%b %d" % (address, self._entries)
 
     def _talk(self) -> None:
-        """Send a packet from each client, some from a new endpoint. Only kernels that know a client accept it."""
+        """Send a packet from each client, some from a new endpoint. Only kernels that have that peer accept it."""
         for address in ADDRESSES:
             if self._rng.random() < 0.05:
                 self._places[address] = f"198.51.100.{self._rng.randrange(250)}:4500"

@@ -279,8 +279,8 @@ class Ending:
         """Declare that a former gateway without a gate serves no clients. Only an operator can know this."""
         former.kernel.peers.clear()
         while True:
-            # The request is refused until the node's last lease has expired, and forever if the cluster does not know
-            # the node. In that case no client is waiting for it, and this loop ends with the run.
+            # The request is refused until the node's last lease has expired, and forever if the node is unknown to the
+            # cluster. In that case no client is waiting for it, and this loop ends with the run.
             with suppress(RaftstoreError):
                 await owning.node.failover_all(former.node_id)
                 return

@@ -213,7 +213,7 @@ class RestoreFaults(MemberFaults):
             self._until(rng, "restore", machine, lambda m=machine: self._replace_disk(rng, m))  # type: ignore[misc]
         members = {founder.node_id, *source.saved.cluster_map.node_ids} & {*world.node_ids}
         use_config(world, members - {*stay} if rng.random() < 0.5 else members)
-        # The new cluster knows the lease length from the saved map and from its own map.
+        # The new cluster takes the lease length from the saved map and from its own map.
         known_ms = max(map(_lease_ms, (source.saved.cluster_map, world.config.first_map("", LEVEL_MIN, {}))))
         wait_ms = longest_ms * SLOW_CLOCK if longest_ms > known_ms else rng.choice((0, 20, 2_000)) * rng.random()
         self._until(rng, "restore", founder, lambda: self._begin(rng, founder, source), wait_ms)

@@ -149,7 +149,7 @@ class SimLoad:
     def take_over(self, process: Process, known: Known, rng: Random, tries: int, spacing_ms: int) -> None:
         """Request a failover and retry while it fails, for example because the owner's lease is still valid.
 
-        If a restored cluster does not know the session, create it there.
+        If the session is missing from a restored cluster, create it there.
         """
         key = known.key
 
@@ -307,7 +307,7 @@ class SimLoad:
         elif reason in (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED):
             known.ended()
         elif reason == Reason.SESSION_NOT_FOUND and self.world.clusters_lost:
-            known.session = None  # A restored cluster may not know the session, so it may be created again.
+            known.session = None  # A restored cluster may lack the session, so it may be created again.
 
     def _build(
         self, process: Process, known: Known, kind: str, rng: Random, to: str | None

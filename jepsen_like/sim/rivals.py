@@ -216,7 +216,7 @@ class Rivals:
         self.world.later(int(rng.uniform(0, 0.5) * for_ms * MS), self._end_one_of, node_id, rng)
 
     def ask_at(self, node_id: str, rng: Random) -> None:
-        """Send one operation to this node, preferably for a session that it owns."""
+        """Send one operation to this node, preferably for one of its own sessions."""
         process = self.world.running(node_id)
         if process is None or self.world.is_ending:
             return

@@ -69,7 +69,7 @@ def failover_and_renewal_in_one_entry(run: ScriptedRun) -> None:
 
 
 def _hears_leader_at_tick(process: Process) -> bool:
-    """Whether the node knows a leader. Forces a tick in the same step in which it learns of the leader.
+    """Whether the node knows of a leader. Forces a tick in the same step in which it learns of the leader.
 
     The node then requests its lease before applying anything. A later tick would find a session without a lease and
     fence it.
@@ -97,7 +97,7 @@ def wrong_leader(run: ScriptedRun) -> None:
     run.until_ready()
     owner = run.others(run.leader)[0]
     run.do(owner, "create")
-    run.wait(1_000)  # until all nodes know the session
+    run.wait(1_000)  # until the session reaches all nodes
     run.faults._rot(Usual(), run.leader.machine)
     run.wait(5_000)
     run.do(owner, "get")

@@ -46,7 +46,7 @@ def old_owner_keeps_running(run: ScriptedRun) -> None:
 
 
 def owner_of_an_unknown_session_keeps_running(run: ScriptedRun) -> None:
-    """The same, but the survivor does not know the session. A client arrives there and creates it again."""
+    """The same, but the survivor never saw the session. A client arrives there and creates it again."""
     run.until_ready()
     owner = run.leader
     survivor = run.others(owner)[0]

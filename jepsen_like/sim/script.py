@@ -143,7 +143,7 @@ class ScriptedRun:
         self.until("all nodes serve", serve)
 
     def ask(self, process: Process, kind: str, *, to: str | None = None, rng: Random | None = None) -> Asked:
-        """Request an operation on this node, with the newest version that the callers know."""
+        """Request an operation on this node, with the newest version the callers have seen."""
         asked = Asked()
 
         def reported(outcome: str, reason: str | None) -> None:

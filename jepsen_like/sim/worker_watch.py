@@ -59,7 +59,7 @@ class WorkerWatch:
 
     @property
     def timeout_ns(self) -> int:
-        """How long a worker's sessions may wait after its death."""
+        """How long a worker's sessions may wait after it dies."""
         return self._deadline_max_ns + COMMIT_LEASES * self._world.slowest_timing["lease_ttl_ms"] * MS
 
     def lapsed(self, worker: WorkerProgram) -> None:

@@ -1,6 +1,6 @@
 """Thousands of clients that complete real handshakes with gateways. They all run in one process, `crowd_process.py`.
 
-Each has a number, from which its key, its endpoint and its address in the tunnel follow. All answer handshake
+Each has a number, which determines its key, its endpoint and its tunnel address. All answer handshake
 initiations. The *active* ones also connect on their own, and ping the inside host five times a second until it
 answers.
 """
@@ -43,7 +43,7 @@ def client_endpoint(number: int) -> str:
 
 
 def private_key(seed: str, number: int) -> bytes:
-    """Return the key of a client of the crowd that has this seed."""
+    """Return a client's key, derived from this seed and its number."""
     return blake2s(f"{seed} {number}".encode()).digest()
 
 
@@ -55,7 +55,7 @@ class Tally:
     cookie_replies: int = 0
     shaken: int = 0  # clients that received an authenticated packet in a gateway-initiated session
     shaken_s: float = 0.0  # when the last of them received it
-    shaken_at_last_active: int = 0  # how many had one when the last active client got its own
+    shaken_at_last_active: int = 0  # how many had received one when the last active client did
     served: int = 0  # active clients whose ping was answered
     served_s: float = 0.0
 

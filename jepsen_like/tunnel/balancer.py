@@ -17,7 +17,7 @@ from jepsen_like.tunnel.site import Setup
 from raftstore.testing.network import CLIENTS, PORT
 
 HEALTH_PORT = 7080
-FLOW_TIMEOUT_S = 120  # When a translating balancer forgets a flow.
+FLOW_TIMEOUT_S = 120  # Idle timeout of a flow in a NAT balancer.
 
 
 class Balancer:
@@ -43,11 +43,11 @@ class Balancer:
 
     @property
     def uses_all(self) -> bool:
-        """Whether each gateway gets its share."""
+        """Whether all gateways receive traffic."""
         return self._chosen == self._all
 
     def avoid(self, numbers: Iterable[int]) -> None:
-        """Send nothing to exactly these gateways, however healthy they are."""
+        """Set the gateways that receive no traffic, regardless of their health."""
         with self._lock:
             self._avoided = frozenset(numbers)
             self._steer()

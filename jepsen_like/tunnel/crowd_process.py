@@ -31,11 +31,11 @@ from raftstore.wireguard.probe.packets import echo_request, read_echo_reply, wit
 from raftstore.wireguard.probe.primitives import KEY_BYTES, MAC_BYTES, aead_open, aead_seal, kdf, mac, xaead_open
 from raftstore.wireguard.probe.protocol import Established, Initiator, PacketReceived
 
-PING_EVERY_S = 0.2  # of each active client, until it has an answer
+PING_EVERY_S = 0.2  # per active client, until it gets a reply
 TURNS = 10  # The active clients ping in this many groups.
 CONNECT_EVERY_S = 1.0
 CONNECTS_AT_ONCE = 16  # in one turn, so that their own initiations do not trigger cookies
-READS_MAX = 64  # Then timers and commands get a turn.
+READS_MAX = 64  # After this many, timers and commands run.
 
 _INITIATION, _RESPONSE, _COOKIE_REPLY, _DATA = (bytes([kind, 0, 0, 0]) for kind in range(1, 5))
 _CHAIN = blake2s(b"Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s").digest()
@@ -75,7 +75,7 @@ class _Client:
     private: X25519PrivateKey
     public: bytes
     static_secret: bytes
-    offered: _Session | None = None  # until the gateway has sent in it
+    offered: _Session | None = None  # until the gateway has used it
     session: _Session | None = None
     mac1: bytes = b""  # of its last response
     cookie: bytes | None = None

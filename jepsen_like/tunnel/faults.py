@@ -126,7 +126,7 @@ class TunnelFaults:
         self._plug(node_id, "down")
 
     def _lose_waiting_packets(self, node_id: str) -> None:
-        """Drop the packets that wait for ARP or NDP at a gateway that is off, as a real power failure does.
+        """Drop the packets queued for ARP or NDP at a powered-off gateway, as a real power failure does.
 
         They have passed the gate while the lease was valid. Delivered now, they would look like a second owner's.
         """

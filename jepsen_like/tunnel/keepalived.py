@@ -1,7 +1,7 @@
 """Runs the trials of `trials.py` against gateways that use keepalived instead of raftstore.
 
-All gateways have the server's key and know the client. One of them holds the address that the client connects to, and
-the next hop for traffic from the inside host to clients. When that gateway dies, keepalived moves both addresses to
+All gateways have the server's key and the client as a peer. One of them holds the address that the client connects to,
+and the next hop for traffic from the inside host to clients. When that gateway dies, keepalived moves both addresses to
 another one. No gateway initiates a handshake, so the client must notice on its own.
 """
 

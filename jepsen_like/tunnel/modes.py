@@ -29,7 +29,7 @@ class SharedSite(ModeSite):
         super().__init__(setup, timing, GatewayNetwork(gateways=3))
 
     async def order_to_move(self, client: str, owner: str) -> Order:
-        """Move this client alone."""
+        """Move only this client."""
         return await self.order_to_migrate(client, owner)
 
 
@@ -37,7 +37,7 @@ class FloatingSite(ModeSite):
     """One gateway holds the virtual IP.
 
     On a LAN it announces that by gratuitous ARP or NDP. In a routed network it runs the example `announce-route`, which
-    also moves the clients' ranges, so that the inside host's answers come to the same gateway.
+    also moves the clients' ranges, so that the inside host's replies reach the same gateway.
     """
 
     networks = (ROUTED, LAN)

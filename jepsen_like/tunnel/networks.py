@@ -91,7 +91,7 @@ class OneInterfaceNetwork(GatewayNetwork, ABC):
 class Lan(OneInterfaceNetwork):
     """The gateways and the inside host share a LAN, on which the router asks for the virtual IP by ARP or NDP."""
 
-    _LENGTHS = (16, 64)  # The clients' ranges are a part of it.
+    _LENGTHS = (16, 64)  # It includes the clients' ranges.
 
     def _build(self, gateways: int) -> None:
         self.switch.ip("link add lan up type bridge")
@@ -128,16 +128,16 @@ class RoutedNetwork(OneInterfaceNetwork):
 
     @staticmethod
     def link_to(number: int) -> str:
-        """Return the name of the router's device that leads to this host."""
+        """Return the name of the router's interface to this host."""
         return f"to-{number}"
 
     def add_rule(self, hook: str, rule: str) -> None:
-        """Add a rule to the router's table `inet router` of nftables."""
+        """Add a rule to the router's nftables table `inet router`."""
         chain = f"chain {hook} {{ type filter hook {hook} priority 0; {rule}; }}"
         self.router.run("nft", "-f", "-", text=f"table inet router {{\n{chain}\n}}")
 
     def check_sources(self) -> None:
-        """Allow only the gateway that the virtual IP is routed to to send from it, as clouds do."""
+        """Accept packets from the virtual IP only from the gateway it is routed to, as clouds do."""
         for family, address in zip(("ip", "ip6"), SHARED, strict=True):
             self.add_rule("prerouting", f"{family} saddr {address} fib saddr . iif oif missing drop")
 

@@ -62,7 +62,7 @@ def userspace_peers(device: UserspaceDevice) -> Peers:
                 if not (part := connection.recv(RECEIVE_BYTES)):
                     raise DeviceError("wireguard-go has exited")
                 said += part
-        except (TimeoutError, BlockingIOError):  # The second means that too many connections wait for it.
+        except (TimeoutError, BlockingIOError):  # The second means that its listen backlog is full.
             raise BusyError from None
         except OSError as problem:
             raise DeviceError(f"wireguard-go cannot be reached: {problem}") from None
@@ -80,7 +80,7 @@ class Netlink:
         self._family: int = struct.unpack("H", family[CTRL_ATTR_FAMILY_ID])[0]
 
     def peers(self, device: str) -> Peers:
-        """Return the device's peers. Raises BusyError if they changed during the answer."""
+        """Return the device's peers. Raises BusyError if they changed during the dump."""
         self._send(self._family, NLM_F_DUMP, WG_CMD_GET_DEVICE, WGDEVICE_A_IFNAME, device)
         peers: Peers = {}
         for flags, answer in list(self._answers()):

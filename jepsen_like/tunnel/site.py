@@ -1,4 +1,4 @@
-"""Three gateways in one of the modes, and what the laboratory asks of their cluster."""
+"""Three gateways in one of the modes, and the cluster operations that the laboratory needs."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class LabSite(Site):
             self.disks = StallingDisks(self.directory, self.node_ids)
 
     def program(self) -> list[str]:
-        """Run the installation that the setup names."""
+        """Run the installation specified in the setup."""
         return super().program() if self.setup.installation is None else self.setup.installation.program
 
     def enter(self, node_id: str) -> list[str]:
@@ -83,14 +83,14 @@ class LabSite(Site):
             self.disks.close()
 
     def number_of(self, node_id: str) -> int:
-        """Return the number by which the network knows this gateway."""
+        """Return this gateway's host number in the network."""
         return self.node_ids.index(node_id) + 1
 
     def heal_network(self) -> None:
         """Undo what such an order has done to the network."""
 
     def is_network_whole(self) -> bool:
-        """Return whether the network knows that all gateways are healthy."""
+        """Return whether the network treats all gateways as healthy."""
         return True
 
     async def order_to_migrate(self, session_id: str, owner: str) -> Order:
@@ -112,7 +112,7 @@ class LabSite(Site):
         return order
 
     async def change_clients(self, entries: Mapping[str, clients.ClientEntry | None]) -> bool:
-        """Add clients to the table of the gateways, or remove them."""
+        """Add clients to the shared table, or remove them."""
         api = self.clients["vpn-1"]
         changes = {clients.CLIENTS + name: None if entry is None else entry.pack() for name, entry in entries.items()}
         await api.change_table((await api.read_table()).version, changes)
@@ -144,9 +144,9 @@ class LabSite(Site):
 class ModeSite(LabSite, ABC):
     """A site whose gateways the laboratory breaks. `modes.py` has a subclass for each mode."""
 
-    networks: tuple[str, ...]  # in which the mode can be tried; the first one is the default
+    networks: tuple[str, ...]  # in which the mode can be tested; the first one is the default
     lacks: tuple[str, ...]  # the faults that the mode does not support
-    concern_one: tuple[str, ...] = ("end", "remove")  # All other faults concern all clients of the gateway.
+    concern_one: tuple[str, ...] = ("end", "remove")  # All other faults affect all clients of the gateway.
 
     @abstractmethod
     async def order_to_move(self, client: str, owner: str) -> Order:

@@ -20,7 +20,8 @@ from raftstore.testing.network import INSIDE, GatewayNetwork
 
 ECHO_PORT = 7
 SEND_EVERY_S = 0.005
-TURNS = 200  # The inside host forgets each client once in this many turns, and the crowd sends as often.
+# Send intervals per cycle. In each cycle, every client's ARP entry is flushed and every background client sends once.
+TURNS = 200
 MESSAGE = b"8 bytes."
 _IPV4 = socket.htons(0x0800)
 _SIOCDARP = 0x8953
@@ -31,7 +32,7 @@ class Served(NamedTuple):
 
     at_s: float
     gateway: bytes  # identifies the gateway that forwarded the request
-    since_s: float  # when the first of the answers by this gateway came
+    since_s: float  # when the first answer through this gateway arrived
 
 
 class Traffic:
@@ -46,7 +47,7 @@ class Traffic:
     def __init__(self, net: GatewayNetwork, user: User, crowd: Crowd | None = None) -> None:
         self.sent = 0
         self.arrived: list[tuple[int, bytes]] = []  # the number of each of the user's datagrams, and its gateway
-        self.answers: list[float] = []  # when the answers to them came, by `time.monotonic`
+        self.answers: list[float] = []  # when their answers arrived, by `time.monotonic`
         self.tcp_answers: list[float] = []
         self.broken = 0  # how many TCP connections have ended
         self._user = user
@@ -168,7 +169,7 @@ class Traffic:
         try:
             fcntl.ioctl(self._inside, _SIOCDARP, request)
         except OSError as problem:
-            if problem.errno != errno.ENXIO:  # It was not there.
+            if problem.errno != errno.ENXIO:  # There was no entry.
                 raise
 
     def close(self) -> None:

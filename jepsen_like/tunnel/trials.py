@@ -33,7 +33,7 @@ class FaultTrial:
     """What one fault did to the clients."""
 
     fault: str
-    gateway: str  # It served the user, and was broken.
+    gateway: str  # It was serving the user when the fault hit it.
     successor: str
     silent_ms: float  # the user's longest time without an answer, until packets passed through another gateway
     tcp_silent_ms: float  # the same for the user's TCP connection
@@ -103,13 +103,13 @@ class Laboratory:
     async def run(self, fault: str, *, as_leader: bool = False) -> FaultTrial:
         """Break the gateway that serves the user, wait until the user is served again, and heal.
 
-        With `as_leader` that gateway also leads the cluster, so that the others have an election on top of the fault.
-        Otherwise another one leads.
+        With `as_leader` that gateway also leads the cluster, so the fault also forces an election. Otherwise it is a
+        follower.
         """
         before = await self._settled()
         wanted = {before.owner} if as_leader else self.site.hosts.keys() - {before.owner}
         await until(partial(self.site.is_led_by, wanted), f"{' or '.join(sorted(wanted))} leads")
-        await asyncio.sleep(random.random())  # Otherwise all faults would come at the same moment of a lease.
+        await asyncio.sleep(random.random())  # Otherwise all faults would hit at the same point in the lease.
         begin_s = time.monotonic()
         traffic = self.traffic
         first_packet = len(traffic.arrived) - 1
@@ -165,7 +165,7 @@ class Laboratory:
         )
 
     async def _settled(self) -> Session:
-        """Wait until the cluster has forgotten the last fault. Return the client's session.
+        """Wait until the last fault has no lingering effects. Return the client's session.
 
         A gateway that has just started is a worse successor than others. It serves no clients until a lease has passed.
         One that was cut off treats that as a cluster outage, and waits before it takes over from another one.

@@ -1,4 +1,4 @@
-"""The clients of gateways: one that is watched, a crowd of small ones, and a high-latency path to the gateways."""
+"""The clients of gateways: one monitored client, many lightweight ones, and a high-latency path to the gateways."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from raftstore.wireguard.clients.client_file import KEEPALIVE_S, configuration
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.clients.roster import free_addresses
 
-SERVER = public_key(SERVER_KEY)  # what all clients expect of their gateway
-ARRIVES_S = 60.0  # how long a packet that must arrive may take
+SERVER = public_key(SERVER_KEY)  # the gateways' public key
+ARRIVES_S = 60.0  # the timeout for an expected packet
 ROAMING_PORTS = range(20_000, 21_000)  # below those that the kernel gives to other clients
 NAT = """
 table inet nat {
@@ -99,7 +99,7 @@ class User:
 
 
 class Crowd:
-    """Clients that need few resources. They have IPv4 addresses only.
+    """Lightweight background clients. They have IPv4 addresses only.
 
     All of them talk to the same inside host, so no route can tell their tunnels apart. Therefore each socket is bound
     to its device.
@@ -108,7 +108,7 @@ class Crowd:
     def __init__(self, net: GatewayNetwork, size: int, taken: tuple[str, ...]) -> None:
         self._host = net.near
         self._members: list[tuple[str, str, str]] = []  # device, private key and address
-        self.entries: dict[str, clients.ClientEntry] = {}  # what the gateways have to know, by the client's name
+        self.entries: dict[str, clients.ClientEntry] = {}  # the entries for the gateways, by client name
         used = list(taken)
         for number in range(1, size + 1):
             key = new_key()
@@ -138,7 +138,7 @@ class Crowd:
 
 
 class SlowPath:
-    """Carries packets between a client on this host and the gateways. Each of them takes half a round trip.
+    """Carries packets between a client on this host and the gateways. Each packet is delayed by half a round trip.
 
     The kernel could do this (`tc netem`), but many kernels are built without it.
     """
@@ -181,7 +181,7 @@ class SlowPath:
 
 
 def plug(net: GatewayNetwork, host: Namespace, side: str, state: str) -> None:
-    """Pull the cable of a gateway's device (down), or put it back (up)."""
+    """Pull the cable of a gateway's device (down), or plug it back in (up)."""
     net.switch.run("ip", "link", "set", f"{side}-{net.gateways.index(host) + 1}", state)
 
 

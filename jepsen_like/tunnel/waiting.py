@@ -15,7 +15,7 @@ POLL_S = 0.02
 
 
 class TrialError(Exception):
-    """Something that must happen did not happen in time. The message says what."""
+    """An expected condition was not reached in time. The message names it."""
 
 
 async def until(ask: Callable[[], Awaitable[T | None]], what: str, error: Callable[[str], Exception] = TrialError) -> T:

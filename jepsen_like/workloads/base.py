@@ -1,6 +1,6 @@
-"""What a workload is made of: sessions, what the workers know of them, and the choice of the next operation.
+"""The parts of a workload: sessions, their last known states, and the choice of the next operation.
 
-Workers share what they know of the sessions, as clients of one application would through its database, so most
+Workers share the last known states, as clients of one application would through its database, so most
 operations name a version that is right or nearly right, and the races are real.
 """
 
@@ -89,9 +89,9 @@ class Book:
 
 @dataclass(frozen=True)
 class Workload:
-    """What workers ask of the nodes.
+    """The mix of operations that workers send.
 
-    The tables say how often a worker asks for which operation, depending on the session that it has chosen.
+    The tables give the weight of each operation, depending on the chosen session.
     """
 
     name: str
@@ -106,7 +106,7 @@ class Workload:
     packets_per_s: float = 0.0  # to each node for each session; above 0, the nodes run with a gateway
 
     def next_op(self, rng: random.Random, node: str, nodes: Sequence[str], book: Book) -> Invocation:
-        """Choose what a worker at `node` asks for next."""
+        """Choose the next operation for a worker at `node`."""
         mine = book.owned_by(node)
         key = rng.choice(mine if mine and rng.random() < self.at_home_share else book.keys)
         known = book.seen.get(key)
@@ -121,7 +121,7 @@ class Workload:
 
 
 def fresh_binding(rng: random.Random, node: str) -> str:
-    """Make a transport id that no other operation has."""
+    """Return a unique transport id."""
     return f"t-{node}-{rng.getrandbits(48):012x}"
 
 
@@ -136,7 +136,7 @@ def version_of(known: Mapping[str, Any], rng: random.Random) -> int:
 def op_of(
     f: str, key: str, known: Mapping[str, Any], rng: random.Random, node: str, nodes: Sequence[str]
 ) -> Invocation:
-    """Make an operation of kind `f` on a session, with arguments that make sense for it."""
+    """Build an operation of kind `f` on a session, with suitable arguments."""
     others = [other for other in nodes if other != node] or [node]
     args: dict[str, Any] = {"expected_version": version_of(known, rng)} if known else {}
     match f:

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 from jepsen_like.workloads.base import Workload
 
-# All nodes ask for all operations on a few sessions. Creations and reattachments race, and failovers come too early.
+# All nodes run every kind of operation on a few sessions. Creations and reattachments race, and failovers come too
+# early.
 OWNERSHIP = Workload(
     "ownership",
     here={"reattach": 6, "detach": 1.5, "renew": 1, "migrate": 0.4, "terminate": 0.1, "get": 2, "failover": 0.3},
@@ -54,7 +55,7 @@ LEASE = Workload(
     probes_every_s=0.02,
 )
 
-# Gateways answer the packets of a session only while they own it, and a client asks all of them all the time. The
+# Gateways answer the packets of a session only while they own it, and a client polls all of them continuously. The
 # client is the resource that checks fencing tokens. Ownership moves as in the workload `lease`.
 DATAPLANE = replace(LEASE, name="dataplane", sessions=6, probes_every_s=0.0, packets_per_s=20.0)
 

@@ -57,7 +57,7 @@ class RaftstoreCaller:
 
 
 def arguments(op: Invocation) -> dict[str, Any]:
-    """Return the arguments of an operation as the API takes them."""
+    """Return the arguments of an operation in the API's format."""
     given = dict(op.args)
     transport_id = given.pop("binding", None)
     if transport_id is not None:
@@ -68,7 +68,7 @@ def arguments(op: Invocation) -> dict[str, Any]:
 
 
 def shown(session: Session | None) -> dict[str, Any] | None:
-    """Return a session as histories show it."""
+    """Return a session in history format."""
     if session is None:
         return None
     binding = None if session.binding is None else session.binding.transport_id

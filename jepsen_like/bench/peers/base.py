@@ -59,8 +59,8 @@ class Peer(Protocol):
 class BenchCluster:
     """Three running nodes with their callers.
 
-    `servers` has the nodes, if they are processes of their own. Otherwise it stays empty, and the nodes run inside the
-    processes of `callers`. `ports` are those on which the nodes speak to each other.
+    `servers` holds the nodes, if they are separate processes. Otherwise it stays empty, and the nodes run inside the
+    processes of `callers`. `ports` are the nodes' peer ports.
     """
 
     def __init__(self, directory: Path, targets: Mapping[str, Mapping[str, Any]], ports: Collection[int] = ()) -> None:
@@ -90,7 +90,7 @@ class BenchCluster:
         return answer
 
     async def leader(self) -> str:
-        """Wait until a node leads, and return its name."""
+        """Wait for a leader, and return its name."""
 
         async def named_leader() -> str | None:
             for node in self.callers.node_ids:
@@ -104,7 +104,7 @@ class BenchCluster:
         )
 
     async def syncs(self) -> int | None:
-        """Return how often all nodes have synced a file since their start, or None if that cannot be measured."""
+        """Return the nodes' total number of file syncs since startup, or None if that cannot be measured."""
         if self.servers.processes:
             return None
         counted = await asyncio.gather(*(self.ask(node, "counters") for node in self.callers.node_ids))

@@ -96,7 +96,7 @@ class EtcdCluster(BenchCluster):
     clients: Mapping[str, int]
 
     async def ready(self, node: str) -> None:
-        """Wait until the node serves."""
+        """Wait until the node is ready."""
 
         def failure(_: str = "") -> BenchFailed:
             said = self.servers.log(node)[-1_500:]

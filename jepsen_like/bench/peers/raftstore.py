@@ -73,7 +73,7 @@ def of_installation(installation: Installation) -> RaftstoreEmbedded:
 
 @dataclass(frozen=True)
 class RaftstoreHttp:
-    """raftstore as a process of its own for each node. Its callers use its Unix socket."""
+    """raftstore with a separate process for each node. Its callers use its Unix socket."""
 
     name: str = "raftstore-http"
     about: str = "`raftstore run` and a client of its HTTP API per node; a transition is one request, `reattach`"
@@ -91,7 +91,7 @@ class RaftstoreHttp:
 
 @dataclass(frozen=True)
 class RaftstoreWorker:
-    """raftstore as a process of its own for each node, with one worker. `saves` chooses what a transition is."""
+    """raftstore with a separate process for each node, and one worker. `saves` chooses what a transition is."""
 
     name: str = "raftstore-worker"
     about: str = "`raftstore run` and a WorkerHost per node; a transition is `reconnect`: a read, a release, a commit"
@@ -101,7 +101,7 @@ class RaftstoreWorker:
         return _presence()
 
     def supports(self, case: Case) -> bool:
-        """A worker names no version, and has no read of the node's own copy."""
+        """A worker specifies no version, and has no local reads."""
         return case.kind in ("transition", MANY) or (case.kind in ("read", "owns") and not self.saves)
 
     async def start(self, directory: Path) -> BenchCluster:

@@ -28,7 +28,7 @@ MASTER = NODES[0]
 
 @dataclass(frozen=True)
 class RedisPeer:
-    """The callers of all nodes speak to the master.
+    """The callers of all nodes talk to the master.
 
     The bytes on the wire therefore include their requests as well as the replication.
     """
@@ -48,7 +48,7 @@ class RedisPeer:
         return Presence("unknown" if found is None else found.group(1))
 
     def supports(self, case: Case) -> bool:
-        """A replica takes no changes, so there are no cases on a follower."""
+        """Replicas accept no writes, so there are no follower cases."""
         return case.kind != "owns" and case.place != "follower"
 
     async def start(self, directory: Path) -> BenchCluster:
@@ -86,7 +86,7 @@ async def _ready(port: int) -> None:
         lambda: _replicas_follow(port),
         within_s=READY_WAIT_S,
         poll_s=POLL_S,
-        forgiven=(OSError, redis_wire.RedisFailed),  # The master does not listen yet, or is still loading.
+        forgiven=(OSError, redis_wire.RedisFailed),  # The master is not listening yet, or is still loading.
         error=lambda _: BenchFailed("Redis was not ready, or its replicas did not follow"),
     )
 

@@ -1,4 +1,4 @@
-"""What the callers ask of every system: to create, change and read a session.
+"""The operations that every system must support: creating, changing and reading a session.
 
 A session has an id of 32 characters, a version, and about STATE_BYTES of state.
 """
@@ -31,21 +31,21 @@ class Target(Protocol):
         """Change the session if it still has that version, and return the new version. Raises Refused otherwise."""
 
     async def read(self, session_id: str) -> Any:
-        """Return the session's version. It is never older than the call."""
+        """Return the session's version. The read is linearizable."""
 
     async def read_local(self, session_id: str) -> Any:
-        """Return the version that this node has, which may be stale."""
+        """Return this node's local version, which may be stale."""
 
     async def leader(self) -> str | None:
-        """Return the name of the leader, or None if the callers cannot know it."""
+        """Return the name of the leader, or None if the callers cannot determine it."""
 
     def counters(self) -> Mapping[str, int]:
-        """Return what the node in this process has counted since its start. Empty if it runs elsewhere."""
+        """Return the counters of the node in this process, since startup. Empty if it runs elsewhere."""
 
 
 @runtime_checkable
 class OwningTarget(Protocol):
-    """A target whose node can also say from memory whether it owns a session."""
+    """A target whose node can also check locally whether it owns a session."""
 
     def owns(self, session_id: str, version: Any) -> bool:
         """Return whether this node may act for the session now. Does no I/O."""

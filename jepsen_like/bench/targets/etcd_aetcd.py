@@ -11,7 +11,7 @@ from jepsen_like.bench.targets.base import Refused, state_of
 
 
 class Aetcd:
-    """The version of a session is etcd's own: it says how often the key was written."""
+    """A session's version is etcd's key version, which counts the writes to the key."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         self._client = aetcd.Client(host="127.0.0.1", port=given["port"])

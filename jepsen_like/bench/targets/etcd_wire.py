@@ -9,9 +9,9 @@ from typing import Any
 from jepsen_like.bench.targets.base import Refused, state_of
 from jepsen_like.bench.targets.grpc_wire import GrpcConnection, request_headers
 
-# Numbers of fields in etcd's rpc.proto and kv.proto
+# Field numbers in etcd's rpc.proto and kv.proto
 COMPARE, SUCCESS = 1, 2  # TxnRequest
-COMPARE_KEY, COMPARE_VERSION = 3, 4  # Compare; "equal" and "version" are the defaults of the two fields before
+COMPARE_KEY, COMPARE_VERSION = 3, 4  # Compare; "equal" and "version" are the defaults of the first two fields
 OP_PUT = 2  # RequestOp
 KEY, VALUE = 1, 2  # PutRequest
 RANGE_KEY, SERIALIZABLE = 1, 7  # RangeRequest
@@ -21,7 +21,7 @@ HEADER, MEMBER, LEADER = 1, 2, 4  # StatusResponse, ResponseHeader, StatusRespon
 
 
 def varint(value: int) -> bytes:
-    """Return a number in the variable length that protobuf uses."""
+    """Encode a number as a protobuf varint."""
     found = bytearray()
     while value > 0x7F:
         found.append(value & 0x7F | 0x80)
@@ -31,12 +31,12 @@ def varint(value: int) -> bytes:
 
 
 def number_field(field: int, value: int) -> bytes:
-    """Return a field of a message that holds a number."""
+    """Encode a numeric field."""
     return varint(field << 3) + varint(value)
 
 
 def bytes_field(field: int, value: bytes) -> bytes:
-    """Return a field of a message that holds bytes, text or another message."""
+    """Encode a field that holds bytes, text or a nested message."""
     return varint(field << 3 | 2) + varint(len(value)) + value
 
 
@@ -115,7 +115,7 @@ class Wire:
         return version
 
     async def leader(self) -> str | None:
-        """Return this node's name if it leads, or None. It knows the other nodes by number only."""
+        """Return this node's name if it is the leader, or None. etcd identifies the other nodes only by number."""
         reply = dict(fields(await self._connection.call(self._status, b"")))
         header = reply.get(HEADER)
         member = dict(fields(header)).get(MEMBER) if isinstance(header, bytes) else None

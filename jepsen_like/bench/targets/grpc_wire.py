@@ -1,8 +1,8 @@
-"""As much of gRPC as the benchmark needs: many simple calls at once over one HTTP/2 connection without TLS.
+"""As much of gRPC as the benchmark needs: many concurrent unary calls over one HTTP/2 connection without TLS.
 
 A call costs a fraction of the CPU time that a general-purpose client needs, so that the server is measured. Requests
-are frames with precomputed headers. All frames of one turn of the event loop are written together. The
-headers of answers are not decoded, so this needs no state for their compression. It tells the server to use none.
+are frames with precomputed headers. All frames of one turn of the event loop are written together. Response headers are
+not decoded, so this keeps no header compression state. It tells the server to use none.
 
 The formats are in RFC 9113 (frames and flow control), in RFC 7541 (headers), and in the description of gRPC over
 HTTP/2.
@@ -34,7 +34,7 @@ _PREFIX = struct.Struct(">BI")  # of a gRPC message: not compressed, length
 
 
 class CallFailed(Exception):  # noqa: N818 - says what happened
-    """The call got no answer, or one without a message."""
+    """The call got no response, or one without a message."""
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
@@ -55,22 +55,22 @@ def _text(value: str) -> bytes:
 
 
 class GrpcConnection(asyncio.Protocol):
-    """One connection to a server, for many calls at once. When it ends, all calls fail."""
+    """One connection to a server, for many concurrent calls. When it closes, all calls fail."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.WriteTransport | None = None
         self._input = bytearray()
         self._output: list[bytes] = []
-        self._waiting: deque[tuple[int, bytes]] = deque()  # bodies that wait until the server takes more bytes
+        self._waiting: deque[tuple[int, bytes]] = deque()  # bodies blocked by flow control
         self._window = FIRST_WINDOW_BYTES
-        self._received = 0  # bytes since this side last allowed the server to send more
+        self._received = 0  # bytes received since the last window update
         self._next_stream = 1
         self._calls: dict[int, asyncio.Future[bytes]] = {}
         self._bodies: dict[int, bytes] = {}
 
     def call(self, headers: bytes, message: bytes) -> asyncio.Future[bytes]:
-        """Send a request. The result is the message of the answer."""
+        """Send a request. The result is the response message."""
         stream = self._next_stream
         self._next_stream += 2
         future: asyncio.Future[bytes] = self._loop.create_future()
@@ -168,7 +168,7 @@ class GrpcConnection(asyncio.Protocol):
             self._received = 0
 
     def _finish(self, stream: int) -> None:
-        """Settle a call. It has failed if the answer holds no complete message. Only the headers would say why."""
+        """Complete a call. It fails if the response contains no complete message. Only the headers would say why."""
         future = self._calls.pop(stream, None)
         body = self._bodies.pop(stream, b"")
         if future is None or future.done():

@@ -1,4 +1,4 @@
-"""An event loop that has nothing to do, in a process of its own. It is a baseline, not a system under test.
+"""An idle event loop in a separate process. It is a baseline, not a system under test.
 
 How late its timer fires shows what the machine alone does to a loop while other processes compete for its CPUs.
 """
@@ -12,7 +12,7 @@ from jepsen_like.bench.targets.raftstore_scale import LoopMonitor
 
 
 class IdleLoop:
-    """Answers nothing but `watch` and `watched`."""
+    """Handles only `watch` and `watched`."""
 
     def __init__(self) -> None:
         self._monitor = LoopMonitor()
@@ -29,7 +29,7 @@ class IdleLoop:
         return {}
 
     async def watched(self) -> dict[str, Any]:
-        """Return what was seen since then."""
+        """Return the lag measured since `watch`."""
         return self._monitor.take()
 
 

@@ -1,7 +1,7 @@
 """Watches the lease of a node under load, and records what delayed the node when a renewal came late.
 
-A *close call* is a renewal that found little of the lease left. A *hold-up* is a time in which one part of the node
-stalled. A renewal needs a majority, so the cause of a close call may lie in another process: the trial compares
+A *close call* is a renewal that came shortly before the lease expired. A *hold-up* is a time in which one part of the
+node stalled. A renewal needs a majority, so the cause of a close call may lie in another process: the trial compares
 the notes of all nodes. Times are nanoseconds of CLOCK_BOOTTIME, which all processes of a machine share.
 """
 
@@ -20,14 +20,14 @@ from raftstore.system.clock import SystemClock
 
 POLL_S = 0.005
 HOLD_UP_MIN_NS = 30_000_000
-HOLD_UPS_KEPT = 2_000  # of each cause, the longest
+HOLD_UPS_KEPT = 2_000  # the longest ones for each cause
 CLOSE_CALLS_KEPT = 20  # the closest
 
 COLLECTOR = "Python's garbage collector"
-PROCESS = "no CPU for the process"  # or for its watching thread, because another one keeps the interpreter's lock
+PROCESS = "no CPU for the process"  # or for its watching thread, because another one holds the GIL
 LOOP = "a busy event loop"
 DISK = "a slow write of the log"
-CAUSES = (COLLECTOR, PROCESS, LOOP, DISK)  # Each can also appear as the later ones.
+CAUSES = (COLLECTOR, PROCESS, LOOP, DISK)  # Each cause can also trigger those after it.
 
 
 class LeaseWatch:
@@ -71,7 +71,7 @@ class LeaseWatch:
         while True:
             now_ns = SystemClock.now_ns()
             left_ms = (until_ns - now_ns) / 1e6
-            newest_ns = self._node.lease_until_ns or until_ns  # It is 0 after the end of a lease.
+            newest_ns = self._node.lease_until_ns or until_ns  # It is 0 once a lease has expired.
             if newest_ns != until_ns:
                 _keep_greatest(self._close_calls, (-left_ms, renewed_ns, now_ns), CLOSE_CALLS_KEPT)
                 until_ns, renewed_ns = newest_ns, now_ns

@@ -1,6 +1,6 @@
 """raftstore as a gateway embeds it: the node runs in the callers' process.
 
-Earlier releases run this too (`--beside`), so it uses only names that they all have.
+Earlier releases run this too (`--beside`), so it uses only names common to all of them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ BINDING = Binding("t1", "udp", "198.51.100.7:51820")
 
 
 class Embedded:
-    """One node. With `own_thread` it has an event loop and a thread of its own, as it does by default."""
+    """One node. With `own_thread` it has its own event loop and thread, as it does by default."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         self._node = LocalNode(ClusterConfig.load(given["config"]), given["node"], own_thread=given["own_thread"])

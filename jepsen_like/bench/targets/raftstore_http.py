@@ -13,7 +13,7 @@ from raftstore.types import Session
 
 
 class Http:
-    """One client with its usual settings. If more than CALLS_AT_ONCE_MAX calls are made at once, the others wait."""
+    """One client with default settings. If more than CALLS_AT_ONCE_MAX calls are made at once, the others wait."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         self._client = Client(given["endpoint"])

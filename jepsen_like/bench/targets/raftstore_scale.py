@@ -44,13 +44,13 @@ class LoopMonitor:
     def __init__(self) -> None:
         self.is_writing = False  # whether a snapshot is being written
         self.begun = 0  # how many snapshots have begun so far
-        self.snapshot_ns: list[int] = []  # how long each snapshot took that began and ended while this watched
+        self.snapshot_ns: list[int] = []  # the duration of each snapshot taken entirely during the measurement
         self.worst_ns = {"quiet": 0, "snapshot": 0}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._due_ns = 0
         self._was = (False, 0)
-        self._begun_before = 0  # how many snapshots had begun when this began to watch
+        self._begun_before = 0  # how many snapshots had begun when the measurement started
 
     def begin(self) -> None:
         """Start measuring, until `take` is called. At other times this costs nothing."""
@@ -86,7 +86,7 @@ class LoopMonitor:
         self._again()
 
     def take(self) -> dict[str, Any]:
-        """Stop watching, and return what was seen, in milliseconds."""
+        """Stop measuring, and return the results, in milliseconds."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -122,7 +122,7 @@ class WatchedWorker(StorageWorker):
 
 
 class ScaleTarget(Embedded):
-    """The requests of the trial. Each method with plain arguments and a JSON answer is one."""
+    """Handles the trial's requests. Each method with plain arguments and a JSON result is a request."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         self._monitor = LoopMonitor()
@@ -146,7 +146,7 @@ class ScaleTarget(Embedded):
         """Return the id of this node's session with that number."""
         return f"{self._name}{number:0>{ID_LENGTH - len(self._name)}}"
 
-    # ---- what the trial asks
+    # ---- the trial's requests
     async def view(self) -> dict[str, Any]:
         """Return the node's own status."""
         status = self._node.status()
@@ -168,7 +168,7 @@ class ScaleTarget(Embedded):
         return {}
 
     async def watched(self) -> dict[str, Any]:
-        """Return what was seen since then."""
+        """Return the lag measured since `watch`."""
         assert self._worker is not None
         return await self._worker.on_its_loop(self._monitor.take)
 
@@ -179,7 +179,7 @@ class ScaleTarget(Embedded):
         return {**found, "seconds": (time.perf_counter_ns() - begun_ns) / 1e9}
 
     async def fill(self, first: int, last: int, callers: int, due_after_ms: int | None = None) -> dict[str, Any]:
-        """Create the sessions from `first` to before `last`.
+        """Create the sessions in `range(first, last)`.
 
         With `due_after_ms` the TTLs of all of them expire together, that long from now.
         """
@@ -204,13 +204,13 @@ class ScaleTarget(Embedded):
             self._refusals[str(problem.reason)] += 1
             await asyncio.sleep(RETRY_S)
             return False
-        except Rejected as refusal:  # An earlier attempt, whose outcome was unknown, has created the session.
+        except Rejected as refusal:  # An earlier attempt, whose outcome was unknown, created the session.
             self._refusals[str(refusal.reason)] += 1
             return refusal.session is not None
         return True
 
     async def walk(self, first: int, last: int, callers: int, seconds: float, one_each: bool = False) -> dict[str, Any]:
-        """Let callers reattach the sessions from `first` to before `last`, over and over.
+        """Let callers reattach the sessions in `range(first, last)` repeatedly.
 
         Each caller has its own part of them. With `one_each` it has only one session, and these are spread evenly among
         the others.

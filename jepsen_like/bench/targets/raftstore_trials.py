@@ -1,7 +1,7 @@
-"""raftstore embedded, with what the trials ask of it: callers that never give up, takeovers, and the state of the node.
+"""raftstore embedded, with what the trials need: callers that never give up, takeovers, and the state of the node.
 
-Every caller reattaches a session of its own in a loop, whatever the result. The memory that it needs for counting
-does not grow. Times are nanoseconds of CLOCK_BOOTTIME, which all processes of a machine share.
+Every caller reattaches a session of its own in a loop, whatever the result. Its counters use constant memory. Times are
+nanoseconds of CLOCK_BOOTTIME, which all processes of a machine share.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class TirelessCallers:
                 raise problem
 
     def take(self) -> dict[str, Any]:
-        """Return what was counted since the last call."""
+        """Return the counts since the last call."""
         found = {
             "seconds": (self._now_ns() - self._since_ns) / 1e9,
             "outcomes": dict(self._outcomes),
@@ -83,7 +83,7 @@ class TirelessCallers:
         return found
 
     async def first_commit(self, after_ns: int) -> int:
-        """Return when the first operation was committed that began after `after_ns`. Waits for one if necessary."""
+        """Return the commit time of the first operation that began after `after_ns`. Waits for one if necessary."""
         known = next((ended for begun, ended in self._recent if begun > after_ns), None)
         if known is not None:
             return known
@@ -138,7 +138,7 @@ class TirelessCallers:
 
 
 class Trials(Embedded):
-    """The requests of the trials. Each method with plain arguments and a JSON answer is one."""
+    """Handles the trials' requests. Each method with plain arguments and a JSON result is a request."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         super().__init__(given)
@@ -153,7 +153,7 @@ class Trials(Embedded):
         return {**found, "connected": sum(row["connected"] for row in status["peers"])}
 
     async def queues(self) -> dict[str, Any]:
-        """Return how much waits in each queue of this node."""
+        """Return the length of each of this node's queues."""
         status = self._node.status()
         found = {name: int(status["counters"][name]) for name in QUEUES}
         found["entries_not_applied"] = status["last_index"] - status["applied_index"]
@@ -161,7 +161,7 @@ class Trials(Embedded):
         return found
 
     async def leases(self) -> dict[str, Any]:
-        """Return the least remaining lease time in milliseconds, and how many sessions were lost to lease expiry."""
+        """Return the minimum remaining lease time in milliseconds, and how many sessions were lost to lease expiry."""
         assert self._watch is not None
         return self._watch.summary()
 
@@ -188,7 +188,7 @@ class Trials(Embedded):
         return self._trying().take()
 
     async def first_commit(self, after_ns: int) -> dict[str, Any]:
-        """Return when the first operation was committed that began after `after_ns`."""
+        """Return the commit time of the first operation that began after `after_ns`."""
         return {"at_ns": await self._trying().first_commit(after_ns)}
 
     async def end(self) -> dict[str, Any]:
@@ -201,7 +201,7 @@ class Trials(Embedded):
             raise ValueError("There are no callers yet. Ask for `gather` first.")
         return self._callers
 
-    # ---- sessions that change their owner
+    # ---- sessions that change ownership
     async def own(self, sessions: int) -> dict[str, Any]:
         """Create sessions that this node owns, and return their ids and versions."""
         made = await asyncio.gather(*(self.create(uuid.uuid4().hex) for _ in range(sessions)))

@@ -33,7 +33,7 @@ def command(*parts: bytes) -> bytes:
 
 
 def take_reply(data: bytes | bytearray, at: int) -> tuple[Reply | RedisFailed, int] | None:
-    """One simple reply and where it ends; None if it is incomplete."""
+    """Parse one simple reply, and return it with its end offset, or None if it is incomplete."""
     end = data.find(b"\r\n", at)
     if end < 0:
         return None
@@ -131,7 +131,7 @@ def _answer(future: asyncio.Future[Reply], reply: Reply | RedisFailed) -> None:
 
 
 class Redis:
-    """Changes and reads at the master; local reads at the callers' local server."""
+    """Sends writes and reads to the master, and local reads to the callers' own server."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         self._master_port = given["master_port"]

@@ -1,7 +1,7 @@
 """Stock PySyncObj as a gateway would embed it, tuned: the tick, the batches and the queue as its documentation allows.
 
-It writes a journal and never syncs it. Its own thread does all the work; answers cross to the callers' event loop many
-at a time. It has no linearizable read: a read goes through the log, which is the one way that its users have.
+It writes a journal and never syncs it. Its own thread does all the work; answers cross to the callers' event loop in
+batches. It has no linearizable read: a read goes through the log, which is the only option for its users.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class ReplicatedSessions(SyncObj):  # type: ignore[misc]  # the library ships no
 
     @replicated  # type: ignore[untyped-decorator]
     def change(self, key: str, expected: int, state: bytes) -> int:
-        """The new version, or 0 when it was not the expected one."""
+        """The new version, or 0 on a version mismatch."""
         version = self.sessions.get(key, (0, b""))[0]
         if version != expected:
             return 0
@@ -56,7 +56,7 @@ class ReplicatedSessions(SyncObj):  # type: ignore[misc]  # the library ships no
 
 
 class Stock:
-    """Commands from the callers' loop, answers from the library's thread."""
+    """Submits commands from the callers' loop, and receives results from the library's thread."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         self._given = given

@@ -55,7 +55,7 @@ QUICK: dict[str, Mapping[str, Any]] = {
 
 
 def sized(name: str, *, quick: bool, given: Mapping[str, Any]) -> Trial:
-    """Return a trial with its full size, or with its quick one. Sizes that are given, and not None, replace those."""
+    """Return a trial with its full size, or with its quick one. Explicit sizes override those, unless they are None."""
     trial: Any = TRIALS[name]
     fields = {field.name for field in dataclasses.fields(trial)}
     chosen = {key: value for key, value in given.items() if value is not None and key in fields}

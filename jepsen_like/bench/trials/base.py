@@ -35,7 +35,7 @@ class Figure:
 
 @dataclass
 class TrialResult:
-    """What a trial found, in plain JSON types."""
+    """The results of a trial, in plain JSON types."""
 
     figures: dict[str, Any]
     findings: list[Figure]

@@ -107,7 +107,7 @@ async def _fill(cluster: TrialCluster, node: str, sessions: int) -> None:
 
 
 async def _audit_written(cluster: TrialCluster) -> None:
-    """Wait until the audit files have nearly caught up, so that their cost counts for the work that caused it."""
+    """Wait until the audit files have nearly caught up, so that their cost is attributed to the work that caused it."""
 
     async def is_written() -> bool:
         return all(view["audit_backlog"] <= AUDIT_BACKLOG_MAX for view in await cluster.ask_all("view"))

@@ -11,7 +11,7 @@ from jepsen_like.bench.targets.lease_watch import CAUSES
 
 @dataclass(frozen=True)
 class CloseCall:
-    """A renewal at `node` that found `left_ms` of the lease.
+    """A renewal at `node` with `left_ms` of the lease remaining.
 
     `hold_ups_ms` gives, for each cause, how long it delayed each node since the previous renewal.
     """

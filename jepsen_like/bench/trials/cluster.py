@@ -26,7 +26,7 @@ AGREE_WAIT_S = 60.0
 
 
 class TrialCluster:
-    """Three nodes. Those that are killed or frozen are not asked."""
+    """Three nodes. Killed and frozen nodes receive no requests."""
 
     def __init__(self, cluster: BenchCluster) -> None:
         self._cluster = cluster
@@ -48,7 +48,7 @@ class TrialCluster:
         return await self._cluster.ask(node, do, **arguments)
 
     async def ask_all(self, do: str, nodes: Sequence[str] | None = None, **arguments: Any) -> list[dict[str, Any]]:
-        """Send a request to all nodes that run, or to those given, at once. The answers come in the same order."""
+        """Send a request concurrently to the given nodes, or to all running ones. Returns the responses in order."""
         chosen = self.present if nodes is None else nodes
         return list(await asyncio.gather(*(self.ask(node, do, **arguments) for node in chosen)))
 
@@ -59,14 +59,14 @@ class TrialCluster:
 
     # ---- what happens to nodes
     def kill(self, node: str) -> int:
-        """Kill a node, and return the time of that in nanoseconds. Does not wait for the process to exit."""
+        """Kill a node, and return the timestamp in nanoseconds. Does not wait for the process to exit."""
         moment_ns = self.now_ns()
         self._nodes.processes[node].begin_kill()
         self._away.add(node)
         return moment_ns
 
     def freeze(self, node: str) -> int:
-        """Stop a node from running until `thaw`, and return the time of that in nanoseconds."""
+        """Suspend a node until `thaw`, and return the timestamp in nanoseconds."""
         moment_ns = self.now_ns()
         self._nodes.freeze(node)
         self._away.add(node)
@@ -78,7 +78,7 @@ class TrialCluster:
         self._away.discard(node)
 
     async def restart(self, node: str) -> None:
-        """Start a killed node again with its old files, and return when it is ready."""
+        """Restart a killed node with its old files, and return when it is ready."""
         await self._nodes.wait_ended(node, EXIT_WAIT_S)
         await self._nodes.start(node)
         await self._nodes.answer(node)
@@ -86,7 +86,7 @@ class TrialCluster:
 
     # ---- waiting
     async def leader(self) -> str:
-        """Wait until all running nodes are ready, are connected to each other and name the same leader. Return it.
+        """Wait until all running nodes are ready, are connected to each other and agree on a leader. Return it.
 
         A node that comes back is ready as soon as its leader reaches it. If a trial killed that leader before the
         others have reached the node, there would be two faults at once.
@@ -119,7 +119,7 @@ async def three_nodes(
 ) -> AsyncIterator[TrialCluster]:
     """Start three nodes, which are ready inside this context and gone after it.
 
-    With `installation` they are those of another release. `settings` are tables of cluster.conf.
+    With `installation` they run another release. `settings` are tables of cluster.conf.
     """
     cluster = await RaftstoreEmbedded(target=target, settings=settings, installation=installation).start(directory)
     try:

@@ -30,7 +30,7 @@ class FleetProcesses(LocalProcesses):
 
 @dataclass(frozen=True)
 class Fleet:
-    """The fleet gets `settle_seconds` to become quiet, and is then watched for `seconds`."""
+    """The fleet gets `settle_seconds` to settle, and is then watched for `seconds`."""
 
     nodes: int = 32
     voters: int = 5

@@ -1,4 +1,4 @@
-"""Measures what the gate costs one packet, in CPU time of the thread that sends it.
+"""Measures the gate's per-packet cost, in CPU time of the thread that sends it.
 
 Datagrams are sent through veth links that differ only in their filter. Throughput through a whole tunnel would not
 work, because it varies by far more than the gate costs. The links alternate in many short turns, so that a slow period
@@ -56,7 +56,7 @@ def _sender(host: Namespace, number: int, cable: str) -> socket.socket:
 
 
 def _take_turns(senders: Mapping[str, socket.socket], first: int) -> dict[str, float]:
-    """Return the nanoseconds of one send through each cable."""
+    """Return the nanoseconds of one send through each link."""
     spent = {}
     for place in range(first, first + len(CABLES)):
         cable = CABLES[place % len(CABLES)]

@@ -17,7 +17,7 @@ from jepsen_like.bench.trials.gateway_site import GatewaySite, until
 
 
 async def probe_cost(mode: str, timing: Mapping[str, int] | None, seconds: float) -> dict[str, Any]:
-    """Return the percent of a core that each gateway has used, and the difference of the two sites' means."""
+    """Return each gateway's CPU usage in percent of a core, and the difference between the two sites' means."""
     async with GatewaySite(mode, timing) as probing, GatewaySite(mode, timing, probe=False) as quiet:
 
         async def are_proven() -> bool:
@@ -39,7 +39,7 @@ async def probe_cost(mode: str, timing: Mapping[str, int] | None, seconds: float
 
 
 def _cpu_seconds(site: GatewaySite) -> list[float]:
-    """Return what each node has used so far, with its child programs and its `wireguard-go`."""
+    """Return each node's usage so far, including its child programs and its `wireguard-go`."""
     devices = site.device_pids()
     of_each = ([process.pid, *([devices[n]] if n in devices else [])] for n, process in site.processes.items())
     return [sum(processes.cpu_seconds(pid, with_children=True) or 0.0 for pid in pids) for pids in of_each]

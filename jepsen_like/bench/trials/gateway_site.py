@@ -1,7 +1,7 @@
 """Three gateways in network namespaces, with many clients.
 
-The clients come from the file of a WireGuard server, with one IPv4 address each. Their sessions then get endpoints, as
-if each client had once been connected and had fallen silent, so a gateway that takes a client over sends it a handshake
+The clients come from a WireGuard server config, with one IPv4 address each. Their sessions then get endpoints, as
+if each client had once been connected and then gone idle, so a gateway that takes a client over sends it a handshake
 initiation, which an `AnsweringCrowd` answers. No namespace has a route that leads out of the site.
 
 The file names no `Endpoint`, because gateways would dial those forever, and never be idle.
@@ -47,7 +47,7 @@ def client_name(number: int) -> str:
 
 
 async def until(ask: Callable[[], Awaitable[T | None]], what: str) -> T:
-    """Wait as the trials of the tunnel do, but raise BenchFailed if that takes too long."""
+    """Wait like the tunnel trials, but raise BenchFailed if that takes too long."""
     return await waiting.until(ask, what, BenchFailed)
 
 
@@ -71,7 +71,7 @@ class GatewaySite(LabSite):
         return []
 
     async def wait_healthy(self) -> None:
-        """Wait until all gateways take clients."""
+        """Wait until all gateways accept clients."""
         await until(self.are_well, "all gateways are healthy")
 
     async def command(self, *words: str) -> float:
@@ -83,7 +83,7 @@ class GatewaySite(LabSite):
 
     # --- the clients --------------------------------------------------------------------------------------------------
     def write_server_file(self, keys: Sequence[str]) -> Path:
-        """Write the file of a WireGuard server with these peers. Call this while the gateways have no clients."""
+        """Write a WireGuard server config with these peers. Call this while the gateways have no clients."""
         sections = [f"[Interface]\nPrivateKey = {SERVER_KEY}\nListenPort = {PORT}\n"]
         sections += [
             f"[Peer]\n# Name = {client_name(number)}\nPublicKey = {key}\nAllowedIPs = {client_address(number)}/32\n"
@@ -96,7 +96,7 @@ class GatewaySite(LabSite):
         return path
 
     async def owner(self, session_id: str) -> str:
-        """Return the gateway that has this session."""
+        """Return the gateway that owns this session."""
         session = await until(partial(self.clients[self.node_ids[0]].get, session_id), f"{session_id} can be read")
         return session.owner
 
@@ -117,7 +117,8 @@ class GatewaySite(LabSite):
 
         await asyncio.gather(*(work() for _ in range(ENDPOINTS_AT_ONCE)))
 
-    # --- looking into the devices -------------------------------------------------------------------------------------
+    # --- inspecting the WG devices
+    # -------------------------------------------------------------------------------------
     async def all_served_at(self, node_ids: Collection[str]) -> float:
         """Wait until the devices of these gateways have all clients, and return when that was, by `time.monotonic`.
 
@@ -155,13 +156,13 @@ class GatewaySite(LabSite):
         return {n: each.process.pid for n, each in self.tunnels.items() if isinstance(each, UserspaceDevice)}
 
     def _routes(self, node_id: str) -> int:
-        """Return how many IPv4 routes the gateway's host has, without those to its own addresses."""
+        """Return how many IPv4 routes the gateway's host has, excluding those to its own addresses."""
         statistics = Path(f"/proc/{self.hosts[node_id].pid}/net/fib_triestat").read_text()
         return sum(int(count) for count in re.findall(r"^(?:Main|Id \d+):.*?Prefixes: +(\d+)", statistics, re.S | re.M))
 
 
 async def _output_of(command: list[str], name: str) -> bytes:
-    """Run a command, and return what it prints. Raises BenchFailed, with this name, if it fails or takes too long."""
+    """Run a command, and return its output. Raises BenchFailed, with this name, if it fails or takes too long."""
     process = await asyncio.create_subprocess_exec(
         *dies_with_parent(),
         *command,

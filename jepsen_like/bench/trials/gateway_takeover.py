@@ -25,7 +25,7 @@ ASK_EVERY_S = 0.1
 
 
 async def takeover(site: GatewaySite, crowd: AnsweringCrowd, settle_seconds: float) -> dict[str, Any]:
-    """Switch the gateway of the first client off. It is not the leader, so the results include no election."""
+    """Power off the first client's gateway. It is not the leader, so the results include no election."""
     await site.wait_healthy()
     victim = await site.owner(client_name(0))
     survivors = set(site.node_ids) - {victim}
@@ -85,7 +85,7 @@ async def _tally_when(crowd: AnsweringCrowd, holds: Callable[[Tally], bool], wha
 
 
 def _cpu_seconds(site: GatewaySite, crowd: AnsweringCrowd, node_ids: Collection[str]) -> dict[str, float]:
-    """Return what these gateways and the clients have used so far, under the names of the figures."""
+    """Return the resource usage of these gateways and the clients so far, keyed by figure name."""
     pids = {
         "takeover_cpu_s": [site.processes[node_id].pid for node_id in node_ids],
         "takeover_wireguard_go_cpu_s": [pid for node_id, pid in site.device_pids().items() if node_id in node_ids],

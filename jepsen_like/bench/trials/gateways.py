@@ -45,7 +45,7 @@ CHANGE_PAIRS = 10  # how often a client is added to the table and removed again
 class GatewaysTrial:
     """The sizes of the trial.
 
-    After the import the gateways get `settle_seconds` to become quiet, and are then watched for `seconds`. The
+    After the import the gateways get `settle_seconds` to settle, and are then watched for `seconds`. The
     installations in `beside` alternate with this one in every measurement that needs the clients.
     """
 
@@ -174,7 +174,7 @@ async def _change(site: GatewaySite) -> dict[str, Any]:
 
 
 def _used(site: GatewaySite) -> dict[str, dict[str, float | None]]:
-    """Return what each gateway has used so far, under the name that it has as a rate."""
+    """Return each gateway's resource usage so far, keyed by the name of the corresponding rate."""
 
     def percent(pid: int) -> float | None:
         seconds = processes.cpu_seconds(pid, with_children=True)

@@ -1,4 +1,4 @@
-"""Measures what three idle nodes cost: their CPU time and what they write, while they only have sessions to keep.
+"""Measures what three idle nodes cost: their CPU time and what they write, while they merely hold sessions.
 
 The kernel counts the time of the whole process: the node's event loop, its threads, and the reader of the trial's
 requests. The trial also reports how often the threads wake up. On a virtual machine waking up costs far more than the
@@ -24,7 +24,7 @@ CORE_PERCENT_MAX = 1.0
 class Idle:
     """The sizes of the trial.
 
-    The cluster has `idle_sessions` in all. It gets `settle_seconds` to become quiet, and is then watched for `seconds`.
+    The cluster has `idle_sessions` in all. It gets `settle_seconds` to settle, and is then watched for `seconds`.
     """
 
     idle_sessions: int = 1_000

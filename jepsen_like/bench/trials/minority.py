@@ -5,7 +5,7 @@ of loss to notice. Once the remaining node reports that it has no majority, its 
 may follow. A single commit or an unknown outcome ends the trial with an error.
 
 There are two loads: a steady stream of callers that come to an idle node, and callers that put the cluster under full
-load before the loss and continue afterwards. Each is tried with a node that led and with one that followed.
+load before the loss and continue afterwards. Each is tried with a leader and with a follower.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Minority:
             await cluster.ask(alone, "begin")
         else:
             await nap(LATE_S)
-        await cluster.ask(alone, "take")  # Answers from before the node knew of the loss do not count.
+        await cluster.ask(alone, "take")  # Responses sent before the node detected the loss do not count.
         await nap(self.seconds)
         found = await cluster.ask(alone, "take")
         for node in others:

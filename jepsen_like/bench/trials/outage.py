@@ -1,17 +1,17 @@
-"""Measures what an outage costs, in three kinds: the leader is killed, the leader is paused, and an owner is killed.
+"""Measures the cost of three kinds of outage: the leader is killed, the leader is paused, and an owner is killed.
 
 **Leader killed or paused.** A few callers run continuously on every node. The trial measures the time from the signal
 to the first commit of an operation that began after it, on another node. "Everywhere" is when both other nodes had such
 a commit. Then the node is restarted or resumed, and the trial waits for it.
 
-**Owner killed.** The node that dies owns two sessions. From its death on, each of the other nodes tries every 2 ms to
+**Owner killed.** The node that dies owns two sessions. Once it is dead, each of the other nodes tries every 2 ms to
 take one of them over. The trial measures how much later than the rules allow the failover was accepted.
 
 The rules allow it when the owner's lease has ended in cluster time. The node that took the session over reports that
 time afterwards, so no renewal is missed. It converts cluster time into CLOCK_BOOTTIME, which all processes of a machine
 share. Its estimate of cluster time is never ahead of the truth, so the earlier one of the two nodes' results counts.
 Two small errors remain: a millisecond of rounding, and the time of about one commit that a follower lags behind if the
-dead node led.
+dead node was the leader.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ def takeover(moment_ns: int, answers: Sequence[dict[str, Any]]) -> dict[str, Any
 
 
 def findings(figures: dict[str, Outages]) -> list[Figure]:
-    """Return the p99 of each kind that was tried. With fewer than a hundred outages that is the worst one."""
+    """Return the p99 of each kind that was measured. With fewer than a hundred outages that is the worst one."""
     kinds = {
         "killed": ("leader killed, first commit after", "first_ms", FIRST_COMMIT_MS_MAX),
         "paused": ("leader paused, first commit after", "first_ms", FIRST_COMMIT_MS_MAX),

@@ -17,7 +17,7 @@ from jepsen_like.bench.trials.cluster import nap
 
 @dataclass(frozen=True)
 class RestingWorker:
-    """One worker logs `handles` sessions in. It gets `settle_seconds` to become quiet, and is watched for `seconds`."""
+    """One worker logs `handles` sessions in. It gets `settle_seconds` to settle, and is watched for `seconds`."""
 
     handles: int = 10_000
     settle_seconds: float = 1.0

@@ -35,7 +35,7 @@ from jepsen_like.bench.trials.base import TrialResult
 from jepsen_like.bench.trials.cluster import TrialCluster, nap, three_nodes
 from jepsen_like.bench.trials.scale_findings import findings
 
-IDLE = "idle"  # the name of the process that only waits
+IDLE = "idle"  # the name of the idle process
 FEW = 1_000  # the number of sessions in the baseline cluster
 FILL_PART = 20_000  # how many sessions one request creates at a node
 LIGHT_CALLERS = 8  # per node
@@ -138,7 +138,7 @@ class ScaleRun:
         await asyncio.gather(*(self._cluster.ask(node, "room", sessions=count) for node, count in sessions.items()))
 
     async def fill(self, last: Mapping[str, int]) -> tuple[int, float]:
-        """Let every node create sessions until it has as many as `last` says.
+        """Have every node create sessions up to its count in `last`.
 
         Returns how many were created, and how many seconds that took.
         """
@@ -180,8 +180,8 @@ class ScaleRun:
     async def compared(self, few: ScaleRun) -> dict[str, Any]:
         """Put the same load on a cluster with few sessions and on this one, in turn. Each caller has one session.
 
-        Then callers go through all sessions of this cluster. That is another load, because each session is used only
-        once.
+        Then callers go through all sessions of this cluster. That is a different workload, because each session is used
+        only once.
         """
         scale = self._scale
         await few._room(dict.fromkeys(NODES, FEW))
@@ -214,13 +214,13 @@ class ScaleRun:
         )
         return summed(answers)
 
-    # ---- what goes through all sessions
+    # ---- work that scans every session
     async def _watch(self) -> None:
         """Start measuring the lag of the nodes' loops and of the idle loop."""
         await asyncio.gather(self._cluster.ask_all("watch"), self._idle.ask(IDLE, "watch"))
 
     async def _watched(self) -> list[dict[str, Any]]:
-        """What was seen since then, of each node and of the idle loop."""
+        """Return the lag measured since then, for each node and for the idle loop."""
         idle, seen = await asyncio.gather(self._idle.ask(IDLE, "watched"), self._cluster.ask_all("watched"))
         return [{**one, "idle_ms": idle["worst_ms"]["quiet"]} for one in seen]
 
@@ -237,7 +237,7 @@ class ScaleRun:
         return {**joined(parts), **stalls(await self._watched())}
 
     async def expiry(self) -> dict[str, Any]:
-        """Let many sessions of one node be due at once, under a light load."""
+        """Make many sessions of one node expire at once, under a light load."""
         scale = self._scale
         node = NODES[0]
         first = self.shares[node]
@@ -275,7 +275,7 @@ class ScaleRun:
         return {**found, "before": before, "meanwhile": load, **stalls(await self._watched())}
 
     async def _meanwhile(self, work: Awaitable[T], callers: int, of: tuple[str, ...]) -> tuple[T, dict[str, Any]]:
-        """Run callers at these nodes until the work is done. Returns the result of the work, and theirs."""
+        """Run callers at these nodes until the work is done. Returns the results of the work and of the callers."""
         task = asyncio.ensure_future(work)
         parts = []
         try:

@@ -4,15 +4,15 @@ The first half of the run is warm-up. Of the second half, the first third is com
 
 - Memory has grown if its median is more than MEMORY_PERCENT_MAX higher.
 - Descriptors and threads have grown if their median is higher at all.
-- Queues go up and down with the load. A queue has grown if its last median is above everything that the first third
-  held.
+- Queues go up and down with the load. A queue has grown if its last median is above every sample of the first third.
 
 If the run is shorter than JUDGED_FROM_S, memory and queues are not checked.
 
-Nodes must also renew their leases in time. If one does not, others take its sessions over without a fault. `timing`
-shows with which leases that happens. The trial names the renewals that were slowest, and what delayed them.
+Nodes must also renew their leases in time. If one does not, others take its sessions over without a fault. Vary
+`timing` to find the lease lengths at which that happens. The trial names the renewals that were slowest, and what
+delayed them.
 
-The log since the last snapshot is kept in memory. With the usual settings full load fills 256 MB with it in minutes,
+The log since the last snapshot is kept in memory. With the default settings full load fills 256 MB with it in minutes,
 and then it shrinks again. That is not a leak, but it would look like one here, so this trial takes snapshots eight
 times as often.
 """

@@ -44,7 +44,7 @@ class UsersNode(UsersProgram):
 
 
 class Nodes(Gateways):
-    """The cluster of a gateway's check, with another program."""
+    """The same cluster as in a gateway check, running a different program."""
 
     def __init__(self, subject: NodeSubject, directory: Path) -> None:
         settings = Subject(timing=subject.timing)
@@ -57,7 +57,7 @@ class Nodes(Gateways):
 
 
 class NodeFaults(FaultInjector):
-    """The faults of a gateway's check, and an outage of the whole cluster."""
+    """The same faults as in a gateway check, plus an outage of the whole cluster."""
 
     def __init__(self, nodes: Nodes) -> None:
         # Only `play_operator` needs accounts and clients. Here the nodes take over on their own.

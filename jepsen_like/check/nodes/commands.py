@@ -52,7 +52,7 @@ class NodeSubject:
     name: str
     node: Command
     probe: Command
-    clients_reattach: bool  # A node need not serve a client that has not asked it.
+    clients_reattach: bool  # A node need not serve a client that has not contacted it.
     timing: Mapping[str, int]
     pings_previous: bool = False  # The probe answers `ping-previous`. Released probes may fail on an unknown line.
 

@@ -26,7 +26,7 @@ KINDS = (CRASH, PAUSE, CUT_OFF, DRAIN, OUTAGE)
 
 
 def plan(seed: int, round_number: int) -> list[tuple[str, float]]:
-    """Return each kind of fault once, and how many leases it lasts. In every second round they are short."""
+    """Return each kind of fault once, with its duration in leases. Every other round uses short faults."""
     rng = random.Random(f"{seed}:faults:{round_number}")
     kinds = rng.sample(KINDS, len(KINDS))
     return [

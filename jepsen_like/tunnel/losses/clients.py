@@ -36,7 +36,7 @@ from raftstore.wireguard.clients.keys import new_key, public_key
 
 SEND_EVERY_S = 0.2
 TCP_EVERY_TURNS = 5
-TCP_TIMEOUT_MS = 35_000  # A connection whose data is not acknowledged for this long breaks.
+TCP_TIMEOUT_MS = 35_000  # A connection fails if its data stays unacknowledged for this long.
 PAYLOAD_BYTES = 64  # A keepalive has none, so WireGuard's counters can tell the two apart.
 
 Target = tuple[str, int]
@@ -66,7 +66,7 @@ class TunnelClient:
         self.habit = habit
         self.address = str(ip_address(TUNNEL_ADDRESS) + 1 + number)
         self.requests: list[Request] = []
-        self.has_tunnel = False  # whether a request has ever been answered
+        self.has_tunnel = False  # whether any request has been answered
         self.is_dialing = False  # whether it has started to open its TCP connection
         self.is_connected = False  # whether that connection has ever carried an answer
         self.is_broken = False
@@ -169,7 +169,7 @@ class Conversations:
             self._datagrams[client.number].sendto(header.ljust(PAYLOAD_BYTES), target)
 
     def _note_answer(self, receiver: socket.socket) -> None:
-        """Handle an answer at a client. For one-way traffic, the arrival at the server takes its place."""
+        """Handle an answer at a client. For one-way traffic, arrival at the server counts instead."""
         payload, sender = receiver.recvfrom(PAYLOAD_BYTES)
         if sender == RESOLVER:
             self.resolver_answers += 1

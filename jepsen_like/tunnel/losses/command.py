@@ -32,7 +32,7 @@ from raftstore.testing.child import EXIT_WAIT_S, ChildProcess, python_environmen
 from raftstore.testing.devices import implementation
 
 POLL_S = 0.2
-START_EVERY_S = 3.0  # Starting nodes is CPU-heavy, and would starve the rows that are running.
+START_EVERY_S = 3.0  # Starting nodes is CPU-heavy, and would starve the experiments in progress.
 SETUP_MAX_S = 600.0  # how much longer than its `watch_s` a row may take
 LOG_NAME = "trial.log"
 
@@ -127,7 +127,7 @@ def losses_command(
 
 
 def _run_rows(names: Sequence[str], jobs: int, directory: Path, arguments: Sequence[str]) -> None:
-    """Run each row in a process of its own, the longest first."""
+    """Run each row's experiment in a separate process, longest first."""
     waiting = deque(sorted(names, key=lambda name: -ROWS[name].watch_s))
     running: dict[str, tuple[ChildProcess, float]] = {}  # with the deadline of each
     try:

@@ -1,4 +1,4 @@
-"""Defines how many seconds a client has lost, and how often the virtual IP has moved."""
+"""Computes each client's downtime, and the number of virtual IP moves."""
 
 from __future__ import annotations
 
@@ -49,9 +49,9 @@ def outages(requests: Sequence[Request], start_s: float, end_s: float) -> list[O
 
 @dataclass(frozen=True)
 class Loss:
-    """What the clients of a cluster, or those of a plain server, have lost in one row."""
+    """The downtime of a cluster's or a plain server's clients in one experiment."""
 
-    lost_s: float  # by the client that lost most
+    lost_s: float  # of the worst-affected client
     is_still_down: bool  # whether a client had not recovered when the row ended
     broken: int  # TCP connections
     outages: list[list[Outage]]  # of each client

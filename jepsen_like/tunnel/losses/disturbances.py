@@ -137,7 +137,7 @@ def _between(one: int, other: int, side: str) -> list[str]:
     return [f"iifname {port_of(a, side)} oifname {port_of(b, side)}" for a, b in ((one, other), (other, one))]
 
 
-# --- faults that no move can help -------------------------------------------------------------------------------------
+# --- faults that no move can cure -------------------------------------------------------------------------------------
 def server_leaves(site: Site) -> None:
     """Cut the server off."""
     site.net.switch.ip(f"link set {port_of(SERVER_NUMBER, INNER)} nomaster")

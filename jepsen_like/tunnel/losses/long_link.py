@@ -22,7 +22,7 @@ _IDLE_S = 0.1
 
 
 class LongLink:
-    """Sits between a switch port and its bridge. `loss` is the share of frames that each direction loses."""
+    """Sits between a switch port and its bridge. `loss` is the frame loss rate in each direction."""
 
     def __init__(self, switch: Namespace, port: str, bridge: str, rtt_ms: int, loss: float) -> None:
         self._delay_s = rtt_ms / 2_000

@@ -1,6 +1,7 @@
 """A small machine for a gateway or the plain server, made of cgroups. Its load cannot exhaust the real machine.
 
-As under systemd, the node's service and all other work are two siblings, and the service has the unit's reserve.
+As under systemd, the node's service and all other work are sibling cgroups, and the service gets the unit's
+reservations.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ from raftstore.testing.child import EXIT_WAIT_S, ChildProcess, kill_all
 from raftstore.testing.waiting import wait_until
 
 CGROUPS = Path("/sys/fs/cgroup")
-CPU_QUOTA_US = 25_000  # of each 100 ms, so a quarter of a CPU
-MACHINE_WEIGHT = 800  # so that it gets this quarter even while other rows run
+CPU_QUOTA_US = 25_000  # per 100 ms, which is a quarter of a CPU
+MACHINE_WEIGHT = 800  # high enough to get the full CPU quota while other experiments run
 MEMORY_BYTES = 512 << 20
-MEMORY_LEFT_BYTES = 16 << 20  # what the memory hog leaves for the page cache and for the growth of others
+MEMORY_LEFT_BYTES = 16 << 20  # what the memory hog leaves for the page cache and for other processes to grow
 BACKUP_JOBS = 8
 
 SERVICE = "service"
@@ -41,18 +42,18 @@ with tempfile.TemporaryFile(dir="/var/tmp") as file:
 
 
 def unit_setting(name: str) -> str:
-    """Return a value of the packaged systemd unit."""
+    """Return a setting from the packaged systemd unit."""
     lines = deploy.text(deploy.UNIT).splitlines()
     return next(line.partition("=")[2] for line in lines if line.startswith(f"{name}="))
 
 
 def cgroup_version() -> int:
-    """Return which version of cgroups has the controllers here. Version 1 has nothing like `MemoryMin`."""
+    """Return the cgroup version that provides the controllers here. Version 1 has nothing like `MemoryMin`."""
     return 2 if (CGROUPS / "cgroup.controllers").exists() else 1
 
 
 class SmallMachine:
-    """Its memory is limited from the start, and its CPU from the first load on. Raises TrialError without cgroups."""
+    """Memory is limited from the start, and CPU once the first load starts. Raises TrialError without cgroups."""
 
     def __init__(self) -> None:
         self._made: list[Path] = []
@@ -143,7 +144,7 @@ class SmallMachine:
 
 
 def _own_group(controller: str) -> Path:
-    """Return this process's cgroup of version 1. Below it, the limits that this process was given still hold."""
+    """Return this process's v1 cgroup. Its limits also apply to the cgroups below it."""
     for line in Path("/proc/self/cgroup").read_text().splitlines():
         _, controllers, path = line.split(":", 2)
         if controller in controllers.split(","):

@@ -54,7 +54,7 @@ class LossesNetwork(GatewayNetwork):
         )
         # A redirect would outlast the next move of a routed virtual IP.
         set_sysctls(self.router, {"ip_forward": 1, "conf/all/send_redirects": 0, "conf/outer/send_redirects": 0})
-        # The clients' sockets are bound to their tunnels, to which no route leads.
+        # The clients' sockets are bound to their tunnels, which have no routes.
         set_sysctls(self.near, {"conf/all/rp_filter": 0, "conf/default/rp_filter": 0})
 
     def drop_frames(self, *matches: str) -> None:
@@ -65,5 +65,5 @@ class LossesNetwork(GatewayNetwork):
 
 
 def port_of(number: int, side: str) -> str:
-    """Return the name of the switch port that leads to a host."""
+    """Return the name of a host's switch port."""
     return f"{side}-{number}"

@@ -24,7 +24,7 @@ _HEADINGS = (
 
 @dataclass(frozen=True)
 class RowResult:
-    """What one row has measured."""
+    """The results of one experiment."""
 
     row: str
     what: str
@@ -39,7 +39,7 @@ class RowResult:
 
     @classmethod
     def read(cls, path: Path) -> RowResult:
-        """Read what `write_json` has written."""
+        """Parse the output of `write_json`."""
         fields = json.loads(path.read_text())
         return cls(**{**fields, "cluster": Loss(**fields["cluster"]), "plain": Loss(**fields["plain"])})
 

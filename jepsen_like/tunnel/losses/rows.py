@@ -59,7 +59,7 @@ FAILING_ANNOUNCEMENTS: list[Step] = [(0, holder(cannot_announce)), (0, standby(c
 
 @dataclass(frozen=True)
 class Row:
-    """One experiment. Its `steps` are in the order of their times."""
+    """One experiment. Its `steps` are in chronological order."""
 
     name: str
     what: str
@@ -129,7 +129,7 @@ _ROWS = [
     Row("between-racks", "The standby leads, and loses the holder and the server.",
         [(0, standby(loses_holder_and_server))], ACTIVE, STANDBY_LEADS),
 
-    # --- what no move can help ---
+    # --- faults that no move can cure ---
     Row("server-outage", "The server is away for 20 s.",
         [(0, server_leaves), (20, server_returns)], watch_s=55),
     Row("one-way", "Clients send, and the server never answers.",

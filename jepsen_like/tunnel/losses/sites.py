@@ -67,7 +67,7 @@ def timing_for(short_lease_ms: int) -> dict[str, int]:
 
 
 class Site(ABC):
-    """What a disturbance can reach. A gateway is named by the number of its host."""
+    """The target of a disturbance. Gateways are identified by host number."""
 
     net: LossesNetwork
     holder: int  # when the row starts
@@ -87,7 +87,7 @@ class Site(ABC):
 
     @abstractmethod
     def move_witness_away(self, rtt_ms: int, loss: float) -> None:
-        """Put the witness behind a long link that loses this share of the frames in each direction."""
+        """Put the witness behind a high-latency link that loses this share of the frames in each direction."""
 
     @abstractmethod
     def kill_node(self, number: int, *, restart: bool) -> None:
@@ -207,7 +207,7 @@ class ClusterSite(LocalProcesses, Site):
 
     # --- asking the cluster -------------------------------------------------------------------------------------------
     async def add_clients(self, clients: Sequence[TunnelClient]) -> bool:
-        """Put the clients into the table of the gateways."""
+        """Add the clients to the shared table."""
         api = self.clients["vpn-1"]
         changes = {CLIENTS + client.name: client.entry.pack() for client in clients}
         await api.change_table((await api.read_table()).version, changes)
@@ -242,7 +242,7 @@ class ClusterSite(LocalProcesses, Site):
         return standby if self._layout.standby_leads else holder
 
     async def is_led_by(self, node_id: str) -> bool:
-        """Return whether this node leads. If it does not, ask the leader to hand over to it."""
+        """Return whether this node is the leader. If not, ask the leader to hand over to it."""
         leader = (await self.clients["witness"].status())["leader"]
         if leader not in (None, node_id):
             await self.clients[leader].transfer_leadership(node_id)
@@ -271,7 +271,7 @@ class ClusterSite(LocalProcesses, Site):
             self._disturbances.callback(timer.cancel)
 
     def precede_announcements(self, number: int, command: str) -> None:
-        """Write the gateway's announce program. `$is_here` is not empty if the route leads to this gateway already."""
+        """Write the gateway's announce program. `$is_here` is nonempty if the route already points to this gateway."""
         on_router = shlex.join(["nsenter", "--target", str(self.net.router.pid), "--net"])
         via = address_of(number, OUTER)
         lines = [

@@ -1,6 +1,6 @@
 """Runs one row: a new cluster and a new plain server go through its disturbances at the same time.
 
-Each row needs a process of its own, because nodes must be started from a main thread:
+Each experiment needs its own process, because nodes must be started from a main thread:
 
     python -m jepsen_like.tunnel.losses.trial ROW DIRECTORY TIMING_AS_JSON [VENV]
 """
@@ -131,7 +131,7 @@ async def _disturb(row: Row, sites: Sequence[Site], start_s: float) -> None:
 
 
 async def _follow_address(cluster: ClusterSite, start_s: float, holders: list[tuple[float, str | None]]) -> None:
-    """Add each change of the holder to the list, until cancelled."""
+    """Append each holder change to the list, until cancelled."""
     while True:
         await asyncio.sleep(POLL_S)
         holder = await cluster.owner_of_address()
