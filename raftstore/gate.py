@@ -66,9 +66,9 @@ FOR_GOOD = (1 << 64) - 1  # the deadline of a leftover gate that nothing relies 
 
 _LOCKS: dict[str, OsFile] = {}  # the gates this process uses, each locked by an open file until the process exits
 _MAP_VALUE_BYTES = 16  # the deadline and the version
-# The deadline stored for a closed gate. Releases without tcx write 0, which disables our tcx programs. After a rollback
-# those programs still read the same map, but their `Passage` is stale, so they would drop a standby's probes. Such a
-# release uses its own `tc` filters, which treat 0 and 1 alike.
+# The deadline stored for a closed gate. Releases that predate tcx support write 0, which disables our tcx programs.
+# After a rollback those programs still read the same map, but their `Passage` is stale, so they would drop a standby's
+# probes. Such a release uses its own `tc` filters, which treat 0 and 1 alike.
 _SHUT = 1
 _LINK_HEADER_BYTES = {1: 14, 772: 14, 512: 0, 519: 0, 65534: 0}  # Ethernet, loopback, PPP, raw IP, devices like tun
 _IP_PROTOCOLS = {"tcp": 6, "udp": 17}
@@ -175,7 +175,7 @@ class Gate:
             bpf.pin(gate._map, path)
         if not watch:
             _lock(path)
-            if gate._deadline.value == 0:  # It was closed by a release without tcx.
+            if gate._deadline.value == 0:  # It was closed by a release that predates tcx support.
                 gate._deadline.value = _SHUT
         return gate
 

@@ -5,7 +5,7 @@ link would also outlive its process, but the next process would need CAP_SYS_ADM
 not remove it with ordinary tools.
 
 The name of a pin is `raftstore-GATE-_USE_DEVICE_HOOK`, with the use in hexadecimal and the last two as numbers.
-Releases without tcx treat such a name as a leftover from a crash, so their `uninstall` deletes it too.
+Releases that predate tcx support treat such a name as a leftover from a crash, so their `uninstall` deletes it too.
 
 All functions work in the network namespace of the calling thread.
 """

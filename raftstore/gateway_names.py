@@ -1,6 +1,7 @@
 """Session ids and bindings with a special meaning to gateways. Commands can use them without importing a node.
 
-The ownership machine knows the placeholders below, because the audit trail must not mistake one for a client's address.
+The ownership machine recognizes the placeholders below, because the audit trail must not mistake one for a client's
+address.
 """
 
 from raftstore.types import Binding

@@ -16,7 +16,7 @@ class PeerReplication(TypedDict):
 
     node: str  #: The id of the peer.
     connected: bool  #: Whether this node has a connection to it.
-    match_index: NotRequired[int]  #: The last log index that the peer has. Reported only by the leader.
+    match_index: NotRequired[int]  #: The peer's last log index. Reported only by the leader.
     lag: NotRequired[int]  #: How many log entries the peer lacks. Reported only by the leader.
     last_contact_ms: NotRequired[int]  #: The time since the peer's last message. Reported only by the leader.
     voter: NotRequired[bool]  #: Whether the peer's vote counts. Reported only by the leader.
@@ -184,7 +184,7 @@ class Status(GatewayStatus):
     applied_index: int  #: The last log index that it has applied.
     last_index: int  #: The last index of its log.
     last_term: NotRequired[int]  #: The term of that entry. Not in older releases.
-    quorum: bool  #: Whether it knows a leader that has a majority.
+    quorum: bool  #: Whether it knows of a leader with a majority.
     ready: bool  #: Whether it accepts operations now, and its gateway, if it has one, can serve clients.
     not_ready: str | None  #: Why it is not ready, or None.
     lease_remaining_ms: int  #: The time until its lease expires, or 0.

@@ -59,7 +59,7 @@ def _weights(target: Target) -> tuple[dict[str, int], str]:
     if target.node_id is not None:
         return weights_at_node(target), target.node_id
     config = target.config
-    now = None if config.is_sticky else asyncio.run(target.map_if_known())  # A sticky node knows only itself.
+    now = None if config.is_sticky else asyncio.run(target.map_if_known())  # A sticky node is unaware of other nodes.
     if now is None:
         return config.weights, config.source
     return now.weights, f"version {now.version} of the cluster map"

@@ -214,7 +214,7 @@ def get(target: Target, session_id: str, local: bool) -> None:
         found = await client.look(session_id, consistency=consistency, timeout_ms=target.timeout_ms)
         return found, (await client.status())["cluster_time_ms"]
 
-    needs_owner = target.config.is_sticky and not local  # No other sticky node knows the session.
+    needs_owner = target.config.is_sticky and not local  # The session exists on no other sticky node.
     _show(target, *(_ask_owner(target, session_id, look) if needs_owner else target.ask(look)))
 
 
@@ -240,7 +240,7 @@ def create() -> None:
     click.option(
         "--create/--no-create",
         default=True,
-        callback=lambda ctx, param, value: None if value else False,  # Nodes of earlier releases know only the default.
+        callback=lambda ctx, param, value: None if value else False,  # Earlier releases support only the default.
         help="Whether to create a session that does not exist, or revive one that has ended.",
     ),
     click.option(

@@ -269,7 +269,7 @@ class Client(SessionOps):
             try:
                 return cast(DrainAnswer, await self._json("POST", "/v1/node/drain", body | {"force": force}))
             except InvalidArgument as problem:
-                # An earlier release does not know the field, and forces every drain.
+                # An earlier release does not recognize the field, and forces every drain.
                 if problem.field != "force" or force is not True:
                     raise
         return cast(DrainAnswer, await self._json("POST", "/v1/node/drain", body))

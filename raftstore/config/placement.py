@@ -123,7 +123,7 @@ def cost(h: int) -> int:
 
 
 class Placement:
-    """Knows the nodes and their weights, and answers for any session id. It is immutable and thread-safe."""
+    """Holds the nodes and their weights, and answers for any session id. It is immutable and thread-safe."""
 
     def __init__(self, weights: abc.Mapping[str, int]) -> None:
         self.weights = dict(sorted(weights.items()))

@@ -1,6 +1,6 @@
 """Named timings: shorthand for the shared keys of [timing] that must fit together.
 
-A cluster stores the keys and never the name, so releases that do not know the names run with the same values.
+A cluster stores the keys and never the name, so releases that do not recognize the names run with the same values.
 
 The values follow from the short lease (raftstore/store/core/short_lease.py):
 

@@ -103,7 +103,7 @@ def _in_usual_form(reader: ConfigReader, table: WireguardTable) -> WireguardTabl
 
     endpoint = partial(read_endpoint, default_port=table.port, allows_zone=True)
     health_address = table.health_address
-    # A balancer that translates addresses sends to each gateway's own one. Then clients know only the endpoint.
+    # A balancer that translates addresses forwards to each gateway's own address. Clients then see only the endpoint.
     has_no_address = table.mode == BALANCED and table.endpoint and not table.address
     return replace(
         table,

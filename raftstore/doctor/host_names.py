@@ -60,7 +60,7 @@ def reached_at(config: ClusterConfig, node: NodeConfig) -> dict[str, Address]:
 def check_names(
     config: ClusterConfig, own: Sequence[NodeConfig], names: ResolvedNames, *, needs_others: bool = True
 ) -> Iterator[Check]:
-    """Check that this machine has the addresses of its own nodes, and that the others' names resolve elsewhere."""
+    """Check that the local nodes' addresses are on this machine, and that the others' names resolve elsewhere."""
     for node in config.nodes:
         is_own = node in own
         for key, address in (listens_at if is_own else reached_at)(config, node).items():

@@ -172,7 +172,7 @@ class Reconciler:
         """Poll the data path and start a round. Prepare it again if it has failed or lost its gate."""
         if not self._installed.is_known and not self._node.lease_until_ns and self._lifecycle.resignation is None:
             self._health.note_progress()
-            return  # The node has not caught up since startup, so it may not know the clients yet.
+            return  # The node has not caught up since startup, so its client list may be incomplete.
         self.read_table(self._node.table())
         gate = self._deadline.gate
         try:

@@ -54,7 +54,7 @@ class Cause(StrEnum):
     NODE_AWAY = auto()
     """A member does not answer, and the other nodes cannot reach it either."""
     GATEWAY_UNFIT = auto()
-    """A gateway is not healthy, and leaves the clients to fitter ones."""
+    """A gateway is unhealthy, and leaves the clients to healthier ones."""
     NODE_NOT_READY = auto()
     """A member answers and is not drained, but does not serve for some other reason."""
     LINK_MISSING = auto()

@@ -68,7 +68,7 @@ class _Flaws(NamedTuple):
 
     has_no_majority: bool
     is_avoided: bool
-    is_behind: bool  # Without a majority, a node knows only what is in its own log.
+    is_behind: bool  # Without a majority, a node can report only what is in its own log.
     is_witness: bool
     is_draining: bool
     is_not_ready: bool

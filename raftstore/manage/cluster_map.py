@@ -37,7 +37,7 @@ EVENTS_SEARCHED_MAX = 16_384
 async def read_cluster_map(cluster: Cluster, *, progress: Progress = silent) -> ClusterMap:
     """Return the current cluster map, using a linearizable read.
 
-    Without a majority, this returns the last map that the node knows, and reports to `progress` that it may be out of
+    Without a majority, this returns the node's last known map, and reports to `progress` that it may be out of
     date. Raises RefusedError before bootstrap.
     """
     async with cluster.connect() as client:
@@ -101,7 +101,7 @@ async def current_map(client: Client, progress: Progress) -> ClusterMap:
 
 
 async def local_map(client: Client) -> ClusterMap:
-    """The last cluster map that the node knows. Raises RefusedError if it knows none."""
+    """The node's last known cluster map. Raises RefusedError if it has none."""
     known = await client.cluster_map()
     if known is None:
         raise RefusedError(await why_waiting(client))

@@ -50,7 +50,7 @@ def remarks(views: Views) -> list[str]:
     notes += _about_faults(views, members, worst.sentence)
     if not any(status["quorum"] for status in statuses):  # All nodes would say the same, so use the first.
         notes.append(_first(statuses, lambda status: status.get("not_ready")))
-    notes.append(_first(statuses, _about_capacity))  # All nodes know the same sessions.
+    notes.append(_first(statuses, _about_capacity))  # All nodes replicate the same sessions.
     notes.append(_first(statuses, _about_awaited_gateways))
     notes += [str(removed) for removed in at_removed_nodes(views) if removed.sentence != worst.sentence]
     notes += [f"{about_absent_since_restore(name)}." for name in not_rejoined(views)]

@@ -64,7 +64,7 @@ def _steps_not_passed(node_id: str, status: Status) -> Iterator[str]:
 
 
 def _may_be_answering(views: Views) -> bool:
-    """A gateway that reports no traffic may well answer the clients that it owns, unless it is gone."""
+    """Without a traffic report, a gateway that owns sessions may still be answering clients, unless it is gone."""
     measured = {name: status["traffic"] for name, status in answers(views).items() if "traffic" in status}
     if any(traffic["is_answering"] for traffic in measured.values()):
         return True

@@ -232,7 +232,7 @@ def about_unserved(name: str, status: Status) -> str:
 def _outages(views: Views) -> Iterator[Problem]:
     """Find problems that may cut off all clients even though there is a majority.
 
-    A gateway about which nothing is known may well be serving, and a drained one is out of service on purpose.
+    A gateway in an unknown state may still be serving, and a drained one is out of service on purpose.
     Unanswered clients come last, because the other problems would explain them.
     """
     answered = answers(views)
@@ -255,7 +255,7 @@ def _outages(views: Views) -> Iterator[Problem]:
 
 
 def _failing_holders(statuses: Mapping[str, Status], gateways: Mapping[str, Takeover]) -> Iterator[Problem]:
-    """A holder stays until another gateway is known to be fitter. The operator may try one without that proof.
+    """A holder stays until another gateway is known to be healthier. The operator may try one without that proof.
 
     A failed step that has not lowered the holder's rank may be the prober's fault.
     """

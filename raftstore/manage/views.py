@@ -46,7 +46,7 @@ Views = Mapping[str, View]  # by node id, in the order of cluster.conf
 
 
 class Row(NamedTuple):
-    """A node's main columns in `raftstore status`. None means that no responding node knows the value."""
+    """A node's main columns in `raftstore status`. None means that no responding node reported the value."""
 
     node: str
     """The id of the node."""

@@ -65,7 +65,7 @@ def why_not_listed(previous: Mapping[str, int], wanted: Mapping[str, int], asked
                 f"{time_text(now_s)}; fix whichever clock is wrong"
             )
     if asked_by in previous and beyond(previous, wanted):
-        # The leader knows only the name. The request may have come through a node that has not seen the revocation yet.
+        # The leader sees only the name. The request may have come through a node that has not seen the revocation yet.
         return (
             f"a certificate of {asked_by} is revoked, so no certificate with that name may undo a revocation; use the "
             "certificate of another operator, or the Unix socket of a node"

@@ -173,7 +173,7 @@ class ClusterWatch:
             after = _id_before(find)
             awaited = [node for node in self._missing() if (lease := lease_of(best, node)) and lease["sessions"]]
             selections = [{"after": after}, *({"owner": node, "after": after} for node in sorted(awaited))]
-        asked = list(answers(self._views)) if is_sticky(best) else [best["node"]]  # Sticky nodes know only their own.
+        asked = list(answers(self._views)) if is_sticky(best) else [best["node"]]  # Sticky nodes see only their own.
         with suppress(RaftstoreError):
             found = []
             for name in asked:

@@ -162,7 +162,7 @@ class GatewayApi:
         return self._runtime.clock.now_ns()
 
     def leases(self) -> Leases:
-        """Return the leases of all nodes that the cluster knows."""
+        """Return the leases of all nodes known to the cluster."""
         return self.node._call(_read_leases)
 
     def logged_lease(self) -> LoggedLease:
@@ -269,7 +269,7 @@ class GatewayApi:
 
     # --- the other gateways -------------------------------------------------------------------------------------------
     def fitter_others(self, than: Fitness, *, own: Fitness) -> Placement:
-        """Return the fittest gateways above a rank that have checked themselves since this one reported `own`.
+        """Return the healthiest gateways above a rank that have checked themselves since this one reported `own`.
 
         Below `FITNESS_LEVEL`, reports do not include the time of the check, so every healthy report counts.
         """
@@ -279,12 +279,12 @@ class GatewayApi:
         return self._others((), lambda report: report.fitness > than and report.checked_ms >= asked_ms)
 
     def equal_others(self, *, without: Collection[str]) -> Placement:
-        """Return the fittest gateways that are as fit as this one. A less fit one would hand a client straight back."""
+        """Return the healthiest gateways that are as healthy as this one. A worse one would hand a client back."""
         least = max(self.report.published().fitness, Fitness.DOUBTFUL)
         return self._others(without, lambda report: report.fitness >= least)
 
     def able_others(self, *, without: Collection[str]) -> Placement:
-        """Return the fittest gateways that can start serving a client."""
+        """Return the healthiest gateways that can start serving a client."""
         return self._others(without, lambda report: report.fitness > Fitness.UNABLE)
 
     def healthy_others(self) -> list[str]:

@@ -120,7 +120,7 @@ def refuse_binary(data: bytes, source: str) -> None:
 
 
 def other_kind(text: str, source: str, wanted: FileKind) -> str | None:
-    """Return the error message for a text of a different known kind, or None.
+    """Return the error message for content of a different known kind, or None.
 
     A reader that accepts other text around its content must call this only after it has failed to parse the text.
     """

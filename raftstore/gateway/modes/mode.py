@@ -144,7 +144,7 @@ class Mode:
         return None
 
     def may_serve(self) -> bool:
-        """Return whether this gateway should start serving the clients that it owns now."""
+        """Return whether this gateway should now start serving its clients."""
         return True
 
     def tries_others(self) -> bool:

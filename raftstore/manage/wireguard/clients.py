@@ -251,7 +251,7 @@ def _keeping_date(entries: Mapping[str, bytes], name: str) -> dict[str, bytes | 
 
 
 def check_expiry(applied: ClusterMap | None, expires_at: int | None) -> None:
-    """Raise unless a client can get this expiry date. None and 0 are no date."""
+    """Raise unless a client can get this expiry date. None and 0 mean no expiry."""
     if not expires_at:
         return
     if type(expires_at) is not int or expires_at > EXPIRY_MAX_S:

@@ -94,7 +94,7 @@ def _expiring(client: WireguardClient, expires_at: int) -> WireguardClient:
 async def list_wireguard_clients(cluster: Cluster, *, expired: bool = False) -> list[WireguardClient]:
     """Return all clients, disabled ones included, sorted by name. With `expired`, return only those in that state.
 
-    Only its gateway knows the times, the bytes and the problem of a client. They are None if that gateway does not
+    A client's timestamps, byte counts and problem are known only to its gateway. They are None if that gateway does not
     answer. A gateway with more than 1,000 clients reports them only for the most recent ones.
     """
     gateways_of(cluster)

@@ -109,7 +109,7 @@ class _ImportWithParts(WireguardImport):
 def preview_wireguard_import(file: Path | IO[bytes]) -> WireguardImport:
     """Return what `import_wireguard_clients` would do, judging by the file alone. This needs no cluster.
 
-    Raises ConfigError if the file has an error.
+    Raises ConfigError if the file is invalid.
     """
     server = read_server_file(file)
     roster = Roster(tunnel_addresses=[str(address.ip) for address in server.addresses])
@@ -125,7 +125,7 @@ async def import_wireguard_clients(
     Expiry dates of wg-easy and of `export_wireguard_server` are kept. A peer whose date has passed is added as expired.
 
     Existing clients are never changed, so a second call adds only what an interrupted one missed. The gateways' key
-    file must be on this machine. Nothing is changed if the file has an error (ConfigError), if its key or the key file
+    file must be on this machine. Nothing is changed if the file is invalid (ConfigError), if its key or the key file
     differs from the gateways' key (RefusedError), or if the protocol level is too low for a peer (Unavailable).
     """
     server = read_server_file(file)

@@ -72,7 +72,7 @@ class AuditStream(Handlers):
             if last is None or after < last:
                 await self._copy(reader, response, after, last)
         except (ConnectionError, TimeoutError, Unavailable):  # The caller is gone or stalled, or the node stopped.
-            response.force_close()  # The caller knows the last number that it received.
+            response.force_close()  # The caller remembers the last number it received.
         finally:
             self._readers.remove(reader)
         return response

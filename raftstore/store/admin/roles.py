@@ -47,7 +47,7 @@ def identify(info: ExtraInfo, tls: TlsContexts | None, node: Node) -> ApiUser | 
 
 
 def caller_of(request: web.Request) -> ApiConnection:
-    """Return the connection that the request arrived on, which knows the user."""
+    """Return the connection that the request arrived on, which identifies the user."""
     # A closed transport drops its protocol before aiohttp notices the disconnect.
     connection = None if request.transport is None else request.transport.get_protocol()
     if connection is None:

@@ -76,7 +76,7 @@ def header_line(cluster: str, node: str, first: int, prev_head: bytes, layout: L
 def layout_of(path: Path, header: bytes) -> Layout | None:
     """Return the layout that a file's first line names, or None if that line is damaged or incomplete.
 
-    Raises FormatError if the file has a version or columns that this release does not know.
+    Raises FormatError if this release does not recognize the file's version or columns.
     """
     fields = parse_line(header)
     version = None if fields is None else fields.get("audit")

@@ -11,8 +11,8 @@ is the gateway that should serve. The *holder* is the owner of the virtual IP.
 3. **Rescue.** If the leader has withdrawn from the holder's short lease and no majority follows, the holder is alive
    behind a broken link. The leader hands over to a voter that can still reach it. A witness then passes leadership on
    to the holder.
-4. **Yield.** A leader that is fitter than the holder neither follows nor rescues it. A holder that is the leader hands
-   over if it cannot reach a fitter gateway, which could otherwise never get a lease.
+4. **Yield.** A leader that is healthier than the holder neither follows nor rescues it. A holder that is the leader
+   hands over if it cannot reach a healthier gateway, which could otherwise never get a lease.
 
 These rules only start ordinary leadership transfers, and Raft is safe under any leader. They neither grant nor end a
 lease, so they cannot create two owners. They add no messages, so they work alongside earlier releases.

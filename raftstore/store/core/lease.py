@@ -79,7 +79,7 @@ class ClusterClock:
         self._clock = clock
         self.anchor(cluster_ms)
         # Whether this node knows cluster time from an entry that was created during its own lifetime. Until then it may
-        # know only an old entry, whose age is unknown.
+        # have seen only an old entry, whose age is unknown.
         self.is_live = False
 
     def anchor(self, cluster_ms: int, had_ns: int | None = None) -> None:

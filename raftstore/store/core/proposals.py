@@ -365,7 +365,7 @@ class Proposals:
     def send_again(self) -> None:
         """Requeue everything unanswered, because the leader or the connection to it has changed.
 
-        Some of it may have reached the log already. The machine recognizes the sequence numbers and applies nothing
+        Some of it may already be in the log. The machine recognizes the sequence numbers and applies nothing
         twice.
         """
         for ticket in self._pending.values():

@@ -2,7 +2,8 @@
 
 **A refusal means that nothing has happened, and that nothing will.** The caller therefore gets OutcomeUnknown instead
 if a step has taken effect, or if the owner may have started to move the session. The one exception is a session that
-has ended. Nothing remains of the steps before its end, and OutcomeUnknown would invite a retry, which would revive it.
+has ended. Nothing remains of the steps taken before it ended, and OutcomeUnknown would invite a retry, which would
+revive it.
 """
 
 from __future__ import annotations

@@ -97,7 +97,7 @@ def role(runtime: Runtime) -> Role:
 def _why_unready(runtime: Runtime) -> Unavailable | None:
     """Return the refusal that callers get, unless it is a disk problem that does not stop the gateway from serving.
 
-    Such a gateway includes the disk in its own health, and knows whether another gateway is fitter.
+    Such a gateway includes the disk in its own health, and knows whether another gateway is healthier.
     """
     core = runtime.core
     refusal = core.why_refused()
@@ -313,7 +313,7 @@ def _about_lost_owner(runtime: Runtime, owner: str) -> str:
 
 
 def _why_unserved(runtime: Runtime, record: SessionRecord) -> str | None:
-    """Return why no node acts for a bound session. For another owner, this node knows only the lease."""
+    """Return why no node acts for a bound session. For another owner, this node can see only the lease."""
     owner = record.owner
     if record.state != ATTACHED:
         return None

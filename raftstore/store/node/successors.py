@@ -18,7 +18,7 @@ def successors(node: Runtime, without: str = "", well_for_ms: int | None = None)
     """Return the nodes that get the sessions of a stopping or lost node. All nodes agree, unless one is lagging.
 
     These are the nodes that can currently accept sessions, with their weights. If all weights are 0, the shares are
-    equal. If there are gateways among them, only the fittest count. With `well_for_ms`, only gateways that have been
+    equal. If there are gateways among them, only the healthiest count. With `well_for_ms`, only gateways that have been
     healthy for that long count, so the result may be empty.
     """
     if well_for_ms is not None:
@@ -27,7 +27,7 @@ def successors(node: Runtime, without: str = "", well_for_ms: int | None = None)
 
 
 def fittest(node: Runtime, without: Container[str], counts: Callable[[GatewayReport], bool]) -> Placement:
-    """Return the fittest of the nodes that can be given sessions now, and whose reports count.
+    """Return the healthiest of the nodes that can be given sessions now, and whose reports count.
 
     Only the report of a node's current process is meaningful. A node without one ranks last.
     """

@@ -9,7 +9,7 @@ expire there even though healthy nodes are available. An overloaded node therefo
 - **Callers have filled its queue.** Requests from a gateway, a drain or a takeover (`Request.is_upkeep`) have a reserve
   beyond `limits.pending_ops_max`, which callers cannot use. Such requests are also accepted when disk space is low. A
   gateway that is low on disk space reports itself as unhealthy, so it is given clients only if no other gateway is
-  fitter.
+  healthier.
 
 A node without a majority or without a lease makes no exception. The machine validates these operations like all others.
 """

@@ -77,7 +77,7 @@ class GatewayReport(NamedTuple):
 
     @classmethod
     def without_gate(cls, table: Table, node_ids: Container[str] = ()) -> dict[str, GatewayReport]:
-        """Return the reports of all gateways without a gate. `node_ids` are the nodes that the cluster knows.
+        """Return the reports of all gateways without a gate. `node_ids` are the nodes known to the cluster.
 
         A report outlives the removal of its node from the cluster, because the removal does not stop its VPN. The
         report is deleted only when an operator orders the others to take over.

@@ -182,7 +182,7 @@ def data_format(first_chunk: bytes) -> int | None:
 
 
 def restore(chunks: Iterable[bytes]) -> StateMachine:
-    """Return a machine with the state that the chunks hold.
+    """Return a machine restored from these chunks.
 
     Raises ValueError unless they are all the chunks of one state, in order.
     """

@@ -413,7 +413,7 @@ def move_in_bulk(step: Step, actor: NodeRecord, op: Op) -> Result:
 
 
 def create(step: Step, actor: NodeRecord, op: Op) -> Result:
-    """Create a session, if the machine knows no session with that id.
+    """Create a session, unless the machine has a record of that id.
 
     Its version and epoch start above the floor, so neither decreases if the id was used before and forgotten.
     """

@@ -143,7 +143,7 @@ class Elections(Seams, ABC):
         return self.has_seat and self.self_id == min(self.seats)
 
     def _all_have_first_map(self) -> bool:
-        """Whether all other members are connected and know the cluster, so that the founder may campaign."""
+        """Whether all other members are connected and have this cluster's id, so that the founder may campaign."""
         return all(self.is_connected(p) and self.peers[p].cluster_id == self.cluster_id for p in self.peer_ids)
 
     def bootstrap_cluster(self, payload: bytes) -> None:

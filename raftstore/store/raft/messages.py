@@ -19,7 +19,7 @@ the `Outbox`, so this one place enforces the rule. There are two kinds of messag
 - An acknowledgement or a vote promises that this node has persisted something. It is sent once storage has written
   everything that was submitted before the message.
 - The entries and heartbeats of a leader promise nothing about the leader's own log, because the leader counts itself
-  only when its own disk has an entry. They wait only for the term and the vote, which are usually on disk already. The
+  only when its own disk has an entry. They wait only for the term and the vote, which are usually already on disk. The
   followers thus write an entry in parallel with the leader. `PROMISES_NO_LOG` lists this kind.
 
 Messages to one peer may be reordered. The Raft node tolerates that, because each response identifies its term and its

@@ -518,7 +518,7 @@ class Replication(Elections):
         self._answer(peer, "next_node_idx", message, success=True, rejected=0, next_node_idx=verified + 1)
 
     def _conflict_hint(self, previous: int, previous_term: int) -> int | None:
-        """Return None if this log has the leader's entry `previous`, and otherwise where the leader should continue."""
+        """Return None if this log contains the leader's entry `previous`, or else where the leader should continue."""
         if previous > self.journal.last_index:
             return self.journal.last_index + 1
         if previous < self.journal.base_index:

@@ -40,7 +40,7 @@ class SnapshotStore(Protocol):
     def install(self, snapshot: SnapshotInfo, done: Callable[[ClusterMap | None], None]) -> None:
         """Check the received snapshot, make it durable and restore the state from it. Another thread does the work.
 
-        Calls `done` on the event loop afterwards, with the cluster map that the snapshot holds, or with None if the
+        Calls `done` on the event loop afterwards, with the snapshot's cluster map, or with None if the
         snapshot was damaged.
         """
 

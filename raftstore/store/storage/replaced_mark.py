@@ -27,12 +27,12 @@ def write_replaced_mark(disk: Disk, directory: str, text: str) -> None:
 
 
 def has_replaced_mark(disk: Disk, directory: str) -> bool:
-    """Return whether the directory has the marker."""
+    """Return whether the directory contains the marker."""
     return disk.exists(f"{directory}/{FILE_NAME}")
 
 
 def check_not_replaced(disk: Disk, directory: str) -> None:
-    """Raise StorageError if the directory has the marker, in which case no node may run on it."""
+    """Raise StorageError if the directory contains the marker, in which case no node may run on it."""
     if has_replaced_mark(disk, directory):
         raise StorageError(
             f"{CLUSTER_REPLACED}: {directory} has the data of a cluster that `raftstore recover` or `snapshot restore` "

@@ -18,7 +18,7 @@ because each rule about that order involves two of them:
 - The identity of a new directory is written last, so a directory with an identity must have a log.
 
 At startup, the store repairs only what a crash can leave behind. It refuses everything else with a CorruptionError,
-because a node that guesses could forget a vote or an acknowledged entry. If any file has the format of another release,
+because a node that guesses could forget a vote or an acknowledged entry. If any file is in another release's format,
 it refuses with a FormatError before it repairs anything (survey.py).
 
 The first failed write or sync of the log, of the hard state or of a snapshot's name is fatal. Every later call raises

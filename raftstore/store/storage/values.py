@@ -25,7 +25,7 @@ REMEDY = (
 
 
 class HardState(NamedTuple):
-    """What a node must never forget: the newest term that it knows, and whom it voted for in that term."""
+    """What a node must never forget: the latest term it has seen, and whom it voted for in that term."""
 
     term: int
     voted_for: str | None

@@ -69,7 +69,7 @@ class Wal:
         self._owner = owner
         self._limits = limits
         self._entropy = entropy
-        self.runs = contents.runs  # the entries that the log has, including those that are not synced yet
+        self.runs = contents.runs  # the log's entries, including unsynced ones
         self._segments = contents.segments
         self._tail: Tail = contents.tail
         self._file: File | None = None

@@ -5,7 +5,7 @@ that it received with the peer's certificate and with the newest cluster map tha
 makes this decision. Two nodes therefore talk to each other only if they are who they say they are, and belong to the
 same cluster, by both name and id.
 
-A node need not know the other one. If a node was down while all others were replaced, its map names none of them, and
+A node need not know of its peer. If a node was down while all others were replaced, its map names none of them, and
 they must still be able to reach it.
 
 A node that refuses the other one sends the reason before it closes the connection, so the logs of both nodes say what

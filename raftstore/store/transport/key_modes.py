@@ -12,7 +12,7 @@ from raftstore.system.shell import shell_command
 def advice_on_mode(key: str | Path) -> str | None:
     """Return what to do if other users can access this key, or None if it is private. Raises OSError.
 
-    A group may read the key if this process depends on that, or if the mount is read-only. That is how Kubernetes
+    The key may be group-readable if this process depends on that, or if the mount is read-only. That is how Kubernetes
     (`fsGroup`) and systemd (`LoadCredential`) hand a secret to a service.
     """
     status = os.stat(key)

@@ -18,7 +18,7 @@ LOOPBACK_REMEDY = "give the name this machine's network address in /etc/hosts, o
 
 
 def is_local(resolved: Resolved) -> bool:
-    """Return whether this machine has the address now. This sends nothing, and does not touch the address's port."""
+    """Return whether the address is currently local. This sends nothing, and does not touch the address's port."""
     family, (host, _port, *scope) = resolved
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:

@@ -66,7 +66,7 @@ class Block(NamedTuple):
 def certificates_in(path: str | Path) -> list[x509.Certificate]:
     """Return the certificates in a file, which may also hold a key. Raises TransportError if there is none.
 
-    While the CA is being rotated, its file has the old one and the new one.
+    While the CA is being rotated, its file contains both the old and the new certificate.
     """
     blocks = _blocks_in(path)
     certificates = [_certificate(block) for block in blocks if block.label.endswith("CERTIFICATE")]

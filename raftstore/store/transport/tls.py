@@ -382,7 +382,7 @@ def _chain(files: TlsFiles, authorities: Sequence[x509.Certificate], node_id: st
 
 
 def is_authority_of_format_1(ca_path: str | Path) -> bool:
-    """Return whether the release with data format 1 created this CA. Its `init` wrote certificates without roles.
+    """Return whether this CA dates from data format 1. Back then, `init` wrote certificates without roles.
 
     Its CAs have the same name as current ones, but lack the Authority Key Identifier extension.
     """

@@ -108,7 +108,7 @@ def configuration(
 ) -> str:
     """Return a client configuration for `wg-quick` and the WireGuard apps.
 
-    Without `private_key`, the file has a placeholder that the user replaces with their own key.
+    Without `private_key`, the file contains a placeholder that the user replaces with their own key.
 
     `server_key` is the gateways' public key, `endpoint` is their shared "host:port", and `networks` is what the client
     reaches through them. A client that the gateways dial needs a `listen_port`.

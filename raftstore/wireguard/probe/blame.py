@@ -52,7 +52,7 @@ class Survey:
     controlled: Collection[Probe] = ()  # These fail although their control datagram arrives.
     faulty: Collection[str] = ()  # the gateways that report a fault of their own
     admitted: Collection[tuple[str, ProbeCheck]] = ()  # those faults that were found by probes
-    earlier: Collection[str] = ()  # the gateways that run a release without controls
+    earlier: Collection[str] = ()  # the gateways that run a release that predates controls
     holders: Collection[str] = ()
 
     @classmethod

@@ -77,7 +77,7 @@ class Notice:
     is_holder: bool = False  # whether it has announced the virtual IP
     results: Mapping[str, Results] = field(default_factory=dict)  # by process name
     controlled: Mapping[str, frozenset[ProbeCheck]] = field(default_factory=dict)  # failed, but the control arrived
-    faults: frozenset[ProbeCheck] = frozenset()  # the failed checks that it knows to be its own fault
+    faults: frozenset[ProbeCheck] = frozenset()  # the failed checks known to be its own fault
     has_other_fault: bool = False  # whether a check other than the probes fails there
     has_controls: bool = True  # An older release sends no control datagrams, and lacks the three fields above.
 

@@ -56,7 +56,7 @@ def read_wg_easy(text: str) -> Server:
 
 
 class _Object:
-    """A JSON object that knows the line numbers of its fields."""
+    """A JSON object that records the line numbers of its fields."""
 
     def __init__(self, fields: object, path: _Path, lines: dict[_Path, int]) -> None:
         self.line = lines[path]

@@ -30,7 +30,7 @@ class Backlog(Generic[T]):
         return not self._workers
 
     def add(self, session: T) -> None:
-        """Queue a session, unless it is queued already."""
+        """Queue a session, unless it is already queued."""
         self._waiting[session] = None
         if len(self._workers) < BACKLOG_WORKERS_MAX:
             self._workers[asyncio.get_running_loop().create_task(self._run())] = None
