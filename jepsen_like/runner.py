@@ -309,7 +309,7 @@ class Run:
             if cluster.agree(finals):
                 return finals
             await asyncio.sleep(0.1)
-        self.problems.append("the nodes did not reach the same last state")
+        self.problems.append("the nodes did not reach the same final state")
         return finals
 
 

@@ -162,7 +162,7 @@ class BenchLoad:
         Each latency is the mean of OWNS_BATCH calls.
         """
         if not isinstance(self._target, OwningTarget):
-            raise ValueError("this peer answers over the network only: it has no owns()")
+            raise ValueError("this peer is network-only and has no owns()")
         session_id = self._ids[0]
         version = self._versions[session_id]
         owns = self._target.owns

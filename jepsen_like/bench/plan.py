@@ -13,7 +13,7 @@ MANY = "transition-many"
 KINDS = {
     "transition": "version-checked transition of one's own session",
     MANY: "the same, but each caller goes through its share of very many sessions",
-    "race": "the same, several callers on one session: one wins, the others are refused and look again",
+    "race": "the same, several callers on one session: one wins, the others are refused and re-read",
     "read": "linearizable read",
     "read-local": "read of the node's own copy",
     "owns": "may this node act for the session now",

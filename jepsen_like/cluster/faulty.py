@@ -152,7 +152,7 @@ class FaultyCluster(Cluster):
             elif self.restoration is not None and node == self.restoration.former and REPLACED in said:
                 continue
             elif node not in self.may_end | self.removed and not (self._is_outdated(node) and TOO_OLD in said):
-                self.surprises.append(f"{node} ended with status {child.returncode}: {said}")
+                self.surprises.append(f"{node} exited with status {child.returncode}: {said}")
 
     def _is_outdated(self, node: str) -> bool:
         return not self.may_go_back and node not in self.upgraded

@@ -109,5 +109,5 @@ async def started_to_be_refused(cluster: FaultyCluster, node: str, words: str) -
         reaches_others &= cluster.with_quorum()[node]
         await asyncio.sleep(POLL_S)
     if reaches_others:
-        cluster.surprises.append(f"{node} should have been refused, and does not say so: {cluster.log_end(node)}")
+        cluster.surprises.append(f"{node} should have been refused, but logged no refusal: {cluster.log_end(node)}")
     return ""

@@ -102,7 +102,7 @@ class Power:
         nodes = [await named(cluster, target) for target in detail["targets"]]
         nodes = [node for node in nodes if disks.is_on(node) and node not in cluster.changing]
         if not nodes:
-            raise NotNow("the nodes have no power already, or another fault is changing them")
+            raise NotNow("the nodes are already powered off, or another fault is changing them")
         cluster.may_end.update(nodes)
         disks.cut_power(nodes)
         for node in nodes:

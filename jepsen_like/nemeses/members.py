@@ -133,7 +133,7 @@ async def change(cluster: FaultyCluster, edit: Edit) -> None:
 
     Raises NotNow with the last refusal if that takes too long.
     """
-    said = "no node answers"
+    said = "no node responded"
 
     async def is_in_force() -> bool:
         nonlocal said

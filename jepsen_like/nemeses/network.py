@@ -25,7 +25,7 @@ class Partition:
     name = "partition"
 
     def why_not(self, cluster: FaultyCluster) -> str:
-        return "" if len(cluster.node_ids) > 1 else "one node has no links"
+        return "" if len(cluster.node_ids) > 1 else "a single node has no links to cut"
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
         order = rng.sample(list(nodes), len(nodes))

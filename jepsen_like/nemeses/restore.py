@@ -67,7 +67,7 @@ class Restore:
                 raise NotNow(f"no backup was saved: {said}")
             await asyncio.sleep(detail["backup_age_s"])
         elif first in cluster.damaged:
-            raise NotNow(f"the files of {first} were damaged, so nobody can go on from them")
+            raise NotNow(f"the files of {first} were damaged, so they cannot be used for recovery")
         check_whole(cluster)
         if cluster.is_upgrading:
             raise NotNow("the nodes are being upgraded")
@@ -110,7 +110,7 @@ async def return_with_old_disk(cluster: FaultyCluster, former: str) -> None:
     await cluster.isolate(None)
     await started_to_be_refused(cluster, former, REFUSED)
     if await cluster.serves(former):
-        cluster.surprises.append(f"{former} serves with a disk of the former cluster")
+        cluster.surprises.append(f"{former} is serving with a disk from the previous cluster")
 
 
 def lose(cluster: FaultyCluster, case: Restoration) -> None:

@@ -47,7 +47,7 @@ class Upgrade:
     async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
         check_whole(cluster)
         if cluster.is_upgrading:
-            raise NotNow("the nodes are being upgraded already")
+            raise NotNow("the nodes are already being upgraded")
         cluster.is_upgrading = True
         try:
             return await self._upgrade(cluster, detail)
@@ -116,7 +116,7 @@ async def raise_too_early(cluster: FaultyCluster) -> None:
             wanted = raising(now) if now is not None and outdated else None
             if wanted is not None:
                 await client.change_map(wanted)
-                cluster.surprises.append(f"the protocol level rose, although {min(outdated)} does not speak it")
+                cluster.surprises.append(f"the protocol level rose, although {min(outdated)} does not support it")
         except Unavailable:
             pass  # The leader has refused.
         except RaftstoreError:

@@ -150,7 +150,7 @@ class Laboratory:
         self._known_overlaps = len(self.watch.carriers.overlaps)
         moved = moves([gateway for _, gateway in traffic.arrived[first_packet:last_packet]])
         if moved > (epochs := after.epoch - before.epoch):
-            problems.append(f"packets changed their gateway {moved} times, and the owner changed {epochs} times")
+            problems.append(f"packets switched gateways {moved} times, but the owner changed {epochs} times")
         return FaultTrial(
             fault=fault,
             gateway=before.owner,

@@ -92,7 +92,7 @@ class Restart:
             cpu_seconds = _cpu_seconds(cluster, [follower])
             known = (await cluster.ask(follower, "view"))["sessions_total"]
         if known < self.sessions:
-            raise BenchFailed(f"after its restart {follower} knows only {known:,} of {self.sessions:,} sessions")
+            raise BenchFailed(f"{follower} has only {known:,} of {self.sessions:,} sessions after restarting")
         return {"seconds": seconds, "cpu_seconds": cpu_seconds}
 
     def _finding(self, row: Mapping[str, Any]) -> Figure:
@@ -120,6 +120,6 @@ def _cpu_seconds(cluster: TrialCluster, nodes: Sequence[str]) -> float:
     for node in nodes:
         used = processes.cpu_seconds(cluster.pid(node))
         if used is None:
-            raise BenchFailed(f"the process of {node} has ended")
+            raise BenchFailed(f"the process of {node} has exited")
         total += used
     return total

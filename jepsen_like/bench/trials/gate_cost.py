@@ -74,4 +74,4 @@ def _check_all_have_passed(host: Namespace, sent: int) -> None:
     counters = {name.strip(): numbers.split() for name, _, numbers in (line.partition(":") for line in lines)}
     for cable in CABLES:
         if (arrived := int(counters[f"{cable}-far"][1])) < sent:
-            raise BenchFailed(f"only {arrived} of {sent} datagrams have passed the cable `{cable}`")
+            raise BenchFailed(f"only {arrived} of {sent} datagrams passed through the link `{cable}`")

@@ -88,7 +88,7 @@ def finding(
     known = {node: value for node, value in percent.items() if value is not None}
     what = "idle node, share of a core, the busiest of three"
     if len(known) < len(percent):
-        return Figure("7", what, None, "%", CORE_PERCENT_MAX, note="this machine does not tell CPU times")
+        return Figure("7", what, None, "%", CORE_PERCENT_MAX, note="this machine does not report CPU times")
     per_node = ", ".join(f"{node}{' (leader)' if node == leader else ''} {value:.2f}" for node, value in known.items())
-    note = f"{per_node}; {_listed(wakes)} wakes of threads/s; {_listed(written)} bytes written/s"
+    note = f"{per_node}; {_listed(wakes)} thread wake-ups/s; {_listed(written)} bytes written/s"
     return Figure("7", what, max(known.values()), "%", CORE_PERCENT_MAX, note=note)

@@ -130,7 +130,7 @@ class ScaleRun:
         await self.fill(dict.fromkeys(NODES, few // len(NODES)))
         await self.walk(scale.callers, scale.seconds)
         self._resident_before = await self._resident()
-        self._say(f"scale: {total:,} sessions are being created ...")
+        self._say(f"scale: creating {total:,} sessions ...")
         made, seconds = await self.fill(last)
         return {"fill": {"sessions": made, "seconds": seconds, "per_second": made / seconds}}
 
@@ -186,7 +186,7 @@ class ScaleRun:
         scale = self._scale
         await few._room(dict.fromkeys(NODES, FEW))
         await few.fill(dict.fromkeys(NODES, min(FEW, scale.sessions // 2) // len(NODES)))
-        await self._cluster.until(self._audit_is_written, "the audit files hold what filling made")
+        await self._cluster.until(self._audit_is_written, "the audit files have caught up")
         rates: dict[str, list[float]] = {"few": [], "many": []}
         writing: list[float] = []
         for number in range(scale.rounds):
@@ -241,7 +241,7 @@ class ScaleRun:
         scale = self._scale
         node = NODES[0]
         first = self.shares[node]
-        self._say(f"scale: {scale.moved:,} sessions that are due at once ...")
+        self._say(f"scale: {scale.moved:,} sessions expire at once ...")
         begun_ns = self._cluster.now_ns()
         await self._cluster.ask(
             node, "fill", first=first, last=first + scale.moved, callers=scale.callers,
@@ -266,7 +266,7 @@ class ScaleRun:
         """Drain one node while callers continue at the others."""
         giver = NODES[-1]
         others = NODES[:-1]
-        self._say(f"scale: {giver} gives {self.shares[giver]:,} sessions to the others ...")
+        self._say(f"scale: draining {self.shares[giver]:,} sessions from {giver} ...")
         before = await self.walk(self._scale.callers, self._scale.seconds, others)
         await self._watch()
         work = self._cluster.ask(giver, "drain", takes_s=PHASE_S)

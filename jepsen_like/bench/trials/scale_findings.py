@@ -40,7 +40,7 @@ def _memory(figures: Figures) -> Figure:
     each = figures["memory"]["per_session"]
     per_node = ", ".join(f"{node} {value:,.0f}" for node, value in each.items())
     what = f"resident memory per session and node at {figures['sessions']:,}"
-    return _at_most(what, max(each.values(), default=None), "bytes", SESSION_BYTES_MAX, per_node or "not told here")
+    return _at_most(what, max(each.values(), default=None), "bytes", SESSION_BYTES_MAX, per_node or "not reported here")
 
 
 def _throughput(figures: Figures) -> Figure:

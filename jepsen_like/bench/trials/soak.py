@@ -54,7 +54,7 @@ class Soak:
     callers: int = 256
     timing: Mapping[str, int] | None = None  # keys of the table [timing] in cluster.conf
     name: str = "soak"
-    about: str = "full load for long: growth of memory, descriptors, threads and queues"
+    about: str = "sustained full load: growth of memory, descriptors, threads and queues"
     target: str = "7"
 
     @property

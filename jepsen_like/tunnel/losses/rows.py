@@ -100,7 +100,7 @@ _ROWS = [
         [(0, holder(forwards_nothing))], RESOLVING),
     Row("holder-forward-idle", "The same, with idle clients.",
         [(0, holder(forwards_nothing))], IDLE, watch_s=70),
-    Row("holder-inner", "The holder's inner link leads nowhere.",
+    Row("holder-inner", "The holder's inner link drops all packets.",
         [(0, holder(loses_inner))]),
     Row("holder-udp", "No UDP reaches the holder.",
         [(0, holder(gets_no_udp))]),
@@ -108,13 +108,13 @@ _ROWS = [
         [(0, holder(gets_no_udp))], LATE, watch_s=70),
 
     # --- faults of the standby alone ---
-    Row("standby-inner", "The standby's inner link leads nowhere.",
+    Row("standby-inner", "The standby's inner link drops all packets.",
         [(0, standby(loses_inner))]),
     Row("standby-inner-pause", "The same with `health_address`, and the holder pauses.",
         [(0, standby(loses_inner)), THEN_PAUSE], ACTIVE, HEALTH_ADDRESS, watch_s=65),
     Row("standby-forward-pause", "The standby forwards nothing, and the holder pauses.",
         [(0, standby(forwards_nothing)), THEN_PAUSE], watch_s=65),
-    Row("standby-outer-pause", "The standby's outer link leads nowhere, and the holder pauses.",
+    Row("standby-outer-pause", "The standby's outer link drops all packets, and the holder pauses.",
         [(0, standby(loses_outer)), THEN_PAUSE], ACTIVE, RAFT_INSIDE, watch_s=65),
     Row("standby-udp-pause-idle", "No UDP reaches the standby, and the holder pauses. Clients are idle.",
         [(0, standby(gets_no_udp)), THEN_PAUSE], IDLE, watch_s=75),
@@ -130,7 +130,7 @@ _ROWS = [
         [(0, standby(loses_holder_and_server))], ACTIVE, STANDBY_LEADS),
 
     # --- faults that no move can cure ---
-    Row("server-outage", "The server is away for 20 s.",
+    Row("server-outage", "The server is down for 20 s.",
         [(0, server_leaves), (20, server_returns)], watch_s=55),
     Row("one-way", "Clients send, and the server never answers.",
         [], ONE_WAY, watch_s=50),

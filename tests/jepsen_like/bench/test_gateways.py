@@ -109,7 +109,7 @@ def test_the_gate_is_measured_only_with_packets_that_pass_it(tmp_path, monkeypat
     figures = run(trial, tmp_path).figures
     assert figures["gate"]["ungated_ns"] > 0 and "what the filter of the port adds" in printed(figures)
     monkeypatch.setattr("jepsen_like.bench.trials.gate_cost.FOR_GOOD", 0)
-    with pytest.raises(BenchFailed, match=r"only \d\d? of 3000 datagrams have passed the cable `tunnel`"):
+    with pytest.raises(BenchFailed, match=r"only \d\d? of 3000 datagrams passed through the link `tunnel`"):
         run(trial, tmp_path)
 
 

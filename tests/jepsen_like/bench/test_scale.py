@@ -77,7 +77,7 @@ def test_every_promise_about_many_sessions_has_a_row_and_the_worst_node_counts()
 def test_memory_that_a_machine_does_not_report_is_shown_as_unknown() -> None:
     """The row is still there, and does not count as met."""
     row = findings({**figures(), "memory": {"per_session": {}}})[0]
-    assert row.measured is None and row.is_met is None and row.note == "not told here"
+    assert row.measured is None and row.is_met is None and row.note == "not reported here"
 
 
 def test_measurements_of_several_nodes_add_up_and_consecutive_ones_are_averaged() -> None:

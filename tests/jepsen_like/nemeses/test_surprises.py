@@ -87,7 +87,7 @@ def test_a_level_that_rises_too_early_is_a_surprise(tmp_path: Path, monkeypatch:
 
     monkeypatch.setattr(upgrade, "Client", Leader)
     found = surprises(tmp_path, raise_too_early)
-    assert found == ["the protocol level rose, although n2 does not speak it"]
+    assert found == ["the protocol level rose, although n2 does not support it"]
     refusal = Unavailable(Reason.CHANGE_REFUSED, "n2 does not speak it")
     assert surprises(tmp_path, raise_too_early) == []
 
@@ -96,7 +96,7 @@ def test_an_old_release_that_logs_nothing_is_a_surprise(tmp_path: Path, monkeypa
     """What the node logged before this start does not count."""
     monkeypatch.setattr(fault, "REFUSED_WAIT_S", 0.2)
     (found,) = surprises(tmp_path, lambda cluster: start_outdated(cluster, "n2"))
-    assert found == "n2 should have been refused, and does not say so: the end of the log"
+    assert found == "n2 should have been refused, but logged no refusal: the end of the log"
 
 
 def test_an_old_release_that_serves_is_a_surprise(tmp_path: Path) -> None:
@@ -112,7 +112,7 @@ def test_a_disk_of_a_previous_cluster_that_serves_is_a_surprise(
     monkeypatch.setattr(fault, "REFUSED_WAIT_S", 0.2)
     silent, serves = surprises(tmp_path, lambda cluster: return_with_old_disk(cluster, "n2"))
     assert silent.startswith("n2 should have been refused")
-    assert serves == "n2 serves with a disk of the former cluster"
+    assert serves == "n2 is serving with a disk from the previous cluster"
 
 
 def test_the_next_release_runs_the_same_program() -> None:
