@@ -27,6 +27,7 @@ from jepsen_like.checkers.verdict import Valid, Verdict
 from jepsen_like.cluster import hosts as host_kinds
 from jepsen_like.nemeses import schedule
 from jepsen_like.report import write_report
+from jepsen_like.report.figures import error_title
 from jepsen_like.report.server import application
 from jepsen_like.runner import Plan, Run, show_progress
 from jepsen_like.workloads.catalogue import WORKLOADS
@@ -309,7 +310,7 @@ def show(results: dict[str, Any], directory: Path) -> int:
     for verdict in map(Verdict.from_dict, results["checkers"].values()):
         click.echo(f"  {verdict.checker:16} {_SAID[verdict.valid]}{': ' if verdict.why else ''}{verdict.why}")
         for kind in verdict.kinds:
-            click.echo(f"    {kind.total} x {kind.what}")
+            click.echo(f"    {kind.total} x {error_title(kind.what)}")
             for error in kind.examples[:EXAMPLES_SHOWN]:
                 click.echo(f"      {error}")
         if verdict.remark:

@@ -1,9 +1,23 @@
-"""Describes each checker's statistics in words. results.json stores them under short keys."""
+"""The display text for what results.json stores under fixed keys: the checkers' statistics and kinds of error."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
+
+from jepsen_like.checkers import (
+    acknowledged,
+    attach_rules,
+    audit_chain,
+    cluster_time,
+    dual_owner,
+    eras,
+    handles,
+    host_rules,
+    quorumless,
+    shared_table,
+    versions,
+)
 
 # Each value replaces {}. A key that is not listed here is shown by its name.
 WORDS = {
@@ -54,6 +68,33 @@ WORDS_OF_THE_RUN = {
     "check_s": "Its checks took {} s",
     "digest": "Digest of the history: {}",
 }
+ERROR_TITLES = {
+    acknowledged.MISSING: "an acknowledged op is missing from the audit trail, or differs from its response",
+    acknowledged.REFUSED: "a refused op took effect",
+    attach_rules.UNDID_AN_END: "attach created, revived or took over a session against its rules",
+    attach_rules.IGNORED_ARGUMENTS: "attach ignored its arguments",
+    attach_rules.WRONG_ANSWER: "attach misreported its outcome",
+    audit_chain.DIFFER: "the nodes have different audit trails",
+    cluster_time.WENT_BACK: "cluster time went backward",
+    cluster_time.TOO_FAST: "cluster time advanced too fast",
+    dual_owner.WENT_ON: "a node kept acting after the next owner took over",
+    eras.NOT_ABOVE: "a restored cluster issued an epoch or version that is not above all earlier ones",
+    eras.NOT_SAVED: "a backup lacks a change that was acknowledged before it started",
+    handles.LOST_WITHOUT_CAUSE: "a worker was declared lost before its deadline",
+    host_rules.OTHER_LIFE: "a reconnect resumed a different life than the verified one",
+    quorumless.IN_DOUBT: "an isolated node accepted an op and left its outcome unknown",
+    shared_table.FORKED: "two table changes based on the same version both succeeded",
+    shared_table.WENT_BACK: "an op saw an older table than an earlier op did",
+    shared_table.UNEXPLAINED: "no sequence of changes explains a table read",
+    versions.LOST: "a node lost an acknowledged change",
+    versions.BROKEN_LINE: "the transitions of a session are not consecutive",
+    versions.WRONG_STEP: "an op returned the wrong version",
+}
+
+
+def error_title(what: str) -> str:
+    """Return the title for a kind of error. A kind without an entry in `ERROR_TITLES` is its own title."""
+    return ERROR_TITLES.get(what, what)
 
 
 def sentences(checker: str, figures: Mapping[str, Any]) -> list[str]:
@@ -76,4 +117,4 @@ def _said(value: Any) -> str:
     return f"{value:,}" if isinstance(value, int | float) else str(value)
 
 
-__all__ = ["sentences"]
+__all__ = ["error_title", "sentences"]

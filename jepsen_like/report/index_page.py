@@ -145,7 +145,8 @@ def _errors(kind: ErrorKind, places: Places) -> str:
     more = (
         f"<details><summary>{len(others)} more examples</summary><ul>{_items(others)}</ul></details>" if others else ""
     )
-    return f'<div class="errors"><b>{kind.total} &times; {_text(kind.what)}</b><ul>{_items(first)}</ul>{more}</div>'
+    title = _text(figures.error_title(kind.what))
+    return f'<div class="errors"><b>{kind.total} &times; {title}</b><ul>{_items(first)}</ul>{more}</div>'
 
 
 def _figures(check: Verdict) -> str:

@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
-from jepsen_like.checkers import availability
-from jepsen_like.checkers.verdict import Verdict
+from jepsen_like.checkers import audit_chain, availability
+from jepsen_like.checkers.coverage import covered
+from jepsen_like.checkers.verdict import ErrorKind, Verdict
+from jepsen_like.commands import show
 from jepsen_like.report import plots, write_report
 from jepsen_like.report.material import natural, pair_leniently, read
 from jepsen_like.report.places import Places
@@ -56,6 +58,21 @@ def test_a_failure_says_why_and_where(tmp_path: Path) -> None:
     assert "335 &times; something is wrong" in in_sight and in_sight.count(link) == 2
     assert "23 more examples" in behind_a_click and behind_a_click.count(link) == 23
     assert "FAIL" in text and text.index("dual_owner</td>") < text.index("leaders</td>")
+
+
+@pytest.mark.usefixtures("no_pictures")
+def test_an_error_kind_is_shown_by_its_title(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The page and the terminal show the title, while results.json keeps the stored value."""
+    events = two_owners()
+    verdict = Verdict(False, "audit_chain", [ErrorKind(audit_chain.DIFFER, 3, ["n1 and n2 differ"])])
+    checkers = {"audit_chain": verdict.as_dict()}
+    results = {"valid": False, "events": len(events), "covered": covered([], {}, {}), "checkers": checkers}
+    run = write_run(tmp_path / "run", events, results)
+    write_report(run)
+    show(results, run)
+    assert "3 &times; the nodes have different audit trails" in (run / "index.html").read_text()
+    assert "3 x the nodes have different audit trails" in capsys.readouterr().out
+    assert "nodes tell different stories" in (run / "results.json").read_text()
 
 
 @pytest.mark.usefixtures("no_pictures")
