@@ -375,7 +375,7 @@ def _lock(path: str) -> None:
             fcntl.flock(opened.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             opened.close()
-            problem = f"another process uses the gate {path}; give each node on this machine a unique name"
+            problem = f"another process is using the gate {path}; give each node on this machine a unique name"
             raise GateError(problem) from None
         _LOCKS[path] = opened
 

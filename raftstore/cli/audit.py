@@ -108,7 +108,7 @@ def line_of(event: dict[str, Any]) -> str:
     number = event.get("number")
     name = event.get("event")
     if name == "AuditGap":
-        lost = f"events {event.get('from')} to {event.get('to')} are not in the files of this node"
+        lost = f"events {event.get('from')} to {event.get('to')} are not in this node's files"
         return f"{number:>8} {'':{TIME_WIDTH}} AuditGap: {lost}"
     wall_ms = event.get("wall_ms")
     when = format_timestamp(wall_ms) if isinstance(wall_ms, int) else "-"

@@ -35,7 +35,7 @@ _WHY = {
 @click.argument("session_id", metavar="SESSION")
 @click.argument("files", nargs=-1, type=TypedPath(path_type=Path))
 @click.option("--at", "at_ms", type=PastTime(), default="now", help='Such as "2026-12-17 03:12" or "2h ago".')
-@trail_options("Search only the files of this node. [default: all nodes]", output_option)
+@trail_options("Search only this node's files. [default: all nodes]", output_option)
 def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int, through_api: bool | None) -> None:
     """Show which node owned a session at a given time, since when and why, and the client's address.
 
@@ -75,7 +75,7 @@ def _answer(session_id: str, at_ms: int, found: OwnerFound, when: Callable[[int]
     event = found.since or found.last
     later = found.later
     if last is None or event is None:
-        notes = [f"These files do not say who owned {session_id} at {at}, because they have no earlier event for it"]
+        notes = [f"These files do not say who owned {session_id} at {at}, because they contain no earlier event for it"]
     else:
         whom = last["owner"]
         why = _WHY.get(event["reason"] or event["event"], "of an event that is missing here")

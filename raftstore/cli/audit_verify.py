@@ -29,7 +29,7 @@ def trail_options(node_text: str, *more: Option) -> Callable[[Callable[..., None
 @click.argument("files", nargs=-1, type=TypedPath(path_type=Path))
 @click.option("--against", type=TypedPath(path_type=Path), help="Compare with heads saved from `audit head`.")
 @click.option("--ca", type=TypedPath(path_type=Path), help="A previous CA to accept for those heads.")
-@trail_options("Verify only the files of this node. [default: all nodes]", output_option)
+@trail_options("Verify only this node's files. [default: all nodes]", output_option)
 def verify(
     target: Target, files: tuple[Path, ...], against: Path | None, ca: Path | None, through_api: bool | None
 ) -> None:
@@ -72,7 +72,7 @@ def verify(
 
 
 @click.command()
-@trail_options("Print only the head of this node. [default: all nodes]")
+@trail_options("Print only this node's head. [default: all nodes]")
 def head(target: Target, through_api: bool | None) -> None:
     """Print each node's latest chain head, signed with the node's key.
 

@@ -161,7 +161,7 @@ def _warn_of_unknown(config: ClusterConfig, names: tuple[str, ...]) -> None:
             near = " or ".join(get_close_matches(name, known))
             hint = f" Did you mean {near}?" if near else ""
             why = "in case a certificate exists elsewhere"
-            click.echo(f"No node and no file here has the name {name}.{hint} It is revoked anyway, {why}.", err=True)
+            click.echo(f"No node or local file is named {name}.{hint} It is revoked anyway, {why}.", err=True)
 
 
 def _report(config: ClusterConfig, done: Revoked) -> Iterator[str]:

@@ -48,7 +48,7 @@ _ADVICE = {
     Reason.OWNER_STILL_LIVE: "Its owner may still act for the session. Try again after timing.lease_ttl_ms",
     Reason.NODE_DRAINING: "A draining node takes no sessions. Use another one with --node, or `raftstore undrain`",
     Reason.NODE_NOT_LIVE: "A required node is down or has no lease. `raftstore status` shows which",
-    Reason.NODE_FENCED: "A newer process runs under this node's id. Find both and stop one of them",
+    Reason.NODE_FENCED: "A newer process is running under this node's id. Find both and stop one of them",
     Reason.REPLAY_DETECTED: "The nonce must be greater than all previous ones",
     Reason.TOKENS_EXHAUSTED: "The session cannot store any more tokens. Its client must log in again",
     Reason.EPOCH_MISMATCH: "The session has changed owner or been revived since then",

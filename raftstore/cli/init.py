@@ -107,7 +107,7 @@ def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) 
 @click.option(
     "--inner",
     metavar="DEVICE",
-    help='The interface to the inside, or "auto". [default: eth1; auto with --lan; the outer one with --from]',
+    help='The internal interface, or "auto". [default: eth1; auto with --lan; the outer one with --from]',
 )
 @click.option("--device", metavar="DEVICE", help="The WireGuard device that each gateway creates. [default: wg0]")
 def init(

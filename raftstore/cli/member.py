@@ -50,8 +50,10 @@ def bootstrap(target: Target) -> None:
     themselves, and so does a single-machine cluster created by `raftstore init`.
     """
     now, is_new = asyncio.run(membership.bootstrap(target, progress=print_progress))
-    done = f"Cluster {target.config.cluster} is bootstrapped"
-    news = f"{done} with {', '.join(now.node_ids)}." if is_new else f"{done} already, so nothing was changed."
+    if is_new:
+        news = f"Cluster {target.config.cluster} is bootstrapped with {', '.join(now.node_ids)}."
+    else:
+        news = f"Cluster {target.config.cluster} is already bootstrapped, so nothing was changed."
     _show(target, now, news)
 
 

@@ -139,11 +139,11 @@ def outcome(target: Target, op_id: str) -> None:
     except ValueError as problem:
         raise click.BadParameter(f"It {problem}.", param_hint="OP_ID") from None
     if target.node_id not in (None, op.node_id):
-        raise click.UsageError(f"Only {op.node_id} knows this operation. Omit --node.")
+        raise click.UsageError(f"Only {op.node_id} has a record of this operation. Omit --node.")
     found = target.at(op.node_id).ask(lambda client: client.outcome(op))
     if found is None:
         why = "It has restarted since then, or too many operations have followed"
-        raise Failure(f"{op.node_id} does not know {op_id}. {why}. Check the session with `raftstore session get`.")
+        raise Failure(f"{op.node_id} has no record of {op_id}. {why}. Check the session with `raftstore session get`.")
     session = found.get("session")
     state = session and f"{session['state']} at {session['owner']}, version {session['state_version']}"
     pairs = [("op", op_id), ("outcome", found.get("outcome")), ("reason", found.get("reason")), ("session", state)]

@@ -32,7 +32,7 @@ def check_was_found(config_path: Path) -> None:
     """Raise ConfigError, which explains how to name the file, if `default_config` found none."""
     if config_path == LOCAL_CONFIG and _is_missing(LOCAL_CONFIG) and _is_missing(SYSTEM_CONFIG):
         raise ConfigError(
-            f"{LOCAL_CONFIG}: there is no such file here or in {SYSTEM_CONFIG.parent}. Name it with --config FILE or "
+            f"{LOCAL_CONFIG}: no such file here or in {SYSTEM_CONFIG.parent}. Name it with --config FILE or "
             "RAFTSTORE_CONFIG. To create one, run: raftstore init DIR"
         )
 

@@ -83,7 +83,7 @@ def gateway_options(command: Callable[..., None]) -> Callable[..., None]:
     help="Serve /livez and /readyz over plain HTTP on this port, on all addresses. [default: RAFTSTORE_HEALTH_PORT]",
 )
 @click.option("--debug-faults", is_flag=True, help="Let the API cut connections to nodes. For demonstrations only.")
-@click.option("--log-level", type=click.Choice(LOG_LEVELS), default="info", help="How much to log.")
+@click.option("--log-level", type=click.Choice(LOG_LEVELS), default="info", help="The log level.")
 @click.option("--log-format", type=click.Choice(LOG_FORMATS), default="text", help="Log text or JSON objects.")
 @insecure_option
 @common_options(node_option("The node to run.", required=True))

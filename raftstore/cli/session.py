@@ -182,7 +182,7 @@ def _show(target: Target, found: Placed, now_ms: int) -> None:
 
 
 @session.command("list")
-@click.option("--owner", metavar="NODE", help="List only the sessions of this node.")
+@click.option("--owner", metavar="NODE", help="List only this node's sessions.")
 @click.option(
     "--state", type=click.Choice(SessionState, case_sensitive=False), help="List only the sessions in this state."
 )
@@ -356,7 +356,7 @@ def _ask_why_unserved(target: Target, session_id: str, owner: str) -> str | None
         return replace(target, node_id=owner).ask(lambda client: client.explain(session_id)).get("unserved")
     except RaftstoreError as problem:
         print_progress(
-            f"Only the owner {owner} knows whether it acts for the session, and it cannot be asked: {problem}"
+            f"Only the owner {owner} knows whether it acts for the session, and it cannot be reached: {problem}"
         )
         return None
 

@@ -67,7 +67,7 @@ def save(target: Target, file: str, local: bool) -> None:
     try:
         saved = asyncio.run(stream_backup(target, stream, "standard output", local=local, progress=print_progress))
     except BrokenPipeError:
-        print_progress("raftstore: the backup is incomplete, because the program that reads it has closed the pipe.")
+        print_progress("raftstore: the backup is incomplete, because the program reading it closed the pipe.")
         raise
     with redirect_stdout(sys.stderr):
         _show_saved(target, saved)

@@ -41,7 +41,7 @@ def status(target: Target, watch: bool, wide: bool, interval_s: float | None, ro
     missing. With --wide, BOUND counts the sessions that the node may act for right now. Equal CHAIN HEADs at the same
     index (after the @) prove equal histories.
 
-    COULD TAKE OVER shows whether a gateway is fit to serve clients now, and if not, which probe step or check fails.
+    COULD TAKE OVER shows whether a gateway is able to serve clients now, and if not, which probe step or check fails.
     "unknown" is no cause for alarm.
 
     WORKERS counts the connected worker processes, and how often one has lost its sessions since the node started.

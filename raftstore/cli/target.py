@@ -89,7 +89,7 @@ strategy_option = click.option(
     "--strategy",
     type=click.Choice(STRATEGIES),
     default=STRATEGIES[0],
-    help="Who decides about sessions: all nodes together (shared), or each node about its own (sticky).",
+    help="Who decides session ownership: all nodes together (shared), or each node on its own (sticky).",
 )
 
 

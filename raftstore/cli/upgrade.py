@@ -21,7 +21,7 @@ from raftstore.manage.upgrade.exchange import KEPT
     "log_ends",
     multiple=True,
     metavar="NODE:TERM:INDEX",
-    help="Where the log of a node ends, as printed by this command on its machine. NODE:none if its data is lost.",
+    help="Where a node's log ends, as printed by this command on its machine. NODE:none if its data is lost.",
 )
 @common_options(node_option("Convert only this node. [default: all nodes with data here]"), output_option)
 def upgrade(target: Target, log_ends: tuple[str, ...]) -> None:

@@ -289,7 +289,7 @@ def show_(target: Target, name: str) -> None:
 
 @wireguard.command()
 @_optional_name
-@click.option("--address", is_flag=True, help="Move the virtual IP. This is the default in the mode floating.")
+@click.option("--address", is_flag=True, help="Move the virtual IP. This is the default in floating mode.")
 @click.option("--to", required=True, metavar="NODE", help="The gateway to move to.")
 @api_command
 def move(target: Target, name: str | None, address: bool, to: str) -> None:

@@ -47,7 +47,7 @@ def _ask() -> None:
 
 
 def _next_steps(key_file: str, rotated: RotatedWireguardKey) -> Iterator[str]:
-    yield f"{key_file} has the new key. The cluster expects it for {counted(rotated.clients, 'client')}."
+    yield f"{key_file} contains the new key. The cluster expects it for {counted(rotated.clients, 'client')}."
     if rotated.gateways:
         yield "\nA gateway serves no clients until it restarts with that key. Do this one gateway at a time:"
     for node_id, command in rotated.gateways.items():

@@ -126,5 +126,5 @@ def _sentences(report: ProbeReport) -> list[str]:
     if problems := [f"{step.step} {step.target}: {step.problem}" for step in report.steps if step.problem]:
         return [*notes, *problems]
     if any(step.step == "forwarding" for step in report.steps):
-        return [*notes, "Packets pass through the gateway, and their answers come back."]
+        return [*notes, "Packets pass through the gateway, and the replies come back."]
     return [*notes, "The gateway answers. Forwarding was not tested: name a host behind it with --ping."]

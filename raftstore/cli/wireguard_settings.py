@@ -17,7 +17,7 @@ from raftstore.manage.wireguard.client_settings import wireguard_client_settings
     "--endpoint",
     cls=MayBeEmpty,
     metavar="HOST:PORT",
-    help="Where clients connect. The port defaults to that of the gateways.",
+    help="Where clients connect. The port defaults to the gateways' port.",
 )
 @click.option(
     "--dns", cls=MayBeEmpty, multiple=True, metavar="IP", help="A DNS server or search domain. May be repeated."

@@ -517,7 +517,7 @@ class Client(SessionOps):
 
                 return Unreachable(self.endpoint, in_words(problem.os_error))
             case aiohttp.ConnectionTimeoutError():
-                return Unreachable(self.endpoint, f"there was no connection within {CONNECT_TIMEOUT_S:g} s")
+                return Unreachable(self.endpoint, f"could not connect within {CONNECT_TIMEOUT_S:g} s")
             case TimeoutError():
                 return NoAnswer(self.endpoint, "no answer in time", may_have_happened=changes)
             case ValueError():

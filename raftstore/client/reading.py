@@ -97,7 +97,7 @@ class CheckedAnswer(dict[str, Any]):
         return self[field]
 
     def _unusable(self, problem: str) -> RequestFailed:
-        return RequestFailed(self._who, 200, f"the response {problem} (does this node run another release?)")
+        return RequestFailed(self._who, 200, f"the response {problem} (is this node running another release?)")
 
 
 def session_from(data: Mapping[str, Any]) -> Session:

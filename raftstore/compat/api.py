@@ -57,7 +57,7 @@ class MappingHandlers(Handlers):
         "GET",
         "/v1/mapping",
         READ,
-        ApiAnswer(200, "The one mapping that there is.", MappingAnswer),
+        ApiAnswer(200, "The only mapping.", MappingAnswer),
         description="Use `GET /v1/map`, or the weights of cluster.conf in the sticky strategy.",
     )
     async def mapping(self, request: web.Request) -> web.Response:

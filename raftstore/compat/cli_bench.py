@@ -35,7 +35,7 @@ def bench(callers: int, seconds: float, kills: int, same_loop: bool, output: str
     with tempfile.TemporaryDirectory(prefix="raftstore-bench-") as store:
         exit_code = _run([*arguments, "--store", store])
         if exit_code != 0:
-            raise Failure(f"`jepsen_like bench` exited with status {exit_code}. The lines above say why.")
+            raise Failure(f"`jepsen_like bench` exited with status {exit_code}. See the output above.")
         found = min(Path(store).glob("bench/*/bench.json"))
         if output == "json":
             click.echo(json.dumps(old_figures(json.loads(found.read_text()), callers), indent=2))

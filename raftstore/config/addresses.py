@@ -96,7 +96,7 @@ class ApiEndpoint(NamedTuple):
                 )
             return cls(kind, path, None)
         if kind not in ("tcp", PLAIN_TCP):
-            raise ValueError("it has none of the known forms")
+            raise ValueError("its format is not recognized")
         address = Address.parse(rest)
         if kind == PLAIN_TCP and not address.is_loopback():
             raise ValueError("TCP without TLS is for loopback addresses only")

@@ -124,7 +124,7 @@ class ClusterConfig(Tables):
         if self.is_sticky or votes in (1, 3, 5, 7):
             return
         if votes % 2 == 0:
-            why = f"survive no more failures than {votes - 1} would, and have a failure more often"
+            why = f"survive no more failures than {votes - 1} would, and have failures more often"
         else:
             why = "are too many, because every change waits for a majority of them"
         raise ConfigError(f"{self.source}: node: {votes} voting nodes {why}. Use 1, 3, 5 or 7.")

@@ -51,7 +51,7 @@ class ConfigFile:
             with expanded(path).open("rb") as file:
                 data = read_bytes(file, str(path), CONFIG_BYTES_MAX)
         except FileNotFoundError:
-            raise ConfigError(f"{path}: there is no such file. To create one, run: raftstore init DIR") from None
+            raise ConfigError(f"{path}: no such file. To create one, run: raftstore init DIR") from None
         except OSError as error:
             problem = f"the file cannot be read: {error.strerror}"
             raise ConfigError(f"{path}: {problem}. Check the path and the permissions.") from None

@@ -164,7 +164,7 @@ def _address(text: str) -> Address:
     host = address.host
     if ":" in host:
         if not _ZONE.fullmatch(host.partition("%")[2]):
-            raise ValueError("only the name of a network device may follow the %")
+            raise ValueError("only a network device name can follow the %")
     elif short := _SHORT_LOOPBACK.fullmatch(host):
         return address._replace(host=f"127.0.0.{short['last']}")
     elif _NUMBERS.fullmatch(host):

@@ -287,7 +287,7 @@ class ConfigReader:
     def nodes(self, tables: object, values: dict[str, Any]) -> tuple[NodeConfig, ...]:
         """Return all nodes. Check how many there are, and that no two have the same id, address or directory."""
         if not isinstance(tables, list) or not tables or not all(isinstance(t, Mapping) for t in tables):
-            raise self.fail("node", "the file names no nodes", "Add a [[node]] table with id and peer for each node.")
+            raise self.fail("node", "the file lists no nodes", "Add a [[node]] table with id and peer for each node.")
         if len(tables) > MEMBERS_MAX:
             raise self.fail("node", f"{len(tables)} nodes are too many", f"Use at most {MEMBERS_MAX}.")
         nodes = tuple(self.node(i, table, values) for i, table in enumerate(tables, 1))

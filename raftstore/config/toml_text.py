@@ -97,7 +97,7 @@ class _Scanner:
     def finish(self) -> None:
         if self._brackets:
             self._line = self._brackets[0]
-            raise self._error("a bracket is not closed. Add the one that is missing.")
+            raise self._error("a bracket is not closed. Add the missing one.")
 
     def _check_quoted(self, text: str) -> None:
         if self._pieces and self._pieces[-1][-1] in QUOTES:

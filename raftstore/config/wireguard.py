@@ -28,7 +28,7 @@ def read_wireguard(reader: ConfigReader, data: object, strategy: str, nodes: tup
     """Return the table. Raises ConfigError at the first problem."""
     table = reader.table("wireguard", WireguardTable, data)
     if strategy == "sticky":
-        problem = 'with the strategy "sticky" no gateway can take over the clients of another one'
+        problem = 'with the strategy "sticky" no gateway can take over clients from another gateway'
         raise reader.fail("wireguard", problem, 'Remove this table, or use "shared".')
     reader.choice({"mode": table.mode}, "mode", MODES, "wireguard.")
     for key in ("device", "outer", "inner"):

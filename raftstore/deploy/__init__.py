@@ -8,13 +8,13 @@ UNIT = "raftstore@.service"
 
 # The name of each file in this folder, and what it is for.
 FILES = {
-    UNIT: "The systemd unit of a node.",
+    UNIT: "The systemd unit for a node.",
     "cluster.conf.example": "Every key of cluster.conf, with its default and its meaning.",
     "alerts.yml": "Alert rules for Prometheus.",
     "announce-route": "A program for --announce, which moves the virtual IP on a Linux router.",
     "conntrackd.conf": "Lets connections through NAT survive a failover.",
-    "conntrackd-override.conf": "What conntrackd.service lacks for that.",
-    "openvpn/hook": "A program for --hook, which stops clients of OpenVPN.",
+    "conntrackd-override.conf": "The settings that conntrackd.service needs for that.",
+    "openvpn/hook": "A program for --hook, which blocks OpenVPN clients.",
     "openvpn/client-connect": "For OpenVPN's option of that name.",
     "openvpn/client-disconnect": "For OpenVPN's option of that name.",
 }

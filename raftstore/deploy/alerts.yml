@@ -115,7 +115,7 @@ groups:
         for: 15s
         labels: { severity: page, cause: no_gateway_fit }
         annotations:
-          summary: 'The VPN of {{ $labels.cluster }} may be down, because no gateway is fit'
+          summary: 'The VPN of {{ $labels.cluster }} may be down, because no gateway is healthy'
           description: 'Each gateway fails a check or a probe, or does not serve. Fix the fault that `raftstore status` reports for one of them.'
       - alert: RaftstoreNoHolder
         expr: >-
@@ -144,7 +144,7 @@ groups:
         labels: { severity: page, cause: holder_fails_probe }
         annotations:
           summary: 'The VPN of {{ $labels.cluster }} may be down, because {{ $labels.instance }} holds the virtual IP and fails a probe'
-          description: '`raftstore status` shows the step and its remedy. `raftstore wireguard move --address --to NODE` tries another gateway.'
+          description: '`raftstore status` shows the step and its remedy. `raftstore wireguard move --to NODE` tries another gateway.'
       - alert: RaftstoreClientsUnanswered
         # The 15 s bridge a move, after which the next gateway starts counting from zero. Clients that have simply left
         # are counted for up to a minute, so `for` must be longer than both together.

@@ -64,12 +64,12 @@ def _check_key(files: TlsFiles) -> Check:
     try:
         refusal = why_refused(files, server_context(files), client_context(files))
     except TransportError as problem:
-        return Check("key", Verdict.PROBLEM, str(problem), "Copy the key that belongs to the certificate.")
+        return Check("key", Verdict.PROBLEM, str(problem), "Copy the key that matches the certificate.")
     if refusal:
         return Check("key", Verdict.PROBLEM, refusal, "Reissue the certificate.")
     if advice := advice_on_mode(files.key):
         return Check("key", Verdict.WARNING, f"other users can read {files.key}", advice)
-    return Check("key", Verdict.OK, f"{files.key} belongs to the certificate")
+    return Check("key", Verdict.OK, f"{files.key} matches the certificate")
 
 
 def _is_denied(path: str | os.PathLike[str]) -> bool:

@@ -27,7 +27,7 @@ def check_ranges_are_free(config: ClusterConfig, settings: WireguardTable, names
     }
     for node in config.nodes:
         in_use |= {ip_address(place[0].partition("%")[0]): f"node {node.id}" for _, place in names.resolved(node.peer)}
-    remedy = "Gateways refuse a client with that address. Set wireguard.clients to a range that is free."
+    remedy = "Gateways refuse a client with that address. Set wireguard.clients to an unused range."
     clashes = [
         Check(NAME, Verdict.WARNING, f"the range {clients} contains {host}, which is the address of {whose}", remedy)
         for clients in map(ip_network, settings.clients)

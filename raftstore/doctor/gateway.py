@@ -127,7 +127,9 @@ def check_health_port(port: int) -> Iterator[Check]:
     elif _is_gateway(port):
         yield Check("port", Verdict.OK, f"the health port {port} answers")
     else:
-        remedy = "Stop what uses the port (`ss -ltnp` names it), or change wireguard.health_port on all gateways."
+        remedy = (
+            "Stop whatever is using the port (`ss -ltnp` names it), or change wireguard.health_port on all gateways."
+        )
         yield Check("port", Verdict.PROBLEM, f"another program uses the health port {port}", remedy)
 
 

@@ -45,7 +45,7 @@ def check_wireguard() -> Iterator[Check]:
         yield Check("kernel", Verdict.WARNING, detail, remedy)
     else:
         remedy = f"Use a kernel that has it, or run `apt install wireguard-go`, which needs {TUN}."
-        yield Check("kernel", Verdict.PROBLEM, f"{linux} has no WireGuard", remedy)
+        yield Check("kernel", Verdict.PROBLEM, f"{linux} has no WireGuard support", remedy)
 
 
 def _check_tun(why_needed: str) -> Check:

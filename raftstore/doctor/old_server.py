@@ -84,7 +84,7 @@ class OldServer:
     def _unforeseen(self, command: Command) -> Finding:
         place = f"{self._server.source}: line {command.line}"
         problem = f"{place}: cannot determine what `{shown(command.text)}` does to the firewall"
-        remedy = 'make sure that the rules of the page "Firewalls" of the manual do not depend on that line'
+        remedy = 'make sure that the rules under "Firewalls" in the manual do not depend on that line'
         return Finding(Impact.NOTE, problem, remedy)
 
     def _device(self) -> str | None:

@@ -107,7 +107,7 @@ def _anonymous(port: Port) -> Check:
 
 
 def _identify(cluster: str, port: Port, connection: socket.socket, tls: ssl.SSLContext) -> Iterator[Check]:
-    remedy = f"Stop what uses the port (`ss -ltnp` names it), or change {port.key}."
+    remedy = f"Stop whatever is using the port (`ss -ltnp` names it), or change {port.key}."
     if not port.is_own:
         remedy = f"Correct {port.key} or DNS, and run `raftstore doctor` on {port.node.id}."
     try:

@@ -167,7 +167,7 @@ class GateDeadline:
         try:
             self.gate = await asyncio.to_thread(self.open_gate, node_id)
         except GateError as problem:
-            advice = "Without a gate (--no-gate), others take over its clients only when an operator orders it"
+            advice = "Without a gate (--no-gate), others take over its clients only at an operator's request"
             raise GateError(f"{node_id} cannot be a gateway, because {problem}. {advice}") from None
 
     def inherit(self) -> None:
@@ -196,7 +196,7 @@ class GateDeadline:
     def warnings(self) -> list[str]:
         """Report a bypassed gate. Thread-safe."""
         why = self._why_bypassed
-        effect = "Others take over from it only on an operator's order. Make that program attach last"
+        effect = "Others take over from it only at an operator's request. Make that program attach last"
         return [] if why is None else [f"it has no gate, because {why}. {effect}"]
 
     def watch_closures(self, *, has_clients: bool) -> None:

@@ -288,7 +288,7 @@ class DataPathHealth(GatewayHealth):
 
     def _why_unchangeable(self) -> str | None:
         if self._polls.fault is not None:
-            return f"its data path fails: {self._polls.fault.why}"
+            return f"its data path is failing: {self._polls.fault.why}"
         return "its data path does not answer" if self._stalled_polls > STALLED_POLLS_MAX else None
 
     def check(self) -> bool:

@@ -124,7 +124,7 @@ def revoked_file(bundle: Bundle, config: ClusterConfig) -> WantedFile | None:
         return None if existing is None else WantedFile(path, existing)
     merged = with_lines(config.ca_path, missing)
     if len(merged) > REVOKED_BYTES_MAX:
-        raise InstallError(f"{path} would have more than {REVOKED_BYTES_MAX:,} bytes. Delete old lines.")
+        raise InstallError(f"{path} would exceed {REVOKED_BYTES_MAX:,} bytes. Delete old lines.")
     return WantedFile(path, merged)
 
 

@@ -40,7 +40,7 @@ class GateRemains:
             gate = Gate.open(self._node_id, bpffs=self._bpffs, watch=True)
             self._is_open_for_good = gate.deadline_ns == FOR_GOOD
             if not self._is_open_for_good:
-                with locked(_lock_of(self._pin), f"A process still uses the gate {self._pin}. Stop it first."):
+                with locked(_lock_of(self._pin), f"A process is still using the gate {self._pin}. Stop it first."):
                     gate.shut()
 
     def why_needed(self) -> str | None:

@@ -197,7 +197,7 @@ class _Plan:
             return
         if os.path.exists(self._node.data_dir / IDENTITY):
             self.notes.append(
-                f"{self._node.data_dir} has the data of an earlier installation, and {self._node.id} will use it. "
+                f"{self._node.data_dir} contains data from an earlier installation, and {self._node.id} will use it. "
                 "For a new cluster, stop the node and move that directory away."
             )
         yield data_link.step(self._machine)
@@ -240,13 +240,13 @@ class _Plan:
         is_outdated = state.is_running and (has_new_settings or self._previous.outdated_run == state.run_id != "")
         if is_outdated and has_new_key:  # After a rotation `status` reports a problem until this restart.
             self.notes.append(
-                f"{bundle.node_id} still runs with its old server.key. Restart it now: systemctl restart "
+                f"{bundle.node_id} is still running with its old server.key. Restart it now: systemctl restart "
                 f"{self._service.name}"
             )
         elif is_outdated:
             self.notes.append(
-                f"{bundle.node_id} still runs with its old settings. Restart one node at a time, while `raftstore "
-                f"status` reports no problem: systemctl restart {self._service.name}"
+                f"{bundle.node_id} is still running with its old settings. Restart one node at a time, while "
+                f"`raftstore status` reports no problem: systemctl restart {self._service.name}"
             )
         return replace(
             self._previous,
@@ -304,8 +304,8 @@ class _Plan:
             return "The node is running. Check the cluster:\n  raftstore status"
         where = "here" if self._node.api.address is None else "where you ran `raftstore init`"
         return (
-            "The node is running, and waits for its cluster. If it had data before, check that its volume is mounted. "
-            f"For a new cluster only, install all nodes, and then run {where}:\n"
+            "The node is running, and waiting for its cluster. If it had data before, check that its volume is "
+            f"mounted. For a new cluster only, install all nodes, and then run {where}:\n"
             "  raftstore bootstrap"
         )
 

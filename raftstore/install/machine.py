@@ -72,8 +72,8 @@ class Machine:
         """Raise InstallError unless this process may change the machine, and lock out other such commands."""
         if not self.has_systemd:
             raise InstallError(
-                f"systemd is not running on this machine, and `raftstore {command}` needs it. The manual's page "
-                '"Deployment" shows how to run a node by hand.'
+                f"systemd is not running on this machine, and `raftstore {command}` needs it. "
+                '"Deployment" in the manual shows how to run a node by hand.'
             )
         if dry_run:
             yield

@@ -65,8 +65,8 @@ def _check_data(bundle: Bundle, directory: Path) -> None:
         found = read_identity(OsDisk(), str(directory))
         if found is not None and (found.cluster, found.node_id) != (bundle.cluster, bundle.node_id):
             raise InstallError(
-                f"{directory} has the data of {found.node_id} of the cluster {found.cluster}, and the bundle is for "
-                f"{bundle.node_id} of {bundle.cluster}. If that node is gone for good, move its directory away."
+                f"{directory} contains the data of {found.node_id} of the cluster {found.cluster}, and the bundle is "
+                f"for {bundle.node_id} of {bundle.cluster}. If that node is gone for good, move its directory away."
             )
 
 

@@ -34,7 +34,7 @@ def config_in(bundle: Bundle, machine: Machine) -> ClusterConfig:
         raise BundleError(f"The bundle is for the cluster {bundle.cluster}, but its {CONFIG} is for {config.cluster}.")
     is_gateway = config.wireguard is not None and config.node(bundle.node_id).role != WITNESS
     if is_gateway != (SERVER_KEY in bundle.files):
-        problem = "lacks the gateways' key" if is_gateway else f"has a key that {bundle.node_id} must not have"
+        problem = "lacks the gateways' key" if is_gateway else f"contains a key that {bundle.node_id} must not have"
         raise BundleError(f"The bundle {problem}, {SERVER_KEY}. Rebuild it with `raftstore bundle`.")
     return config
 

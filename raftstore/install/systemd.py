@@ -168,7 +168,7 @@ def _signed(body: bytes) -> bytes:
 
 def _quoted(word: str) -> str:
     if not word.isprintable():
-        raise InstallError(f"{word!r} has a character that is not allowed in a systemd unit. Choose another name.")
+        raise InstallError(f"{word!r} contains a character that is not allowed in a systemd unit. Choose another name.")
     if _PLAIN_WORD.fullmatch(word):
         return word
     return '"' + word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%") + '"'

@@ -251,7 +251,7 @@ class Cluster:
             if self._own_node is None:
                 raise
             raise Forbidden(
-                f"{refusal}. This machine has only the certificate of its node. Run this where you ran `raftstore "
+                f"{refusal}. This machine has only its node's certificate. Run this where you ran `raftstore "
                 f"init`, or copy {OPERATOR}.pem and {OPERATOR}.key from there into {self.config.tls_dir}."
             ) from None
 
@@ -335,7 +335,7 @@ class Cluster:
         for path in (cert, key):
             if not path.exists():
                 raise ProcedureError(
-                    f"{path}: there is no such file, and without it no node answers commands. Copy {cert.name} and "
+                    f"{path}: no such file, and nodes accept no commands without it. Copy {cert.name} and "
                     f"{key.name} from the machine where you ran `raftstore init`. If you have a certificate of your "
                     "own, name it with RAFTSTORE_CERT and RAFTSTORE_KEY."
                 )

@@ -41,7 +41,7 @@ _GATEWAY_KEYS = {  # in their order in the file, each with its comment
     "health_address": "an inner host that a healthy gateway can ping",
     "device": "the WireGuard device that the gateway creates. The name must be unused.",
     "outer": "the interface that clients reach",
-    "inner": "the interface to the inside",
+    "inner": "the internal interface",
     "mtu": "of the WireGuard device",
     "clients": "the ranges from which clients get their addresses",
     "tunnel_addresses": "the gateways' own addresses in the tunnel",

@@ -209,8 +209,8 @@ def _about_holders(statuses: Mapping[str, Status]) -> Iterator[str]:
         home = status["address"].get("home") if "address" in status else None
         if home not in (None, name):
             yield (
-                f"The virtual IP is away from {home}, which served the clients last. It returns when {home} is fit, "
-                f"unless {name} proves that it serves them."
+                f"The virtual IP is away from {home}, which served the clients last. It returns when {home} is "
+                f"healthy, unless {name} proves that it serves them."
             )
 
 

@@ -247,7 +247,7 @@ def _outages(views: Views) -> Iterator[Problem]:
         reasons = {name: full_reason(gateways[name], answered[name]) for name in on_duty}
         reason = reasons[on_duty[0]]
         why = f"At {' and '.join(name for name in on_duty if reasons[name] == reason)}, {reason}".rstrip(".")
-        yield Problem(Cause.NO_GATEWAY_FIT, f"The VPN may be down, because no gateway is fit. {why}")
+        yield Problem(Cause.NO_GATEWAY_FIT, f"The VPN may be down, because no gateway is healthy. {why}")
     else:
         yield from _failing_holders(answered, gateways)
     if unanswered := about_unanswered_clients(views):
@@ -266,9 +266,7 @@ def _failing_holders(statuses: Mapping[str, Status], gateways: Mapping[str, Take
         if "address" in status and failed and status.get("fitness") in ("doubtful", "unable") and candidates:
             why = f"{name} holds the virtual IP, and fails the probe at {STEP_NAMES.get(failed[0], failed[0])}"
             sentence = f"The VPN may be down. {why}. Fix what it reports, or move the clients"
-            yield Problem(
-                Cause.HOLDER_FAILS_PROBE, sentence, f"raftstore wireguard move --address --to {candidates[0]}"
-            )
+            yield Problem(Cause.HOLDER_FAILS_PROBE, sentence, f"raftstore wireguard move --to {candidates[0]}")
 
 
 def at_removed_nodes(views: Views) -> list[Problem]:
@@ -285,7 +283,7 @@ def _node_problems(views: Views) -> Iterator[Problem]:
     affected = [row for row in rows(views) if row.state not in (SERVES, NO_MEMBER, DRAINING)]
     for row in sorted(affected, key=lambda row: (row.state == GONE, row.sessions or 0), reverse=True):
         if not row.sessions and _may_be_shut_out(row, answers(views)):
-            sentence = f"{row.node} is away, and a certificate of its name is revoked. If it has no newer one, run"
+            sentence = f"{row.node} is away, and a certificate with its name is revoked. If it has no newer one, run"
             yield Problem(Cause.NODE_AWAY, sentence, shell_command("raftstore cert renew", row.node))
         elif not row.sessions and row.node in not_rejoined(views):
             yield Problem(Cause.NODE_AWAY, about_absent_since_restore(row.node))

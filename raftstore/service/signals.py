@@ -41,7 +41,7 @@ class Signals:
         elif (certificates := self.node._runtime.links.certificates) is None:
             log.info("received SIGHUP, but this node uses no certificates")
         else:
-            log.info("received SIGHUP, so the node reloads its certificates (a change of cluster.conf needs a restart)")
+            log.info("received SIGHUP, reloading the certificates (changes to cluster.conf need a restart)")
             certificates.request_reload()
 
     def _shut_down(self, number: signal.Signals) -> None:

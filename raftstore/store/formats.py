@@ -42,7 +42,7 @@ def unknown_format(path: str, what: str, name: str, number: int) -> FormatError:
 
     `name` says what the number is, such as "entry format".
     """
-    found = f"{what} has {name} {number}, which this raftstore does not know"
+    found = f"{what} has {name} {number}, which this release does not support"
     return FormatError(path, number, f"{found}; keep the file, and use the release of raftstore that wrote it")
 
 

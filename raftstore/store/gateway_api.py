@@ -121,7 +121,7 @@ class GatewayApi:
         if self._runtime.bindings.is_used:
             raise InvalidArgument("node", "has a SessionHost or workers; a node can serve its sessions in only one way")
         if not gateway.may_say_goodbye:  # Two would share the gate, and one could open it while the other is stopping.
-            raise InvalidArgument("node", "has a gateway already; use one gateway for all clients")
+            raise InvalidArgument("node", "already has a gateway; use one gateway for all clients")
         gateway.is_attached = True
         gateway.may_say_goodbye = False
         gateway.status = status

@@ -323,7 +323,7 @@ def _bpf(command: int, layout: str, *fields: int | ctypes.Array[ctypes.c_char]) 
         raise FileNotFoundError
     if code in (errno.EPERM, errno.EACCES):
         advice = "run it as root outside of user namespaces, or with CAP_BPF and CAP_NET_ADMIN and a bpffs of its own"
-        raise BpfDeniedError(f"this process may not use BPF; {advice}{locked_memory_advice()}")
+        raise BpfDeniedError(f"this process is not allowed to use BPF; {advice}{locked_memory_advice()}")
     refusal = _RefusedError(f"the kernel refuses eBPF ({os.strerror(code)}); it must be Linux 5.8 or later, with BPF")
     refusal.code = code
     raise refusal

@@ -69,7 +69,7 @@ def read_bytes(file: IO[bytes], source: str, bytes_max: int) -> bytes:
     data = file.read(bytes_max + 1)
     if len(data) > bytes_max:
         refuse_binary(data, source)
-        raise ConfigError(f"{source}: the file has more than {bytes_max:,} bytes. Is it the right one?")
+        raise ConfigError(f"{source}: the file is larger than {bytes_max:,} bytes. Is it the right one?")
     return data
 
 

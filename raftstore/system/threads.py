@@ -118,7 +118,7 @@ async def in_thread(name: str, function: Callable[[], T]) -> T:
 
 def loop_has_ended() -> Unavailable:
     """Return the error for a caller whose work the loop will never finish."""
-    return Unavailable(Reason.NODE_STOPPING, "the node's event loop has ended")
+    return Unavailable(Reason.NODE_STOPPING, "the node's event loop has stopped")
 
 
 class LoopThread:

@@ -242,7 +242,7 @@ def _zone(name: str) -> tzinfo | None:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError):
         raise _AmbiguousTimeError(
-            "names a zone that this machine does not know. Write one like Europe/Berlin"
+            "names a time zone that is unknown on this machine. Write one like Europe/Berlin"
         ) from None
 
 

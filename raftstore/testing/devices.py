@@ -107,7 +107,7 @@ class UserspaceDevice(WireguardDevice):
         environment = {**os.environ, "WG_PROCESS_FOREGROUND": "1"}
         self.process = ChildProcess([*host.enter, "wireguard-go", name], env=environment)
         host.processes.append(self.process)
-        wait_started(self.process, self._listens, f"wireguard-go {name} does not start")
+        wait_started(self.process, self._listens, f"wireguard-go {name} did not start")
 
     def _listens(self) -> bool:
         with socket.socket(socket.AF_UNIX) as probe:

@@ -195,7 +195,7 @@ class LocalProcesses(ProcessCluster):
             try:
                 await client.bootstrap()
             except RaftstoreError as problem:
-                raise self._failed(f"the bootstrap has failed: {problem}", *self.node_ids) from None
+                raise self._failed(f"the bootstrap failed: {problem}", *self.node_ids) from None
 
     def start(self, *node_ids: str, config: Path | None = None, env: Mapping[str, str] | None = None) -> None:
         """Start these nodes, without waiting for them to be ready.

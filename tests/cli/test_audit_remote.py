@@ -132,7 +132,7 @@ def test_trails_that_share_nothing_do_not_agree(desk):
 def test_a_node_that_is_down_is_named(desk, command):
     desk.cluster.stop("vpn-2")
     result = desk.audit(*command)
-    assert (result.exit_code, "vpn-2 could not be asked" in result.output) == (6, True)
+    assert (result.exit_code, "vpn-2 could not be queried" in result.output) == (6, True)
     assert "vpn-1, vpn-3 agree" in result.output
     assert desk.audit(*command, "--node", "vpn-1").exit_code == 0
 
@@ -143,7 +143,7 @@ def test_a_node_of_an_older_release_is_named(desk, monkeypatch):
     desk.cluster.start("vpn-2")
     for command in (("verify",), OWNER, ("head",)):
         result = desk.audit(*command)
-        assert (result.exit_code, f"vpn-2 could not be asked: {audit_trails.TOO_OLD}" in result.output) == (6, True)
+        assert (result.exit_code, f"vpn-2 could not be queried: {audit_trails.TOO_OLD}" in result.output) == (6, True)
 
 
 @pytest.mark.parametrize("with_new_chain", [False, True])

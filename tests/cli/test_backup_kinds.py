@@ -152,7 +152,7 @@ def test_a_node_does_not_start_from_a_compressed_snapshot():
 def test_the_decompressed_size_is_limited(monkeypatch):
     monkeypatch.setattr(LIMIT, 10_000)
     for refused in (inspect(gzip.compress(BACKUP + bytes(10_000))), piped(BACKUP + bytes(10_000), "inspect", "-")):
-        assert refused.exit_code == 1 and "more than 10,000 bytes" in refused.stderr
+        assert refused.exit_code == 1 and "larger than 10,000 bytes" in refused.stderr
     assert "not intact" in cli("snapshot", "inspect", "/dev/zero").stderr
 
 

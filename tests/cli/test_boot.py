@@ -188,7 +188,7 @@ def test_a_node_stays_alive_while_it_waits_for_certificate_renewal(machine) -> N
 
     new_key_file = node.directory / "new.key"
     issue_node(ca, node.config.cluster, "vpn-1").write(files.cert, new_key_file, overwrite=True)
-    node.logs("must hold the private key")
+    node.logs("must contain the private key")
     node.processes["vpn-1"].send_signal(signal.SIGHUP)
     node.logs("received SIGHUP")
     new_key_file.replace(files.key)

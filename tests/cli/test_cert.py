@@ -67,7 +67,7 @@ def test_revoking_an_unknown_name_is_reported(cluster: Path, tmp_path: Path) -> 
     assert cli("cert", "client", "-c", str(cluster), "alice", str(tmp_path / "people")).exit_code == 0
     assert cli("cert", "revoke", "-c", str(cluster), "alice", "vpn-1").stderr == ""
     result = cli("cert", "revoke", "-c", str(cluster), "alcie")
-    assert "has the name alcie" in result.stderr and "Did you mean alice?" in result.stderr
+    assert "is named alcie" in result.stderr and "Did you mean alice?" in result.stderr
     assert "alcie" in read_revoked(tmp_path / "ca.pem")
 
 
@@ -120,7 +120,7 @@ def test_a_revoked_name_gets_a_newer_certificate(cluster: Path, tmp_path: Path) 
     (tmp_path / "revoked").write_text("vpn-2")
     assert cli("cert", "revoke", "-c", str(cluster), "bob").exit_code == 0
     assert read_revoked(config.ca_path).keys() == {"vpn-2", "bob"}
-    assert "all certificates of this name are revoked" in cli("cert", "renew", "-c", str(cluster), "vpn-2").stderr
+    assert "all certificates with this name are revoked" in cli("cert", "renew", "-c", str(cluster), "vpn-2").stderr
 
 
 def test_an_expired_ca_can_be_replaced(cluster: Path, tmp_path: Path) -> None:
@@ -147,7 +147,7 @@ def test_every_command_uses_the_certificate_from_the_environment(
     first, second = (Target(tmp_path / "cluster.conf") for _ in range(2))
     first.client(first.nodes[0])
     monkeypatch.setenv("RAFTSTORE_CERT", str(tmp_path / "alice.pem"))
-    with pytest.raises(ProcedureError, match=r"alice\.pem: there is no such file"):
+    with pytest.raises(ProcedureError, match=r"alice\.pem: no such file"):
         second.client(second.nodes[0])
 
 
@@ -158,7 +158,7 @@ def test_a_failure_to_issue_is_reported_in_one_line(cluster: Path, tmp_path: Pat
     (tmp_path / "ca.key").unlink()
     missing = cli("cert", "renew", "-c", str(cluster), "vpn-1")
     assert missing.exit_code == 1
-    assert "ca.key: there is no such file. Run this on the machine that has it" in missing.stderr
+    assert "ca.key: no such file. Run this on the machine that has it" in missing.stderr
 
 
 def test_renewing_a_client_points_to_the_right_command(cluster: Path, tmp_path: Path) -> None:
@@ -174,8 +174,8 @@ def test_a_workstation_without_the_operator_files_gets_one_hint_about_its_own(tm
     config = str(tmp_path / "cluster.conf")
     assert "name it with RAFTSTORE_CERT and RAFTSTORE_KEY" in cli("status", "-c", config).stderr
     said = cli("cert", "revoke", "-c", config, "alice").stdout
-    assert "no node can be asked: vpn-1, vpn-2, vpn-3 (" in said
-    assert said.count("there is no such file") == 1
+    assert "no node can be reached: vpn-1, vpn-2, vpn-3 (" in said
+    assert said.count("no such file") == 1
 
 
 def test_config_check_lists_revoked_names_and_ambiguous_lines(cluster: Path, tmp_path: Path) -> None:

@@ -293,7 +293,7 @@ async def test_run_serves_operators_over_tcp(tmp_path: Path) -> None:
         assert "sessions.sessions_max is 2000000, and not 77" in (await typed("config", "check")).stderr
         (tmp_path / "operator.pem").unlink()
         result = await typed("session", "get", "s")
-        assert (result.exit_code, "operator.pem: there is no such file" in result.stderr) == (1, True)
+        assert (result.exit_code, "operator.pem: no such file" in result.stderr) == (1, True)
         os.kill(os.getpid(), signal.SIGTERM)
         assert await running is None
 
@@ -304,7 +304,7 @@ def test_run_says_in_one_line_why_it_cannot_start(tmp_path: Path) -> None:
     config.node("vpn-1").key.unlink()
     result = cli("run", "-c", config.source, "--node", "vpn-1", "--log-level", "error")
     assert result.exit_code == 1
-    assert "vpn-1.key: there is no such file" in result.stderr
+    assert "vpn-1.key: no such file" in result.stderr
     result = cli("run", "-c", config.source, "--node", "vpn-2")
     assert (result.exit_code, "no node 'vpn-2'" in result.stderr) == (2, True)
     with pytest.raises(TransportError):

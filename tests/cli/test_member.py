@@ -68,7 +68,7 @@ def test_a_cluster_is_bootstrapped_once(cluster: FakeCluster) -> None:
     result = cluster.run("bootstrap")
     assert result.stdout == "Cluster test is bootstrapped with vpn-1, vpn-2, vpn-3.\n"
     again = cluster.run("bootstrap")
-    assert (again.exit_code, again.stdout) == (0, "Cluster test is bootstrapped already, so nothing was changed.\n")
+    assert (again.exit_code, again.stdout) == (0, "Cluster test is already bootstrapped, so nothing was changed.\n")
 
 
 def test_status_reports_that_the_nodes_are_waiting(cluster: FakeCluster) -> None:

@@ -309,7 +309,7 @@ def test_an_outcome_is_queried_at_the_node_that_ran_the_operation(cluster: FakeC
     assert cluster.run("outcome", str(OpId("vpn-1", 0xA1, 7))).exit_code == 1
     assert cluster.run("outcome", str(op_id), "--node", "vpn-2").exit_code == 0
     other = cluster.run("outcome", str(op_id), "--node", "vpn-1")
-    assert other.exit_code == 2 and "Only vpn-2 knows" in other.stderr, "another node cannot know the operation"
+    assert other.exit_code == 2 and "Only vpn-2 has a record" in other.stderr, "another node cannot know the operation"
 
 
 def test_audit_tail_shows_the_last_events(cluster: FakeCluster) -> None:
@@ -321,7 +321,7 @@ def test_audit_tail_shows_the_last_events(cluster: FakeCluster) -> None:
     cluster.call(lambda: node.add_event(event="AuditGap", **{"from": 4, "to": 4}))
     shown = cluster.run("audit", "tail", "--lines", "2").stdout.splitlines()
     assert shown[0] == f"       3 {format_timestamp(0)} Detached  c  ATTACHED -> RECOVERING  epoch 2"
-    assert "events 4 to 4 are not in the files" in shown[1]
+    assert "events 4 to 4 are not in this node's files" in shown[1]
     lines = cluster.run("audit", "tail", "--after", "0", "-o", "json").stdout.splitlines()
     assert len(lines) == 4
 
@@ -333,7 +333,7 @@ def test_a_bad_configuration_is_one_line_and_status_2(tmp_path: Path, command: s
     path.write_text('cluster = "c"\n[timing]\nlease_tll_ms = 1\n')
     for file, problem in (
         (path, "line 3: timing.lease_tll_ms: this key is unknown"),
-        (tmp_path / "none", "there is no such file"),
+        (tmp_path / "none", "no such file"),
     ):
         result = cli(*command.split(), "-c", str(file))
         assert result.exit_code == 2

@@ -51,9 +51,9 @@ def test_without_a_file_the_message_says_how_to_specify_one(places):
 
 def test_an_explicit_file_never_falls_back_to_the_system_file(places):
     write(places / "etc" / "cluster.conf", "machine")
-    assert "raftstore: cluster.conf: there is no such file." in cli("status", "-c", "cluster.conf").stderr
+    assert "raftstore: cluster.conf: no such file." in cli("status", "-c", "cluster.conf").stderr
     (places / "here" / "cluster.conf").symlink_to("gone")
-    assert "raftstore: cluster.conf: there is no such file." in cli("status").stderr
+    assert "raftstore: cluster.conf: no such file." in cli("status").stderr
 
 
 def test_a_file_in_an_inaccessible_directory_is_reported_as_unreadable(places, monkeypatch):

@@ -138,7 +138,7 @@ def test_a_rotation_does_not_start_without_the_old_key(machines: Machines) -> No
     (machines.here / "ca.key").unlink()
     for _ in range(2):
         code, said = machines.type()
-        assert code == 1 and "ca.key: there is no such file" in said
+        assert code == 1 and "ca.key: no such file" in said
     assert not list(machines.here.glob("ca-new*"))
 
 

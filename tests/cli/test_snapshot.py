@@ -252,7 +252,7 @@ def test_no_command_skips_an_entry_of_an_unknown_format(conf):
     node = ("--node", "vpn-1", "-c", str(conf))
     for command in (("wal", "verify", str(directory)), ("recover", *node), ("run", *node, "--log-level", "error")):
         result = cli(*command)
-        assert result.exit_code == 1 and "entry 2 has entry format 3, which this raftstore" in result.output, command
+        assert result.exit_code == 1 and "entry 2 has entry format 3, which this release" in result.output, command
     assert "entry format 3, written by another release" in cli("wal", "dump", str(directory)).stdout
 
 

@@ -27,7 +27,7 @@ def status_with(cluster, *extras):
 )
 def test_the_verdict_has_the_full_fault_and_no_remark_repeats_it(cluster, gateway):
     text = status_with(cluster, gateway, gateway, {"is_witness": True})
-    assert text.splitlines()[-1] == f"The VPN may be down, because no gateway is fit. At vpn-1 and vpn-2, {FAULT}."
+    assert text.splitlines()[-1] == f"The VPN may be down, because no gateway is healthy. At vpn-1 and vpn-2, {FAULT}."
     assert text.count(FAULT) == 1
 
 

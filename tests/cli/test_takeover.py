@@ -96,7 +96,7 @@ def test_the_vpn_may_be_down_if_no_gateway_is_healthy(cluster):
     lines, told = status_with(cluster, failing, failing)
     assert (
         lines[-1]
-        == "The VPN may be down, because no gateway is fit. At vpn-1 and vpn-2, the probe fails at forwarding."
+        == "The VPN may be down, because no gateway is healthy. At vpn-1 and vpn-2, the probe fails at forwarding."
     )
     assert told["causes"] == ["no_gateway_fit", "gateway_warns"]
 

@@ -122,7 +122,7 @@ def test_a_virtual_ip_at_home_needs_no_remark(cluster, address):
 def test_a_failing_holder_is_reported_with_its_remedy_if_no_gateway_is_healthy(cluster):
     arrange(cluster, gateway() | DOUBTFUL, gateway(2, forwarding="fails") | DOUBTFUL | holding())
     lines = lines_of(cluster)
-    assert lines[-1] == "The VPN may be down, because no gateway is fit. At vpn-2, the probe fails at forwarding."
+    assert lines[-1] == "The VPN may be down, because no gateway is healthy. At vpn-2, the probe fails at forwarding."
     assert f"vpn-1 and vpn-2 warn: it goes on, although {TROUBLE}" in lines
     assert lines[-2].startswith("2 clients send requests and get no answer")
     assert causes_of(cluster) == ["no_gateway_fit", "clients_unanswered", "gateway_warns"]
@@ -136,7 +136,7 @@ def test_a_failing_holder_is_reported_with_the_move_if_another_gateway_may_be_he
     lines = lines_of(cluster)
     assert lines[2].strip().endswith(f"no: the probe fails at {step.replace('_', ' ')}")
     assert lines[-1].startswith("The VPN may be down. vpn-2 holds the virtual IP, and fails the probe at")
-    assert lines[-1].endswith(": raftstore wireguard move --address --to vpn-1")
+    assert lines[-1].endswith(": raftstore wireguard move --to vpn-1")
     assert causes_of(cluster) == ["holder_fails_probe", "gateway_warns"]
 
 

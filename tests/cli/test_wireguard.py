@@ -499,8 +499,8 @@ def test_a_configuration_too_large_for_a_qr_code_is_not_lost(gateways):
     [
         ("floating", ["alice"], "move --to NODE"),
         ("balanced", ["alice"], "raftstore drain"),
-        ("balanced", ["--address"], 'only in the mode "floating"'),
-        ("shared", ["--address"], 'only in the mode "floating"'),
+        ("balanced", ["--address"], 'only in "floating" mode'),
+        ("shared", ["--address"], 'only in "floating" mode'),
         ("floating", ["--address"], "no gateway holds the virtual IP now"),
         ("floating", ["--address", "198.51.100.10"], "--address without a value"),
         ("floating", [], "no gateway holds the virtual IP now"),

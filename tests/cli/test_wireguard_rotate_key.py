@@ -235,9 +235,7 @@ def test_a_second_command_in_the_same_directory_is_refused(office):
     assert ROTATED_KEY not in office.entries
 
 
-@pytest.mark.parametrize(
-    ("do_gateways_tell", "said"), [(True, "is not the key that the gateways have"), (False, "would be lost")]
-)
+@pytest.mark.parametrize(("do_gateways_tell", "said"), [(True, "is not the gateways' key"), (False, "would be lost")])
 def test_a_wrong_key_file_changes_nothing(office, do_gateways_tell, said):
     for node in () if do_gateways_tell else office.cluster.nodes.values():
         node.extra_status = {}

@@ -246,9 +246,9 @@ BAD = [
         {"storage": {"wal_segment_bytes": 1048576}},
         "limits.entry_bytes_max: twice this value is 2097152, which is above wal_",
     ),
-    ({"node": []}, "node: the file names no nodes. Add a [[node]] table"),
-    ({"node": {"id": "vpn-1"}}, "node: the file names no nodes"),
-    ({"node": [1, 2, 3]}, "node: the file names no nodes"),
+    ({"node": []}, "node: the file lists no nodes. Add a [[node]] table"),
+    ({"node": {"id": "vpn-1"}}, "node: the file lists no nodes"),
+    ({"node": [1, 2, 3]}, "node: the file lists no nodes"),
 ]
 
 
@@ -277,7 +277,7 @@ BAD_NODE = [
     ({"peer": "[1.2.3.4]:7400"}, "brackets are for IPv6 addresses only"),
     ({"peer": "a b:7400"}, "'a b' is not a host name"),
     ({"bind": "x"}, "node vpn-2.bind: 'x' cannot be used"),
-    ({"api": "http://x"}, "node vpn-2.api: 'http://x' cannot be used, because it has none of the known forms"),
+    ({"api": "http://x"}, "node vpn-2.api: 'http://x' cannot be used, because its format is not recognized"),
     ({"api": "unix:"}, "node vpn-2.api: 'unix:' cannot be used"),
     ({"api": "unix:" + "x" * 101}, "is longer than 100 bytes"),
     ({"api": "unix:run/vpn-1.sock"}, "node vpn-2.api: node vpn-1 already has unix:/etc/raftstore/run/vpn-1.sock"),
@@ -315,7 +315,7 @@ def founding_problem_of(data: dict[str, Any]) -> str:
 @pytest.mark.parametrize(
     ("count", "reason"),
     [
-        (2, "2 voting nodes survive no more failures than 1 would, and have a failure more often. Use 1, 3, 5"),
+        (2, "2 voting nodes survive no more failures than 1 would, and have failures more often. Use 1, 3, 5"),
         (8, "than 7 would"),
         (9, "9 voting nodes are too many"),
     ],
@@ -479,10 +479,10 @@ def test_an_unknown_node_is_refused_with_the_known_ones() -> None:
 @pytest.mark.parametrize(
     ("content", "expected"),
     [
-        (None, "there is no such file. To create one, run: raftstore init DIR"),
+        (None, "no such file. To create one, run: raftstore init DIR"),
         (b"cluster = \n", "line 1: this is not valid TOML: Invalid value (column 11). Put strings in quotes"),
         (b'a = 1\nb = "\xff"\n', "line 2: a string is not UTF-8"),
-        (b"#" * (1 << 20) + b"\n", "the file has more than 1,048,576 bytes"),
+        (b"#" * (1 << 20) + b"\n", "the file is larger than 1,048,576 bytes"),
         (b"a = " + b"[" * 100_000, "line 1: more than 16 brackets are open"),
         (b"", "cluster: this key is missing"),
     ],

@@ -185,7 +185,7 @@ def test_input_beyond_a_limit_gets_one_line(file, text, problem):
 
 
 def test_an_endless_file_is_refused():
-    with pytest.raises(ConfigError, match="has more than 1,048,576 bytes"):
+    with pytest.raises(ConfigError, match="is larger than 1,048,576 bytes"):
         ClusterConfig.load("/dev/zero")
 
 

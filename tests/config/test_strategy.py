@@ -25,7 +25,7 @@ def test_a_sticky_cluster_has_at_most_64_nodes() -> None:
     sticky = {"cluster": "c", "strategy": "sticky"}
     text = problem_of(sticky | {"node": nodes_of(MEMBERS_MAX + 1)})
     assert text == "cluster.conf: node: 65 nodes are too many. Use at most 64."
-    assert "cluster.conf: node: the file names no nodes" in problem_of(sticky | {"node": []})
+    assert "cluster.conf: node: the file lists no nodes" in problem_of(sticky | {"node": []})
 
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])

@@ -180,7 +180,7 @@ def test_wrong_certificate_files_are_reported(directory: Path) -> None:
     (directory / "vpn-3.key").chmod(0o644)
     report = examine(config)
     assert saying(report, "vpn-1.pem is revoked").verdict is Verdict.PROBLEM
-    assert saying(report, "vpn-2.key: this file must hold the private key").verdict is Verdict.PROBLEM
+    assert saying(report, "vpn-2.key: this file must contain the private key").verdict is Verdict.PROBLEM
     assert saying(report, "other users can read").verdict is Verdict.WARNING
 
 
@@ -236,7 +236,7 @@ def test_the_command_prints_a_line_for_each_check_and_reports_problems_by_its_ex
     assert answer["nodes"] == ["vpn-1", "vpn-2", "vpn-3"] and answer["has_problems"]
     assert [line.split()[:2] for line in lines] == [[check["verdict"], check["name"]] for check in answer["checks"]]
     [line] = [line for line in lines if line.startswith("problem")]
-    assert "vpn-2.pem: there is no such file" in line and "Copy ca.pem" in line
+    assert "vpn-2.pem: no such file" in line and "Copy ca.pem" in line
     assert summary.startswith("Problems: 1.")
 
 

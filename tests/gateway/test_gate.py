@@ -299,7 +299,7 @@ def test_two_processes_cannot_use_one_gate(site: Site) -> None:
     """Two clusters on one machine can have nodes with the same name. Each would keep the gate open for the other."""
     for _ in range(2):  # The process that uses the gate may open it again.
         Gate.open("vpn", bpffs=site.bpffs)
-    assert "another process uses the gate" in refusal(bpffs=site.bpffs)
+    assert "another process is using the gate" in refusal(bpffs=site.bpffs)
 
 
 def test_the_gate_of_a_previous_node_is_noticed(site: Site) -> None:
@@ -347,7 +347,7 @@ def test_a_process_with_another_clock_is_refused(site: Site) -> None:
 def test_a_process_that_may_not_use_bpf_is_refused(site: Site) -> None:
     """Root in a user namespace is not root on the host."""
     script = 'mount -t bpf bpf /mnt && exec unshare --user --map-root-user "$@"'
-    assert "this process may not use BPF" in refusal("unshare", "--mount", "sh", "-c", script, "sh")
+    assert "this process is not allowed to use BPF" in refusal("unshare", "--mount", "sh", "-c", script, "sh")
 
 
 def test_what_is_missing_is_named(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -194,18 +194,18 @@ async def test_a_node_has_only_one_gateway() -> None:
     """Two would share the gate. One could reopen it while the other stops and the node says goodbye."""
     async with local_cluster(1) as nodes:
         DataPath(nodes["vpn-1"], [])
-        with pytest.raises(InvalidArgument, match="has a gateway already"):
+        with pytest.raises(InvalidArgument, match="already has a gateway"):
             DataPath(nodes["vpn-1"], [])
 
 
 async def test_without_a_gate_a_gateway_refuses_to_start() -> None:
     def refuse(name: str) -> Gate:
-        raise GateError("this process may not use BPF")
+        raise GateError("this process is not allowed to use BPF")
 
     async with local_cluster(1) as nodes:
         path = DataPath(nodes["vpn-1"], [])
         path.engine.deadline.open_gate = refuse
-        with pytest.raises(GateError, match=r"may not use BPF.*--no-gate"):
+        with pytest.raises(GateError, match=r"is not allowed to use BPF.*--no-gate"):
             await path.start()
         assert not path.wall.attached
 

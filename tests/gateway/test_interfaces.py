@@ -86,7 +86,7 @@ async def test_a_node_shows_its_gateway_under_the_released_names():
         assert node.more_status()["mode"] == "shared"
         assert node.why_not_serving() == path.why_not_serving() is not None
         assert not node.asked_by("alice").may_say_goodbye
-        with pytest.raises(InvalidArgument, match="has a gateway already"):
+        with pytest.raises(InvalidArgument, match="already has a gateway"):
             DataPath(node, [])
         node.more_status = lambda: {"warnings": ["of the program"]}
         node.why_not_serving = lambda: "the program says so"

@@ -102,7 +102,7 @@ def swap_two_lines(text):
         (lambda text: text.replace("FORMAT 1", "FORMAT 2"), "has format 2, and this release reads 1"),
         (lambda text: "\x1f\x8b\0\0", "NUL byte"),
         (lambda text: armoured(b"no tar" * 100), "not in tar format"),
-        (lambda text: armoured(bytes(ARCHIVE_BYTES_MAX + 1)), "has more than"),
+        (lambda text: armoured(bytes(ARCHIVE_BYTES_MAX + 1)), "is larger than"),
     ],
 )
 def test_damage_is_reported(desk, damage, cause):

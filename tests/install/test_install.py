@@ -190,7 +190,7 @@ def test_another_cluster_or_node_is_refused(tmp_path, desk, host, has_record):
 @pytest.mark.parametrize(("name", "cluster", "node_id"), [("vpn-2", "old", "vpn-2"), ("gone", "vpn", "gone")])
 def test_foreign_data_is_refused(desk, host, name, cluster, node_id):
     leave_data(host.etc / "data" / name, cluster, node_id)
-    refused(host, desk.bundle(), f"has the data of {node_id} of the cluster {cluster}")
+    refused(host, desk.bundle(), f"contains the data of {node_id} of the cluster {cluster}")
 
 
 def test_a_new_installation_keeps_its_data_out_of_etc(desk, host):
@@ -211,10 +211,10 @@ def test_existing_data_stays_where_it_is(desk, host):
 def test_data_that_outlived_etc_is_checked_and_reported(desk, host):
     data = host.root / "var/lib/raftstore/vpn-2"
     leave_data(data, "old", "vpn-2")
-    refused(host, desk.bundle(), "has the data of vpn-2 of the cluster old")
+    refused(host, desk.bundle(), "contains the data of vpn-2 of the cluster old")
     leave_data(data, "vpn", "vpn-2")
     [note] = host.install(desk.bundle()).notes
-    assert note.startswith(f"{data} has the data of an earlier installation")
+    assert note.startswith(f"{data} contains data from an earlier installation")
 
 
 def test_a_node_does_not_leave_its_data_behind(desk, host):

@@ -178,7 +178,7 @@ def test_missing_prerequisites_are_reported_before_the_page_is_served(tmp_path: 
     (tmp_path / "operator.pem").unlink()
     result = cli("page", "--config", str(tmp_path / "cluster.conf"))
     assert (result.exit_code, result.stdout) == (1, "")
-    assert "operator.pem: there is no such file" in result.stderr
+    assert "operator.pem: no such file" in result.stderr
 
 
 # --- waiting sessions and WireGuard clients

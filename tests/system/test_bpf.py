@@ -53,7 +53,7 @@ def test_before_linux_5_11_the_locked_memory_limit_is_raised(kernel):
 
 def test_a_limit_that_cannot_be_lifted_is_reported(kernel):
     kernel.limits, kernel.may_raise_hard_limit = (KIB_64, 2 * KIB_64), False
-    with pytest.raises(bpf.BpfDeniedError, match=r"may not use BPF.*128 KiB.*ulimit -l"):
+    with pytest.raises(bpf.BpfDeniedError, match=r"is not allowed to use BPF.*128 KiB.*ulimit -l"):
         bpf.create_map(16)
 
 

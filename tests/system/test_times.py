@@ -51,7 +51,7 @@ REFUSED_IN_BERLIN = {
     "valid time of day": ["25:00", "24:01", "03:60"],
     "only the hours 1 to 12": ["13:00 pm"],
     "several meanings": ["03:12 IST", "03:12 CST", "03:12 PST", "03:12 BST", "03:12 XYZ"],
-    "does not know": ["03:12 Europe/Atlantis", "03:12 Europe/"],
+    "is unknown on this machine": ["03:12 Europe/Atlantis", "03:12 Europe/"],
     "the local zone is CEST then": ["2026-07-01 03:12 CET"],
     "happened twice, because the clocks were set back. Give it the offset +02:00 (CEST) for the first time, or "
     "+01:00 (CET) for the second": ["2026-10-25 02:30", "2026-10-25 02:00 Europe/Berlin"],

@@ -139,7 +139,7 @@ def rotate_the_key(office, admin):
     assert "restart raftstore@vpn-2" in admin.type("wireguard rotate-key")
 
     installed = admin.guide.follow("systemctl restart")
-    assert installed.count("still runs with its old server.key. Restart it now") == 2
+    assert installed.count("is still running with its old server.key. Restart it now") == 2
     for name in ("phone", "site"):
         admin.edit_client(name, told, "PublicKey")
     admin.copy_to_second_machine()

@@ -55,7 +55,7 @@ async def test_a_different_key_a_refused_client_and_a_lost_file_show_until_they_
         text = cluster.config_path.read_text().replace("[wireguard]", '[wireguard]\nkey = "other.key"')
         (site.directory / "other.conf").write_text(text)
         odd_desk = manage.Cluster(site.directory / "other.conf", timeout_s=WAIT_S)
-        with pytest.raises(manage.RefusedError, match="is not the key that the gateways have"):
+        with pytest.raises(manage.RefusedError, match="is not the gateways' key"):
             await manage.import_wireguard_clients(
                 odd_desk, io.BytesIO(f"[Interface]\n[Peer]\nPublicKey = {some_key()}\n".encode())
             )
@@ -67,7 +67,7 @@ async def test_a_different_key_a_refused_client_and_a_lost_file_show_until_they_
         )
         assert health.verdict.condition == 6 and f"{odd} has {public_key(other_key)}" in health.verdict.sentence
         assert all(names == ["public_key"] for names in told(health, "differs_in").values())
-        with pytest.raises(manage.RefusedError, match="is not the key that the gateways have"):
+        with pytest.raises(manage.RefusedError, match="is not the gateways' key"):
             await manage.add_wireguard_client(odd_desk, "bob")
 
         # Now the clients expect that key, so the holder can serve none of them.

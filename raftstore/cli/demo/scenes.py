@@ -113,7 +113,7 @@ class Demo(ABC):
             for scene in self.scenes():
                 await scene()
         except RaftstoreError as problem:
-            self.note("The demo runs to its end.", False, str(problem))
+            self.note("The demo runs to completion.", False, str(problem))
         finally:
             watching.cancel()
             with contextlib.suppress(asyncio.CancelledError):
@@ -223,7 +223,7 @@ class SharedDemo(Demo):
         self.say(f"vpn-1, its owner, is accepted: version {session.state_version}, epoch {session.epoch}.")
         self.say("vpn-2 is rejected with OWNERSHIP_CONFLICT and learns that vpn-1 is the owner.")
         self.say(f"They try it {RACES} times, and vpn-2 is rejected {refusals} times.")
-        promise = "Of two nodes that want a session, only the owner gets it. The other one learns who that is."
+        promise = "When two nodes compete for a session, only the owner gets it. The other learns who the owner is."
         self.note(promise, refusals == RACES, f"{refusals} of {RACES} attempts")
 
     async def migrate(self) -> None:
@@ -291,7 +291,7 @@ class SharedDemo(Demo):
         seen = [await client.get("islander") for client in self.clients.values()]
         version = session.state_version
         events = await self.events_of("vpn-1", "islander")
-        self.say(f"vpn-3 is connected again. All nodes have version {seen[0].state_version} of the session.")
+        self.say(f"vpn-3 is reconnected. All nodes have version {seen[0].state_version} of the session.")
         again = await self.reattach("vpn-3", session)
         self.say(f"The client reattaches at vpn-3, which gives version {again.state_version}.")
         is_same = seen == [session] * len(seen) and len(events) == 1 and again.state_version == version + 1
@@ -415,7 +415,7 @@ class StickyDemo(Demo):
 
     async def stay(self) -> None:
         """Ask the wrong nodes for sessions, then kill and restart a node."""
-        self.title("The id of a session says which node owns it")
+        self.title("A session's id identifies the node that owns it")
         nodes = self.cluster.node_ids
         clients = self.clients
         sessions = [await client.create(binding=self.binding()) for client in clients.values() for _ in range(GUESTS)]

@@ -151,7 +151,7 @@ class BlockingWorkerHost:
         """Run a coroutine on the worker's loop, in the caller's context, and block until it finishes."""
         if not self._calls.is_running:
             work.close()
-            raise self._worker.why_unusable() or Unavailable(Reason.NODE_STOPPING, "this host's thread has ended")
+            raise self._worker.why_unusable() or Unavailable(Reason.NODE_STOPPING, "this host's thread has exited")
         with self._callbacks.calling():
             call = self._calls.submit(work)
             try:

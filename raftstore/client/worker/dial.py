@@ -47,7 +47,7 @@ async def _read_until(connection: socket.socket, received: bytes, end: bytes) ->
 def _raise_refusal(path: str, status: bytes, body: bytes) -> None:
     number = int(status) if status.isdigit() else 0
     if number == 404:
-        raise RequestFailed(path, number, "this node runs a release without workers; upgrade it")
+        raise RequestFailed(path, number, "this node's release does not support workers; upgrade it")
     try:
         fields = orjson.loads(body)
     except orjson.JSONDecodeError:

@@ -200,7 +200,7 @@ class HeldHandles:
         try:
             result = await self._dispatcher.run_release([self._on_release], held.handle)
         except Exception as problem:
-            log.exception("on_release has failed or timed out for session %s. The worker continues.", held)
+            log.exception("on_release failed or timed out for session %s. The worker continues.", held)
             held.link.send({"op": "released", "handle": held.number, "problem": ascii(problem)[:_PROBLEM_CHARS_MAX]})
             if held.link.is_connected and held.handle in self._by_handle:
                 self._failed[held.handle.session_id] = held

@@ -323,7 +323,7 @@ class WorkerClient:
             return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
         except RuntimeError:
             work.close()
-            raise Unavailable(Reason.NODE_STOPPING, "the event loop of this host has ended") from None
+            raise Unavailable(Reason.NODE_STOPPING, "this host's event loop has stopped") from None
 
     async def _save(self, handle: BaseHandle, value: bytes, timeout_ms: int | None) -> None:
         held = self._held.find(handle)

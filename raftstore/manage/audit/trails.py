@@ -66,7 +66,7 @@ class Trails:
 
     def leave_out(self, node_id: str, reason: str) -> None:
         """Record that a node could not be asked."""
-        self.absent[node_id] = f"{node_id} could not be asked: {reason.rstrip('.')}."
+        self.absent[node_id] = f"{node_id} could not be queried: {reason.rstrip('.')}."
 
 
 class NoRoomError(ProcedureError):

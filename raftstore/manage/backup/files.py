@@ -42,8 +42,8 @@ class MemoryFile:
         """Add bytes at the end. Raises ProcedureError if the backup becomes too large."""
         if len(self._data) + len(data) > UNPACKED_BACKUP_BYTES_MAX:
             raise ProcedureError(
-                f"{self._source}: the backup has more than {UNPACKED_BACKUP_BYTES_MAX:,} bytes, which is the limit for "
-                "pipes and gzip. Use a plain, uncompressed file."
+                f"{self._source}: the backup is larger than {UNPACKED_BACKUP_BYTES_MAX:,} bytes, which is the limit "
+                "for pipes and gzip. Use a plain, uncompressed file."
             )
         self._data += data
 

@@ -287,7 +287,7 @@ def _probe_others(config: ClusterConfig, node: NodeConfig, members: tuple[Member
     if answering:
         raise ProcedureError(
             f"these nodes still answer: {', '.join(answering)}. If a majority can be started, start it, and nothing is "
-            "lost. Otherwise stop these nodes, and recover from the one whose log is the newest."
+            "lost. Otherwise stop these nodes, and recover from the one with the newest log."
             + ("" if tls else f" To tell a node from a proxy, this command needs a valid {node.cert}.")
         )
     return sorted({other for other, _ in open_ports})

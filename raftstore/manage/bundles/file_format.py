@@ -164,7 +164,7 @@ def _decompressed(packed: bytes) -> bytes:
     except zlib.error:
         raise _foreign("its archive is not in gzip format") from None
     if len(archive) > ARCHIVE_BYTES_MAX:
-        raise _foreign(f"its archive has more than {ARCHIVE_BYTES_MAX:,} bytes")
+        raise _foreign(f"its archive is larger than {ARCHIVE_BYTES_MAX:,} bytes")
     if not stream.eof or stream.unused_data:
         raise _foreign("its archive does not end where it should")
     return archive

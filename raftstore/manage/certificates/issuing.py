@@ -26,7 +26,7 @@ def read_ca(config: ClusterConfig, key: Path | None = None, *, progress: Progres
     beside = config.ca_path.with_suffix(".key")
     if key is None and os.path.exists(config.ca_path) and not os.path.exists(beside):
         raise TransportError(
-            f"{beside}: there is no such file. Run this on the machine that has it, because only the CA's key "
+            f"{beside}: no such file. Run this on the machine that has it, because only the CA's key "
             "can issue certificates."
         )
     ca = Issued.read(config.ca_path, key or beside)

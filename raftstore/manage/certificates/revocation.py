@@ -203,7 +203,7 @@ async def _why_not_committed(
     """Commit the revocations through one of the nodes that answered. Returns why that failed, or None."""
     known = {node_id: answer for node_id, answer in answers.items() if isinstance(answer, ClusterMap)}
     if not known:
-        return f"no node can be asked: {_reasons(answers)}"
+        return f"no node can be reached: {_reasons(answers)}"
     # A revoked node may be disconnected before it learns of the commit.
     order = sorted(known, key=lambda node_id: (node_id in wanted, -known[node_id].version))
     deadline = time.monotonic() + REVOKE_RETRY_MAX_S

@@ -73,8 +73,8 @@ class _Rotation:
         if has_name_of_our_ca(new.certificates[0]) and not has_name_of_our_ca(self._signer):
             whose = "a new CA, which raftstore created and which is not signed by your own CA,"
         return (
-            f"Step 1 of 3: {self._ca_pem} has {whose} alongside the old one. Copy it to all nodes, and to everyone "
-            "who uses the API. Then run this command again."
+            f"Step 1 of 3: {self._ca_pem} contains {whose} alongside the old one. Copy it to all nodes, and to "
+            "everyone who uses the API. Then run this command again."
         )
 
     def _change_over(self, new: Issued) -> str:
@@ -92,7 +92,7 @@ class _Rotation:
         self._new_pem.unlink()
         self._new_key.unlink()
         return (
-            "Step 2 of 3: there are new certificates for all nodes and for operators. Copy the two files of each node "
+            "Step 2 of 3: there are new certificates for all nodes and for operators. Copy each node's two files "
             "to it. Issue new ones for everyone else with `raftstore cert client`. Then run this command again."
         )
 

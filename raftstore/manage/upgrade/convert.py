@@ -163,9 +163,10 @@ def _check_shared(disk: Disk, config: ClusterConfig, directories: list[_Director
         old = directory.old
         if directory.conversion is not None and directory.conversion.founder != founder.node_id:
             raise StorageError(
-                f"{node.data_dir} was converted for the log of {directory.conversion.founder}, but by these log ends "
-                f"{founder.node_id} has the newest log. Nothing was changed. Put the files in {exchange.KEPT} back "
-                "on every converted node, as described under Upgrading in the manual, and start over."
+                f"{node.data_dir} was converted for the log of {directory.conversion.founder}, but according to "
+                f"these log ends {founder.node_id} has the newest log. Nothing was changed. Put the files in "
+                f"{exchange.KEPT} back on every converted node, as described under Upgrading in the manual, and "
+                "start over."
             )
         if old is not None and node.id == founder.node_id:
             directory.replayed = _replay_founder(disk, old)
@@ -185,7 +186,7 @@ def _replay_founder(disk: Disk, old: OldDirectory) -> Replayed:
         raise InexactError(
             f"{old.node.audit_dir}: the audit files continue past event {replayed.state.machine.event_seq}, with "
             f"which the log of {old.node.id} ends. So that log is an older copy, or the files belong to another "
-            "one. Nothing was changed. Put the right data directory back, or move these audit files away."
+            "log. Nothing was changed. Put the right data directory back, or move these audit files away."
         )
     return replayed
 
@@ -199,8 +200,8 @@ def _all_log_ends(config: ClusterConfig, directories: list[_Directory], given: d
         if ends.setdefault(end.node_id, end) != end:
             raise StorageError(
                 f"{directory.node.data_dir}: --log-end says {given[end.node_id]}, but this directory says {end}. "
-                "Nothing was changed. If a node has run in the meantime, stop all nodes, and collect the log ends of "
-                "all of them again."
+                "Nothing was changed. If a node has run in the meantime, stop all nodes, and collect their log ends "
+                "again."
             )
     missing = [node_id for node_id in config.node_ids if node_id not in ends]
     if missing:

@@ -39,7 +39,7 @@ def check_room(disk: Disk, directory: Path) -> None:
     """Raise StorageError if files kept by an earlier conversion are in the way."""
     kept = f"{directory}/{KEPT}"
     if any(disk.exists(f"{kept}/{name}") for name in _REPLACED):
-        raise StorageError(f"{kept}: the old files would go here, but there are some already; move them away")
+        raise StorageError(f"{kept}: the old files would go here, but it already contains files; move them away")
 
 
 def empty_stage(directory: Path) -> str:

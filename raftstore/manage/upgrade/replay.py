@@ -95,7 +95,7 @@ def _compare(events: list[Event], head: bytes, audit_lines: list[Line] | None) -
     if events != [DATA_FORMAT_1.event_of(line) for line in audit_lines]:
         raise InexactError("has a different effect now than the audit files record")
     if audit_lines and audit_lines[-1]["head"] != head.hex():
-        raise InexactError("leads to a different chain head than the audit files have")
+        raise InexactError("leads to a different chain head than the audit files record")
 
 
 class _Audited:

@@ -42,7 +42,7 @@ async def move_wireguard_client(cluster: Cluster, name: str, to: str, *, progres
     gateways = cluster.config.wireguard
     if gateways is not None and gateways.mode in _WHY_CLIENTS_STAY:
         why = _WHY_CLIENTS_STAY[gateways.mode]
-        raise RefusedError(f'individual clients cannot be moved in the mode "{gateways.mode}": {why}.')
+        raise RefusedError(f'individual clients cannot be moved in "{gateways.mode}" mode: {why}.')
     async with cluster.connect() as client:
         entries = (await client.read_table()).entries
         if CLIENTS + name not in entries:
@@ -68,7 +68,7 @@ async def move_wireguard_address(cluster: Cluster, to: str, *, progress: Progres
     cluster.config.node(to)  # This raises ConfigError if there is no such node.
     if (mode := gateways_of(cluster).mode) != FLOATING:
         raise RefusedError(
-            f'only in the mode "{FLOATING}" does one gateway hold the virtual IP, and this is "{mode}". To empty a '
+            f'a single gateway holds the virtual IP only in "{FLOATING}" mode, but the mode is "{mode}". To empty a '
             "gateway, run `raftstore drain --node NODE`."
         )
     async with cluster.connect() as client:

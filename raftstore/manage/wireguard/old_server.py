@@ -32,7 +32,9 @@ def check_is_enough(server: Server, given: Mapping[str, Any], *, has_key: bool) 
             f"a router with NAT, it is the one to which the router forwards the port.{known}"
         )
     if not has_key:
-        where = f"The server loads it from {server.key_file}" if server.key_file else "`wg show wg0 private-key` has it"
+        where = (
+            f"The server loads it from {server.key_file}" if server.key_file else "`wg show wg0 private-key` prints it"
+        )
         missing.append(f"Give --key FILE, a file with the server's private key. {where}.")
     if "clients" not in given and not _client_ranges(server, ()):
         missing.append("Give --clients RANGE, from which clients get their addresses.")

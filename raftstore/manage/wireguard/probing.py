@@ -239,14 +239,14 @@ class _ClientProbe:
 
     def _why_no_handshake(self) -> str:
         if self._initiator.has_other_preshared_key:
-            return "The gateway knows this client, but with a different preshared key. Compare PresharedKey."
+            return "The gateway recognizes this client, but has a different preshared key. Compare PresharedKey."
         if self.under_load:
-            return "The gateway is under load and sends cookies, but no response. It may not know this client."
+            return "The gateway is under load and sends cookies, but no response. It may not recognize this client."
         if self._socket_error:
-            return f"No answer: {self._socket_error}. Check the endpoint, and the firewalls on the way."
+            return f"No answer: {self._socket_error}. Check the endpoint, and the firewalls along the path."
         return (
             "No answer. Either no gateway serves at this endpoint, or a firewall drops the packets, or the client is "
-            "unknown or disabled, or PublicKey is not that of the gateways."
+            "unknown or disabled, or PublicKey is not the gateways' key."
         )
 
     def _send_initiation(self) -> float:

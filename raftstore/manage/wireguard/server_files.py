@@ -476,7 +476,7 @@ def _as_peer(stored: _Stored, seal: PresharedKeySeal) -> ServerPeer:
 def _differences(server: Server, gateways: WireguardTable, plan: _ImportPlan) -> Iterator[str]:
     """Yield what the clients of this server will miss at these gateways."""
     if server.private_key is None:
-        yield f"the file has no private key. Make sure that {gateways.key} is the one that its clients expect."
+        yield f"the file has no private key. Make sure that {gateways.key} is the key that its clients expect."
     if server.port and server.port != gateways.port and not gateways.endpoint.endswith(f":{server.port}"):
         yield f"its clients send to port {server.port}, but wireguard.port is {gateways.port}."
     own = {ip_address(text) for text in (*gateways.tunnel_addresses, gateways.address) if text}

@@ -35,7 +35,7 @@ def check_server_key(gateways: WireguardTable, public_key: str, statuses: Mappin
     right = {node_id: each for node_id, each in digests.items() if clients.get(each, 0) == most}
     if right and digest(public_key) not in right.values():
         raise RefusedError(
-            f"{gateways.key} is not the key that the gateways have, so they would not serve the client. Nothing was "
+            f"{gateways.key} is not the gateways' key, so they would not serve the client. Nothing was "
             f"changed. Copy the file from {' or '.join(sorted(right))}. To change the key, then run: "
             "raftstore wireguard rotate-key"
         )

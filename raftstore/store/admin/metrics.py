@@ -29,7 +29,7 @@ _GAUGES: tuple[tuple[str, str, str, float], ...] = (
     ("commit_index", "raftstore_commit_index", "Last log index that this node knows to be committed", 1),
     ("applied_index", "raftstore_applied_index", "Last log index that this node has applied", 1),
     ("last_index", "raftstore_last_index", "Last index of this node's log", 1),
-    ("quorum", "raftstore_quorum", "1 if this node knows a leader with a majority, otherwise 0", 1),
+    ("quorum", "raftstore_quorum", "1 if this node has a leader with a majority, otherwise 0", 1),
     ("ready", "raftstore_ready", "1 if this node and its gateway can serve, otherwise 0. Always 0 on a witness", 1),
     ("is_witness", "raftstore_witness", "1 if this node only votes and never has a lease, otherwise 0", 1),
     ("lease_remaining_ms", "raftstore_lease_remaining_seconds", "Time until this node's lease expires", 0.001),

@@ -54,7 +54,7 @@ WRITTEN_AT_ONCE = 100  # how many sessions of a page are serialized before yield
 
 _ONE = "/v1/sessions/{session_id}"
 _SESSION_ID = {"session_id": Argument(values.SESSION_ID_PART, "The id, percent-encoded.", True, example="alice")}
-_NOT_FOUND = ApiAnswer(404, "There is no such session. The reason is SESSION_NOT_FOUND.", bodies.RejectedAnswer)
+_NOT_FOUND = ApiAnswer(404, "No such session. The reason is SESSION_NOT_FOUND.", bodies.RejectedAnswer)
 _COMMITTED = ApiAnswer(200, "The operation is committed.", bodies.SessionAnswer)
 
 # -- the arguments of operations ---------------------------------------------------------------------------------------
@@ -161,7 +161,7 @@ class SessionHandlers(Handlers):
         ApiAnswer(200, "A page of sessions.", bodies.SessionPage),
         description="Served from the node's replica, ordered by id.",
         takes={
-            "owner": Argument(values.NODE_ID, "Only the sessions of this node."),
+            "owner": Argument(values.NODE_ID, "Only this node's sessions."),
             "state": Argument(values.STATE_TEXT, "Only the sessions in this state. Lower case works too."),
             "limit": Argument(number_text(1, LIST_LIMIT_MAX), "The maximum page size.", default=100),
             "after": Argument(values.ID_TEXT, "The `next` of the previous page."),
@@ -257,7 +257,7 @@ class SessionHandlers(Handlers):
                 example="vpn-1:0123456789abcdef:7",
             )
         },
-        errors=(ApiAnswer(404, "This node does not know the operation.", bodies.UnknownOperation),),
+        errors=(ApiAnswer(404, "This node has no record of the operation.", bodies.UnknownOperation),),
     )
     async def outcome(self, request: web.Request, op_id: OpId) -> web.Response:
         """Look up the result of an operation whose outcome was unknown."""

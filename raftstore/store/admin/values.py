@@ -159,7 +159,7 @@ def number_text(low: int, high: int = ops.NUMBER_MAX) -> ValueKind:
 def _id_text(name: str, value: str) -> str:
     """In a query, "+" decodes to a space, and Base64 keys often contain it."""
     if " " in value:
-        raise InvalidArgument(name, "has a space or a '+'; ids cannot contain spaces, and in a query '+' is %2B")
+        raise InvalidArgument(name, "contains a space or a '+'; ids cannot contain spaces, and in a query '+' is %2B")
     ops.Word(name).validate(value)
     return value
 
@@ -193,7 +193,7 @@ def _session_id(name: str, quoted: str) -> str:
     if not quoted:
         raise InvalidArgument(name, "must be given; in a path, leave out a trailing slash, and write %2F for '/'")
     if _BROKEN_ESCAPE.search(quoted):
-        raise InvalidArgument(name, "has a '%' without two hexadecimal digits after it; write %25 for '%'")
+        raise InvalidArgument(name, "contains a '%' without two hexadecimal digits after it; write %25 for '%'")
     session_id = unquote(quoted, errors="replace")
     ops.SESSION_ID.validate(session_id)
     return session_id

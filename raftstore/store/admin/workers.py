@@ -40,8 +40,8 @@ class WorkerHandlers(Handlers):
         WORKER_PATH,
         GATEWAY,
         ApiAnswer(101, "The connection has switched to the worker protocol."),
-        description=f"Send the headers `Connection: Upgrade` and `Upgrade: {WORKER_PROTOCOL}`. The manual's page "
-        '"The worker protocol" describes what follows. A generated client cannot use this.',
+        description=f"Send the headers `Connection: Upgrade` and `Upgrade: {WORKER_PROTOCOL}`. "
+        '"The worker protocol" in the manual describes what follows. A generated client cannot use this.',
         errors=(ApiAnswer(426, "The `Upgrade` header is missing or names another version.", bodies.InvalidAnswer),),
         is_stream=True,
     )

@@ -82,7 +82,7 @@ def read_heads(path: Path, *ca_paths: Path) -> list[VerifiedHead]:
             raise StorageError(mistaken)
         heads += [signers.verified(fields, place) for fields in _objects_in(line, place)]
     if not heads:
-        raise StorageError(f"{path}: there is no signed chain head in this file")
+        raise StorageError(f"{path}: this file contains no signed chain head")
     return heads
 
 
@@ -130,7 +130,9 @@ class _Signers:
     def _vouched_for(self, text: str, place: str) -> x509.Certificate:
         chain = chain_to(self._authorities, x509.load_pem_x509_certificates(text.encode()))
         if not chain:
-            raise StorageError(f"{place}: no node that {self._source} knows has signed this (use --ca for another CA)")
+            raise StorageError(
+                f"{place}: this was not signed by a node that {self._source} trusts (use --ca for another CA)"
+            )
         if any(extension_of(link, x509.NameConstraints) is not None for link in chain[1:-1]):
             advice = "if you trust it, pass its certificate with --ca"
             raise StorageError(f"{place}: an intermediate CA has name constraints, which are not evaluated ({advice})")
@@ -142,18 +144,18 @@ def _signed_bytes(head: Mapping[str, object]) -> bytes:
 
 
 def _unsigned(place: str, cause: str) -> StorageError:
-    return StorageError(f"{place}: no node has signed this: {cause}")
+    return StorageError(f"{place}: this was not signed by a node: {cause}")
 
 
 def _lines_of(path: Path) -> Iterator[tuple[str, str]]:
     """Yield the location and the text of each line."""
     advice = "Split it, and verify against each part"
     if expanded(path).stat().st_size > HEADS_BYTES_MAX:
-        raise StorageError(f"{path}: a file of heads may have at most {HEADS_BYTES_MAX:,} bytes. {advice}.")
+        raise StorageError(f"{path}: a file of heads can have at most {HEADS_BYTES_MAX:,} bytes. {advice}.")
     try:
         for number, line in enumerate(read_lines(path, HEAD_CHARS_MAX), start=1):
             if number > HEADS_LINES_MAX:
-                raise StorageError(f"{path}: a file of heads may have at most {HEADS_LINES_MAX:,} lines. {advice}.")
+                raise StorageError(f"{path}: a file of heads can have at most {HEADS_LINES_MAX:,} lines. {advice}.")
             yield f"{path}:{number}", with_plain_spaces(line).strip()
     except ConfigError as problem:
         raise StorageError(str(problem)) from None

@@ -97,7 +97,7 @@ def layout_of(path: Path, header: bytes) -> Layout | None:
     for layout in LAYOUTS:
         if version == layout.version and fields.get("columns") == list(layout.columns):
             return layout
-    problem = f"this audit file has format version {version} with columns that this raftstore does not know"
+    problem = f"this audit file has format version {version} with columns that this release does not support"
     raise FormatError(str(path), version, f"{problem}; {advice}")
 
 

@@ -171,7 +171,7 @@ class _Walk(VerifyReport):
         if first > self.next_number:  # A file is missing.
             self.missing(self.next_number, first - 1)
         elif prev_head != self.head:
-            self.problem("the chain head in the header is not the one that the previous file ends with")
+            self.problem("the chain head in the header does not match the end of the previous file")
 
     def line(self, line: bytes) -> None:
         fields = parse_line(line, self.layout)

@@ -365,7 +365,7 @@ class Core:
         speaks = self.levels[self.node_id][1]
         if level > speaks:
             raise ReleaseTooOld(
-                f"the cluster uses protocol level {level}, but this release knows only level {speaks}; "
+                f"the cluster uses protocol level {level}, but this release supports only level {speaks}; "
                 f"install one that speaks level {level}, and start {self.node_id} again with the same data directory"
             )
         last = min(raft.commit_index, raft.last_applied + raft.timing.apply_entries_max)
@@ -374,7 +374,7 @@ class Core:
             if unknown is not None:
                 name, number = unknown
                 raise ReleaseTooOld(
-                    f"entry {index} of the log has {name} {number}, which this release does not know; install the "
+                    f"entry {index} of the log has {name} {number}, which this release does not support; install the "
                     f"release of the other nodes, and start {self.node_id} again with the same data directory"
                 )
 

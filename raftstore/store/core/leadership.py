@@ -198,7 +198,7 @@ class Leadership:
             return
         if target := self._hand_over(voter for voter in cluster_map.seats if voter in caught_up):
             log.warning(
-                "%s holds the virtual IP and cannot reach %s, which was fitter, so it transfers leadership to %s",
+                "%s holds the virtual IP and cannot reach %s, which was healthier, so it transfers leadership to %s",
                 core.node_id,
                 " or ".join(fitter),
                 target,

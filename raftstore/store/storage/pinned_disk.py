@@ -118,7 +118,7 @@ class PinnedDisk:
             if not self.has_changed:
                 self._verify_path()
         if self.has_changed:
-            raise OSError(errno.ESTALE, "this is no longer the directory that the node has opened", self._directory)
+            raise OSError(errno.ESTALE, "this is no longer the directory that the node opened", self._directory)
 
     def _verify_path(self) -> None:
         if self._store_id is None:
@@ -186,8 +186,8 @@ def _changed(directory: str) -> str:
 
 def _lost(directory: str) -> str:
     return (
-        f"{directory} no longer has this node's data, because it was moved, deleted, unmounted or covered by a mount; "
-        "put the data back before you start the node, or it will start with an empty directory"
+        f"{directory} no longer contains this node's data, because it was moved, deleted, unmounted or covered by a "
+        "mount; put the data back before you start the node, or it will start with an empty directory"
     )
 
 

@@ -35,6 +35,6 @@ def check_not_replaced(disk: Disk, directory: str) -> None:
     """Raise StorageError if the directory contains the marker, in which case no node may run on it."""
     if has_replaced_mark(disk, directory):
         raise StorageError(
-            f"{CLUSTER_REPLACED}: {directory} has the data of a cluster that `raftstore recover` or `snapshot restore` "
-            f"has replaced; {remedy(directory)}"
+            f"{CLUSTER_REPLACED}: {directory} contains data from a cluster that was replaced by `raftstore recover` "
+            f"or `snapshot restore`; {remedy(directory)}"
         )

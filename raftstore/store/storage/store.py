@@ -278,7 +278,7 @@ class Store:
         with self._guard("appending to the log"):
             state = self._hard_state.current
             if entries and (state is None or entries[-1][2] > state.term):
-                raise ValueError(f"an entry has term {entries[-1][2]}, but that term was not stored before")
+                raise ValueError(f"an entry has term {entries[-1][2]}, but that term was not stored first")
             self._log.append(entries)
 
     def truncate_from(self, index: int) -> None:

@@ -20,7 +20,7 @@ SNAPSHOT_CORRUPT = "SNAPSHOT_CORRUPT"  # the newest snapshot is damaged; the old
 REMEDY = (
     "move the data directory away and start the node again; with strategy shared it gets its data from the other nodes "
     "and votes again once it has caught up; with strategy sticky its sessions are lost, so read "
-    'the page "Troubleshooting" of the manual first'
+    '"Troubleshooting" in the manual first'
 )
 
 

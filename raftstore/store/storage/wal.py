@@ -214,7 +214,7 @@ class Wal:
 
     def _active(self) -> tuple[File, Segment]:
         if self._file is None:
-            raise ValueError("the log is closed already")
+            raise ValueError("the log is already closed")
         return self._file, self._segments[-1]
 
     def _write_mark(self) -> None:

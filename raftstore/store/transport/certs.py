@@ -193,7 +193,9 @@ def _leaf(
 ) -> Issued:
     before = ca.revoked.get(common_name, 0)
     if before >= ((now or datetime.now(UTC)) + LEAF_LIFE).timestamp():
-        raise TransportError(f"{common_name}: all certificates of this name are revoked (delete its line in the list)")
+        raise TransportError(
+            f"{common_name}: all certificates with this name are revoked (delete its line in the list)"
+        )
     purpose = x509.ExtendedKeyUsage(usage)
     holder = x509.SubjectAlternativeName(names)
     return _issue(_load_ca(ca), common_name, LEAF_LIFE, now, purpose, holder, not_before=before)
@@ -205,10 +207,10 @@ def _load_ca(ca: Issued) -> _Issuer:
         key = serialization.load_pem_private_key(ca.key_pem, password=None)
         name = cert.subject
     except (ValueError, TypeError):
-        raise TransportError("the certificate or the key of the CA is damaged") from None
+        raise TransportError("the CA's certificate or key is damaged") from None
     if not isinstance(key, SigningKey) or not belongs_to(key, cert):
         raise TransportError(
-            "the key of the CA does not belong to its certificate (use the two files that were created together)"
+            "the CA's key does not match its certificate (use the two files that were created together)"
         )
     if not may_sign(cert) and (extension_of(cert, x509.BasicConstraints) is not None or not is_root(cert)):
         advice = "a CA needs basicConstraints with CA:TRUE, and keyCertSign if it has keyUsage"

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from raftstore.store.transport.links import PeerLinks
 
 QUIET_BACKOFFS = 3  # Failures are not logged until there has been no connection for this many maximum backoffs.
-INSECURE = "without certificates, nodes may use loopback addresses only (do not set insecure, and use certificates)"
+INSECURE = "without certificates, nodes can use only loopback addresses (do not set insecure, and use certificates)"
 
 
 class Dialer:

@@ -74,7 +74,7 @@ def certificates_in(path: str | Path) -> list[x509.Certificate]:
         return certificates
     if blocks:
         raise _misplaced(blocks[0], "a certificate")
-    raise TransportError(f"{path}: this file holds no certificate in PEM")
+    raise TransportError(f"{path}: this file contains no PEM certificate")
 
 
 def key_block_in(path: str | Path, cert_path: str | Path) -> Block:
@@ -90,7 +90,7 @@ def key_block_in(path: str | Path, cert_path: str | Path) -> Block:
             return block
     if blocks:
         raise _misplaced(blocks[0], f"the private key of {cert_path}")
-    raise TransportError(f"{path}: this file must hold the private key of {cert_path}, but it has no key in PEM")
+    raise TransportError(f"{path}: this file must contain the private key of {cert_path}, but it contains no PEM key")
 
 
 def signing_key(block: Block) -> SigningKey:
@@ -113,7 +113,9 @@ def signing_key(block: Block) -> SigningKey:
 def foreign_key(path: str | Path, cert_path: str | Path) -> TransportError:
     """Return the error for a key that does not belong to the certificate."""
     advice = "use the two files that were created together"
-    return TransportError(f"{path}: this file must hold the private key of {cert_path}, but holds another ({advice})")
+    return TransportError(
+        f"{path}: this file must contain the private key of {cert_path}, but contains a different key ({advice})"
+    )
 
 
 def pem_of(certificates: Iterable[x509.Certificate]) -> bytes:
@@ -165,7 +167,7 @@ def _blocks_of(pieces: Iterator[_Piece]) -> list[Block]:
             block, previous = _block(piece, pieces)
             blocks.append(block)
         elif piece.is_marker("END"):
-            raise TransportError(f"{piece.place}: a block ends here that has no BEGIN line (copy the file again)")
+            raise TransportError(f"{piece.place}: this END line has no matching BEGIN line (copy the file again)")
         else:
             previous = piece
     return blocks
@@ -227,14 +229,12 @@ def _text_of(path: str | Path) -> str:
         with expanded(path).open("rb") as file:
             data = file.read(PEM_BYTES_MAX + 1)
     except FileNotFoundError:
-        raise TransportError(
-            f"{path}: there is no such file ('raftstore init' creates them for a new cluster)"
-        ) from None
+        raise TransportError(f"{path}: no such file ('raftstore init' creates them for a new cluster)") from None
     except OSError as problem:
         raise TransportError(f"{path}: this file cannot be read: {problem.strerror}") from None
     refuse_binary(data, str(path))
     if len(data) > PEM_BYTES_MAX:
-        raise TransportError(f"{path}: this file has more than {PEM_BYTES_MAX:,} bytes (is it the right one?)")
+        raise TransportError(f"{path}: this file is larger than {PEM_BYTES_MAX:,} bytes (is it the right one?)")
     has_narrow_block = b"-----BEGIN " in data
     if _DER_BEGINNING.match(data) and not has_narrow_block:
         advice = "convert it with 'openssl x509', 'openssl pkey' or 'openssl pkcs12'"

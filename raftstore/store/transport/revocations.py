@@ -128,7 +128,7 @@ def bytes_of_list(path: Path) -> bytes:
     except OSError as problem:
         raise TransportError(f"{path}: this list cannot be read: {problem.strerror}") from None
     if len(data) > REVOKED_BYTES_MAX:
-        raise TransportError(f"{path}: this list cannot be read: it has more than {REVOKED_BYTES_MAX:,} bytes")
+        raise TransportError(f"{path}: this list cannot be read: it is larger than {REVOKED_BYTES_MAX:,} bytes")
     return data
 
 
@@ -148,7 +148,7 @@ def _take_line(found: Revocations, words: list[str]) -> str | None:
         if meant in (first, ""):
             return None
         found.refuse(meant, before)
-        return f"{first} may mean {meant}, so both are refused. Write the name as the certificate has it, and a time"
+        return f"{first} may mean {meant}, so both are refused. Write the certificate's exact name, and a time"
     for name in _names_in(first):
         found.refuse(name, before)
     for name in _names_in(" ".join(rest)):

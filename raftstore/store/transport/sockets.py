@@ -37,7 +37,7 @@ NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 _LISTEN_REMEDIES = {
     errno.EADDRINUSE: "the address is in use (by another raftstore? stop it, or change {key})",
     errno.EADDRNOTAVAIL: "there is no such address on this machine (behind NAT, set {local} to a local address)",
-    errno.EACCES: "this user may not use the port (choose one above 1023)",
+    errno.EACCES: "this user is not allowed to use the port (choose one above 1023)",
 }
 
 
@@ -90,7 +90,7 @@ class Resolver:
                 self._threads.submit(self._ask, endpoint, found)
             except RuntimeError as problem:  # This process cannot start another thread now. The caller retries.
                 self._turns.release()
-                raise OSError(f"the name cannot be looked up: {problem}") from None
+                raise OSError(f"the name cannot be resolved: {problem}") from None
             return await found
 
     def _ask(self, endpoint: Endpoint, found: asyncio.Future[list[Resolved]]) -> None:

@@ -325,7 +325,7 @@ def check_contents(files: TlsFiles, cluster: str, node_id: str, now: datetime) -
     """Check the certificate's issuer, dates and name. Only a TLS context shows whether the key matches."""
     with suppress(OSError):
         if advice := advice_on_mode(expanded(files.key)):
-            log.warning("%s: other users may read this private key. %s", files.key, advice)
+            log.warning("%s: this private key is readable by other users. %s", files.key, advice)
     authorities = certificates_in(files.ca)
     chain = _chain(files, authorities, node_id)
     for link in chain:

@@ -76,7 +76,7 @@ def pasted_key(text: str, kind: KeyKind) -> str:
     text = " ".join(with_plain_spaces(text).split()).strip(QUOTES)
     if label := _KEY_LABEL.match(text):
         if label[1].lower() != kind:
-            raise InvalidArgument("key", f"it is labelled as a {label[1].lower()} key, but a {kind} key is needed")
+            raise InvalidArgument("key", f"it is labeled as a {label[1].lower()} key, but a {kind} key is needed")
         text = text[label.end() :]
     key = text.replace(" ", "").strip(QUOTES)
     try:

@@ -91,7 +91,7 @@ def _why_foreign(link: Link, settings: WireguardTable) -> str:
             return "is not a WireGuard device"
         raise
     if key == "(none)":
-        return "has peers of another program" if run("wg", "show", link.name, "peers").strip() else ""
+        return "has peers that belong to another program" if run("wg", "show", link.name, "peers").strip() else ""
     with contextlib.suppress(OSError, ConfigError):
         if key == public_key(read_key(settings.key)):
             return ""
@@ -113,7 +113,7 @@ def check_links(settings: WireguardTable, read_links: ReadLinks = kernel.links) 
     addresses = (settings.address, *settings.clients, *settings.tunnel_addresses)
     if 6 not in kernel.ip_versions() and any(":" in text for text in addresses):
         remedy = "use IPv4 in wireguard.address, wireguard.clients and wireguard.tunnel_addresses"
-        found.append(Finding(Impact.REFUSES, "this kernel has no IPv6", remedy))
+        found.append(Finding(Impact.REFUSES, "this kernel has no IPv6 support", remedy))
     return list(dict.fromkeys(found))
 
 
@@ -220,7 +220,7 @@ def check_senders(settings: WireguardTable) -> list[Finding]:
         SenderWatch("lo", settings.port).close()
     except GateError as problem:
         if isinstance(problem, BpfDeniedError) and os.geteuid() != 0:
-            raise PermissionError("this user may not load eBPF programs") from None
+            raise PermissionError("this user is not allowed to load eBPF programs") from None
         return [without_senders(problem)]
     return []
 

@@ -240,7 +240,7 @@ class ProbePeer:
             run("tc", "filter", "replace", "dev", self._tunnel, *_FILTER, *program)
         except CommandError as problem:
             if self._logged != str(problem):
-                log.warning("%s limits probes to the handshake: %s", self._node_id, problem)
+                log.warning("probes of %s can test only the handshake: %s", self._node_id, problem)
             self._logged = str(problem)
             return False
         return True

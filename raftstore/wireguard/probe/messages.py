@@ -37,7 +37,7 @@ class ProbeMessages(NamedTuple):
     def _quick_remedy(self, probe: Probe) -> str:
         if not self.is_holder or probe.check not in FORWARDING:
             return ""
-        return f"; if clients are cut off, run `raftstore wireguard move --address --to {probe.prober}`"
+        return f"; if clients are cut off, run `raftstore wireguard move --to {probe.prober}`"
 
     def _observed_and_remedy(self, probe: Probe) -> tuple[str, str]:
         settings = self.settings

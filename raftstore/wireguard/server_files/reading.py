@@ -76,7 +76,9 @@ def _read_drop_ins(file: Path | str, text: str) -> dict[str, str]:
             if size > SERVER_FILE_BYTES_MAX:
                 raise too_many(None, SERVER_FILE_BYTES_MAX, "bytes with its drop-ins")
     except OSError as problem:
-        cause = f"{problem.filename} belongs to this device and may have peers, but cannot be read: {problem.strerror}."
+        cause = (
+            f"{problem.filename} belongs to this device and may contain peers, but cannot be read: {problem.strerror}."
+        )
         raise LineError(None, cause) from None
     _check_size("".join([text, *drop_ins.values()]))
     return drop_ins

@@ -102,7 +102,7 @@ class _Splitter:
         elif mark is None:
             if self._enabled is None:
                 advice = "Remove it, or use a WireGuard configuration file."
-                raise LineError(number, f'only comments may come before [Interface], and nothing before "{{". {advice}')
+                raise LineError(number, f'only comments can come before [Interface], and nothing before "{{". {advice}')
             self._add(self._enabled, number, content)
         elif self.sections and self.sections[-1].is_disabled:
             self._add(self.sections[-1], number, content)

@@ -45,12 +45,12 @@ def write_format_1(rig, log):
     ("changes", "said"),
     [
         ({"audit": 6}, "format version 6, but this raftstore reads versions 2 to 5"),
-        ({"audit": 5}, "format version 5 with columns that this raftstore does not know"),
-        ({"audit": 4}, "format version 4 with columns that this raftstore does not know"),
-        ({"audit": 3}, "format version 3 with columns that this raftstore does not know"),
+        ({"audit": 5}, "format version 5 with columns that this release does not support"),
+        ({"audit": 4}, "format version 4 with columns that this release does not support"),
+        ({"audit": 3}, "format version 3 with columns that this release does not support"),
         ({"audit": 1}, "format version 1"),
         ({"audit": 6, "seal": False, "crc": "another kind"}, "format version 6"),
-        ({"columns": ["remote", *LEVEL_1.columns]}, "columns that this raftstore does not know"),
+        ({"columns": ["remote", *LEVEL_1.columns]}, "columns that this release does not support"),
     ],
 )
 @pytest.mark.parametrize("which", [0, -1], ids=["oldest", "newest"])

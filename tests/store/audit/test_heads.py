@@ -69,14 +69,14 @@ def test_a_key_in_the_certificate_file_stays_out_of_the_head(here):
 
 def test_nothing_is_signed_with_another_key(here):
     (here / "vpn-1.key").write_bytes((here / "ca.key").read_bytes())
-    with pytest.raises(TransportError, match="but holds another"):
+    with pytest.raises(TransportError, match="but contains a different key"):
         signed(here)
 
 
 def test_nothing_is_signed_with_a_key_that_is_too_small_for_a_hash(here):
     numbers = rsa.RSAPrivateNumbers(61, 53, 2_753, 53, 49, 38, rsa.RSAPublicNumbers(17, 3_233))
     Made(holder(ROOT, URI).cert, numbers.private_key(unsafe_skip_rsa_key_validation=True)).save(here, "vpn-1")
-    with pytest.raises(TransportError, match="but holds another"):
+    with pytest.raises(TransportError, match="but contains a different key"):
         signed(here)
 
 
@@ -97,12 +97,12 @@ def test_only_a_ca_may_be_an_intermediate_between_the_node_and_the_root(here):
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (lambda line: line[:200], ":2: no node has signed this: it is truncated"),
+        (lambda line: line[:200], ":2: this was not signed by a node: it is truncated"),
         (lambda line: line.replace('"number": 9', '"number": 8'), "was changed after it was signed"),
         (lambda line: line.replace('"number": 9', '"number": [9]'), "does not have the fields"),
         (lambda line: line.replace('"number": 9', '"number": ' + "9" * 5_000), "is not JSON"),
         (lambda line: line.replace("MII", "MIJ"), "is damaged"),
-        (lambda line: "[" * 50_000, ":2: no node has signed this: it is nested more than 8 levels"),
+        (lambda line: "[" * 50_000, ":2: this was not signed by a node: it is nested more than 8 levels"),
         (lambda line: line + '{"a":' * 10_000, "nested more than 8 levels"),
         (lambda line: "[" * 200_000, "line 2: it has more than 100,000 characters"),
         (lambda line: "\0" * 200_000, "line 2: there is a NUL byte"),
@@ -117,5 +117,5 @@ def test_an_invalid_line_is_named_with_its_cause(here, change, said):
 @pytest.mark.parametrize(("limit", "said"), [("HEADS_BYTES_MAX", "9 bytes"), ("HEADS_LINES_MAX", "9 lines")])
 def test_the_file_is_bounded(here, monkeypatch, limit, said):
     monkeypatch.setattr(heads, limit, 9)
-    with pytest.raises(StorageError, match=f"heads: a file of heads may have at most {said}"):
+    with pytest.raises(StorageError, match=f"heads: a file of heads can have at most {said}"):
         read(here, "\n" * 10)

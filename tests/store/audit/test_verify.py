@@ -120,9 +120,7 @@ def test_a_missing_or_foreign_file_is_found(tmp_path: Path) -> None:
     other = write_trail(tmp_path / "c", batches=20, changed_at=1)
     assert [path.name for path in other] == [path.name for path in files]
     problems = verify_files([files[0], *other[1:]]).problems
-    assert problems == [
-        f"{other[1].name}:1: the chain head in the header is not the one that the previous file ends with"
-    ]
+    assert problems == [f"{other[1].name}:1: the chain head in the header does not match the end of the previous file"]
 
 
 def test_only_the_newest_file_may_have_a_torn_tail(tmp_path: Path) -> None:

@@ -83,7 +83,7 @@ def test_a_conflict_voids_entries_without_touching_them() -> None:
         (entries(1, 1), "does not follow"),
         ([entry(2, 0)], "does not follow"),
         ([entry(2), entry(4)], "does not follow"),
-        ([entry(2, 9)], "that term was not stored before"),
+        ([entry(2, 9)], "that term was not stored first"),
         ([entry(2, size_bytes=2001)], "record_bytes_max"),
     ],
 )

@@ -97,7 +97,7 @@ def test_the_home_directory_is_expanded(files, monkeypatch):
     [
         (lambda lines: lines[:4], "line 1: this block is truncated"),
         (lambda lines: lines[:4] + lines, "line 1: this block is truncated"),
-        (lambda lines: lines[1:], "a block ends here that has no BEGIN line"),
+        (lambda lines: lines[1:], "this END line has no matching BEGIN line"),
         (lambda lines: lines[:2] + lines[3:], "line 1: this certificate is damaged"),
         (lambda lines: [lines[0], lines[1][1:], *lines[2:]], "line 1: this block has lost or gained characters"),
         (lambda lines: [*lines[:2], "...", *lines[2:]], "line 3: this line is inside a block, but is not Base64"),
@@ -105,7 +105,7 @@ def test_the_home_directory_is_expanded(files, monkeypatch):
         (lambda lines: [line.replace("--", "\u2014") for line in lines], "line 1: this line is damaged"),
         (lambda lines: [*lines, "-----BEGIN CERT"], "this line is damaged"),
         (lambda lines: [line.replace(" CERT", " TRUSTED CERT") for line in lines], "of type TRUSTED CERTIFICATE"),
-        (lambda lines: [" " * PEM_BYTES_MAX, *lines], "more than 1,048,576 bytes"),
+        (lambda lines: [" " * PEM_BYTES_MAX, *lines], "larger than 1,048,576 bytes"),
     ],
 )
 def test_damage_is_named_with_its_line(files, change, said):

@@ -100,7 +100,7 @@ def test_the_file_and_the_reports_about_it_are_bounded(tmp_path, monkeypatch):
     found = read(tmp_path, data)
     assert found.shown_names()[-1] == found.shown_problems()[-1] == "and 80 more"
     monkeypatch.setattr(revocations, "REVOKED_BYTES_MAX", len(data) - 1)
-    with pytest.raises(TransportError, match="revoked: this list cannot be read: it has more than"):
+    with pytest.raises(TransportError, match="revoked: this list cannot be read: it is larger than"):
         read(tmp_path, data)
 
 

@@ -70,7 +70,7 @@ def test_a_node_certificate_names_one_node_for_two_years() -> None:
 def test_a_ca_with_another_key_is_refused() -> None:
     """A certificate authority cannot issue anything with the key of another one."""
     mixed = Issued(create_ca(CLUSTER).cert_pem, create_ca(CLUSTER).key_pem)
-    with pytest.raises(TransportError, match="does not belong"):
+    with pytest.raises(TransportError, match="does not match"):
         issue_node(mixed, CLUSTER, "vpn-1")
 
 
@@ -88,10 +88,10 @@ def test_each_unusable_file_is_named_with_its_remedy(pki: Pki, tmp_path: Path) -
     bad = tmp_path / "bad.pem"
     bad.write_text("nothing")
     missing = problem(TlsFiles(tmp_path / "none.pem", good.cert, good.key))
-    assert re.search(r"none\.pem: there is no such file .*raftstore init", missing)
-    assert "bad.pem: this file holds no certificate in PEM" in problem(TlsFiles(bad, good.cert, good.key))
-    assert "bad.pem: this file must hold the private key of" in problem(TlsFiles(good.ca, good.cert, bad))
-    assert "vpn-2.key: this file must hold the private key of" in problem(
+    assert re.search(r"none\.pem: no such file .*raftstore init", missing)
+    assert "bad.pem: this file contains no PEM certificate" in problem(TlsFiles(bad, good.cert, good.key))
+    assert "bad.pem: this file must contain the private key of" in problem(TlsFiles(good.ca, good.cert, bad))
+    assert "vpn-2.key: this file must contain the private key of" in problem(
         TlsFiles(good.ca, good.cert, pki.node("vpn-2").key)
     )
     assert "vpn-2.pem: this certificate names raftstore://test/vpn-2, not raftstore://test/vpn-1" in problem(
@@ -301,7 +301,7 @@ def test_a_line_revokes_what_is_older_than_its_time(tmp_path: Path, line: str, b
 
 def test_a_name_that_is_revoked_for_years_to_come_gets_no_certificate(pki: Pki) -> None:
     """It would expire before it became valid."""
-    with pytest.raises(TransportError, match="all certificates of this name are revoked"):
+    with pytest.raises(TransportError, match="all certificates with this name are revoked"):
         issue_node(replace(pki.ca, revoked={"vpn-1": time.time() + 1e9}), CLUSTER, "vpn-1")
 
 

@@ -28,8 +28,8 @@ def test_it_does_not_matter_how_a_key_was_saved(encoding):
         ("# nothing\n", "standard input: not a WireGuard key: it has 0 characters"),
         (f"\n{KEY[:-1]}", "line 2: not a WireGuard key: it has 43 characters"),
         (f"{KEY}\n\n{key(2)}", "line 1: .* line 3 has extra text"),
-        (f"PublicKey = {KEY}", "labelled as a public key, but a private key is needed"),
-        (KEY + "\n" * 70_000, "has more than 65,536 bytes"),
+        (f"PublicKey = {KEY}", "labeled as a public key, but a private key is needed"),
+        (KEY + "\n" * 70_000, "is larger than 65,536 bytes"),
     ],
     ids=len,
 )
@@ -45,5 +45,5 @@ def test_a_pasted_key_may_include_surrounding_text(form):
 
 
 def test_a_private_key_is_not_mistaken_for_a_public_one():
-    with pytest.raises(InvalidArgument, match="labelled as a private key"):
+    with pytest.raises(InvalidArgument, match="labeled as a private key"):
         pasted_key(f"PrivateKey = {KEY}", "public")

@@ -84,7 +84,7 @@ def test_behind_a_translating_balancer_each_client_arrives_at_the_gateways_own_a
 @pytest.mark.slow
 def test_without_ebpf_the_other_ip_version_is_still_noticed(lone, monkeypatch):
     def deny(*_):
-        raise BpfDeniedError("this process may not use BPF")
+        raise BpfDeniedError("this process is not allowed to use BPF")
 
     monkeypatch.setattr(bpf, "_bpf", deny)
     lone.first.start()

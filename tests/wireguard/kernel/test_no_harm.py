@@ -36,7 +36,7 @@ def set_key(key, device="wg0"):
     [
         (f"{set_key(new_key())} peer {PEER} allowed-ips 192.168.77.0/24", "wg0", "has a different key"),
         (f"{set_key(SERVER_KEY)}; ip address add 192.0.2.1/24 dev wg0", "wg0", "has the address 192.0.2.1/24"),
-        (f"wg set wg0 peer {PEER}", "wg0", "has peers of another program"),
+        (f"wg set wg0 peer {PEER}", "wg0", "has peers that belong to another program"),
         (f"{set_key(SERVER_KEY)}; ip link set wg0 alias raftstore-vpn-9", "wg0", "belongs to the gateway vpn-9"),
         ("ip link add br0 type bridge", "br0", "is not a WireGuard device"),
         ("ip tuntap add tun0 mode tun", "tun0", "is not a WireGuard device"),

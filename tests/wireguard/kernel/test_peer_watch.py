@@ -134,7 +134,7 @@ def test_after_a_failed_sweep_each_poll_fails(lone, monkeypatch):
 
 def test_without_ebpf_dumps_find_new_endpoints_and_end_initiations(lone, monkeypatch):
     def deny(*_):
-        raise BpfDeniedError("this process may not use BPF")
+        raise BpfDeniedError("this process is not allowed to use BPF")
 
     monkeypatch.setattr(bpf, "_bpf", deny)
     scene = Scene(lone, monkeypatch)

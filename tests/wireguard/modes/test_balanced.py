@@ -360,12 +360,12 @@ def test_the_owner_reports_whom_it_dials_because_the_response_may_arrive_elsewhe
 
 def test_without_ebpf_it_warns_and_still_finds_proofs(lone, monkeypatch):
     def deny(*_):
-        raise BpfDeniedError("this process may not use BPF")
+        raise BpfDeniedError("this process is not allowed to use BPF")
 
     monkeypatch.setattr(bpf, "_bpf", deny)
     station = Station(lone, 1)
     [warning] = station.gateway.path.warnings()
-    assert "up to 15 s" in warning and "may not use BPF" in warning
+    assert "up to 15 s" in warning and "is not allowed to use BPF" in warning
     remote, at = client_of(lone)
     station.know(remote.entry)
     arrive(station, remote, at)

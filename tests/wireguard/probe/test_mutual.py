@@ -107,7 +107,7 @@ def test_a_holder_that_forwards_nothing_loses_the_clients_that_it_hears_and_stay
     connect_client(net, broken)
     firewall(net, broken, "forward", "policy drop")
     wait_for_holder(net, other)
-    assert f"`raftstore wireguard move --address --to {other}`" in net.nodes.log(broken)
+    assert f"`raftstore wireguard move --to {other}`" in net.nodes.log(broken)
 
     net.nodes.freeze(broken)
     net.wait_for_steps(other, handshake="unknown")  # The lease has lapsed, so all results are gone.

@@ -340,7 +340,7 @@ def test_other_files_are_refused(text):
 def test_a_file_has_a_bounded_size(monkeypatch):
     monkeypatch.setattr(reading, "SERVER_FILE_BYTES_MAX", len(INTERFACE))
     assert read(INTERFACE).port == 51820
-    with pytest.raises(ConfigError, match="has more than"):
+    with pytest.raises(ConfigError, match="is larger than"):
         read(INTERFACE + "\n")
 
 

@@ -19,7 +19,7 @@ _COUNTER = ops.Number("counter", 1)
 def checked_life(session: Session) -> tuple[str, int]:
     """Return the identity of the life that a caller has verified: the session id and its creation time."""
     if not isinstance(session, Session):
-        raise InvalidArgument("session", "must be the Session whose value you have verified; `get` returns it")
+        raise InvalidArgument("session", "must be the Session whose value you verified; `get` returns it")
     return session.session_id, session.created_at_ms
 
 

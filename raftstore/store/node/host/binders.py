@@ -260,7 +260,7 @@ class Reconnect(Binder):
 
     def _check(self, record: SessionRecord | None) -> None:
         if record is None or record.created_at_ms != self._created_at_ms:
-            detail = "the life that you have verified has ended, so the client must log in again"
+            detail = "the session that you verified has ended, so the client must log in again"
             raise Rejected(Reason.SESSION_TERMINATED, detail=detail, session_id=self._session_id)
         session = to_session(as_swept(self._runtime.machine, record))
         if session.state == TERMINATED:

@@ -138,6 +138,6 @@ class HandleHolder(ABC):
         except NothingToTakeUp:
             return
         except RaftstoreError as problem:  # It is offered again when the lease is back, or its freeze has timed out.
-            log.info("%s could not take up session %s: %s", self.node.node_id, session_id, problem)
+            log.info("%s could not adopt session %s: %s", self.node.node_id, session_id, problem)
             return
         self.announce(handle)
