@@ -6,9 +6,8 @@
 | the session key, which is new for each login | sealed in the session's value |
 | traffic keys and packet counters | in this process only. Each binding gets new ones. |
 
-**The session id must name the resource that must not be shared,** because raftstore makes nothing else exclusive. Here
-that is the inner address. Each user has exactly one, so the id is the user's name, and a second login replaces the
-first.
+**Use whatever two clients must not share as the session id,** because raftstore guarantees one owner per id. Here that
+is the inner address. Each user has exactly one, so the id is the user's name, and a second login replaces the first.
 """
 
 import asyncio
