@@ -35,6 +35,14 @@ class StorageError(RaftstoreError):
     """The disk has failed, or its files cannot be trusted. The message names the file and what to do."""
 
 
+class DirectoryInUseError(StorageError):
+    """Another process or node holds the lock of the data directory. `holder` says which one."""
+
+    def __init__(self, directory: str, holder: str) -> None:
+        super().__init__(f"{directory}: the directory is in use ({holder}); stop that process")
+        self.holder = holder
+
+
 class CorruptionError(StorageError):
     """A file on disk is corrupt, so the node refuses to start. The message names the file and the position in it."""
 

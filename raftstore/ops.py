@@ -27,7 +27,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from raftstore.errors import InvalidArgument
-from raftstore.types import POLICIES
+from raftstore.types import POLICIES, Binding
 
 NUMBER_MAX: Final = 2**53 - 1  # the largest version or time, so that every JSON parser represents it exactly
 SEQ_MAX: Final = 2**63 - 1
@@ -143,6 +143,9 @@ class Number(Field):
     def is_valid(self, value: object) -> bool:
         return type(value) is int and self.low <= value <= self.high
 
+    def _problem_with(self, value: object) -> str:
+        return self.problem if value is None or type(value) is int else f"{self.problem}, not {type(value).__name__}"
+
 
 class Nonce(Number):
     """A number that increases with each request from a client. It is often a timestamp."""
@@ -153,7 +156,7 @@ class Nonce(Number):
     def _problem_with(self, value: object) -> str:
         is_time = type(value) is float or (type(value) is int and value > self.high)
         clock = "a time fits in microseconds, such as time.time_ns() // 1000 or `date +%s%6N`"
-        return f"{self.problem}; {clock}" if is_time else self.problem
+        return f"{self.problem}; {clock}" if is_time else super()._problem_with(value)
 
 
 class Choice(Field):
@@ -212,6 +215,15 @@ class Transport(Field):
             return _is_text(first) and _is_text(second) and _is_text(third)
         return whole.isascii() and whole.isprintable()
 
+    def _problem_with(self, value: object) -> str:
+        if isinstance(value, (list, tuple)) and len(value) == 3:
+            for name, text in zip(Binding._fields, value, strict=True):
+                if type(text) is not str:
+                    return f"{name} must be str, not {type(text).__name__}"
+                if not _is_text(text):
+                    return f"{name} {Text(name).problem}"
+        return self.problem
+
 
 class Value(Field):
     """The bytes that a session carries. They never appear in messages, because they may be a key."""
@@ -224,9 +236,18 @@ class Value(Field):
 
     def _problem_with(self, value: object) -> str:
         if type(value) is bytes:
-            return f"{self.problem}, but has {len(value)}"
-        advice = "use its encode()" if isinstance(value, str) else "convert it to bytes"
-        return f"{self.problem}, but has the type {type(value).__name__}; {advice}"
+            return f"{self.problem}, but has {len(value)} bytes"
+        return must_be_bytes(value)
+
+
+def must_be_bytes(value: object) -> str:
+    """Return the error message for a value that is not bytes. It names only the type, because it may be a key."""
+    advice = "convert it to bytes"
+    if isinstance(value, str):
+        advice = "use its encode()"
+    elif type(value) is int:
+        advice = "use its to_bytes()"
+    return f"must be bytes, not {type(value).__name__}; {advice}"
 
 
 class TokenDigest(Field):

@@ -53,7 +53,7 @@ class Seal:
     def __init__(self, key: bytes, purpose: bytes | str = "raftstore seal 1") -> None:
         key = _checked("key", key)
         if len(key) < KEY_BYTES:
-            raise InvalidArgument("key", f"must be at least {KEY_BYTES} random bytes, but has {len(key)}")
+            raise InvalidArgument("key", f"must be at least {KEY_BYTES} random bytes, but has {len(key)} bytes")
         derivation = HKDF(SHA256(), length=KEY_BYTES, salt=None, info=_encoded("purpose", purpose))
         self._cipher = ChaCha20Poly1305(derivation.derive(key))
 

@@ -65,7 +65,7 @@ def test_changed_or_truncated_bytes_do_not_open():
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda: Seal(KEY[:31]), "key: must be at least 32 random bytes, but has 31"),
+        (lambda: Seal(KEY[:31]), "key: must be at least 32 random bytes, but has 31 bytes"),
         (lambda: Seal(KEY.hex()), "key: must be bytes, not str"),
         (lambda: Seal(KEY, None), "purpose: must be bytes, not NoneType"),
         (lambda: Seal(KEY).seal("secret", "alice"), "plain: must be bytes, not str"),

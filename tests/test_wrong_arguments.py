@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from raftstore import InvalidArgument, ops
+from raftstore import BlockingNode, InvalidArgument, Node, ops
 from raftstore.client import Client
 from raftstore.system.wording import counted
 
@@ -41,6 +41,12 @@ async def test_a_table_value_that_is_not_bytes_is_reported_with_its_type():
         ops.change_table.validate((0, [("bob", None), ("client/alice", "10.0.0.7")]))
     with pytest.raises(InvalidArgument, match=problem):
         await Client("unix:unused.sock").change_table(0, {"client/alice": "10.0.0.7"})
+
+
+@pytest.mark.parametrize("kind", [Node, BlockingNode])
+def test_a_node_that_is_given_a_path_points_to_load(kind):
+    with pytest.raises(InvalidArgument, match=r"config: must be a ClusterConfig, not str.*ClusterConfig\.load"):
+        kind("cluster.conf", "vpn-1")
 
 
 def test_one_is_singular():

@@ -18,7 +18,7 @@ from typing import Any
 from raftstore.client.reading import session_from
 from raftstore.client.worker.link import NodeLink
 from raftstore.store.node.dispatch import Dispatcher
-from raftstore.store.node.host.arguments import MAYBE_VALUE
+from raftstore.store.node.host.arguments import last_value_from
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import BaseHandle, MakeHandle, Writes
 from raftstore.store.node.workers.wire import Message, encoded
@@ -207,13 +207,15 @@ class HeldHandles:
             else:  # The node will not retry.
                 self._forget(held)
         else:
-            self._confirm(held, _last_value(held, result))
+            self._confirm(held, last_value_from(result, held.handle.session_id, log))
         finally:
             held.is_releasing = False
             for successor in self._releasing.pop(held.handle.session_id, ()):
                 self._deliver(successor)
 
     def _confirm(self, held: Held, value: bytes | None) -> None:
+        if value is not None and not held.link.is_connected:
+            log.warning("the last value of session %s was not saved, because the connection to the node is lost", held)
         held.link.send({"op": "released", "handle": held.number, "value": encoded(value)})
         self._forget(held)
 
@@ -222,12 +224,3 @@ class HeldHandles:
             del self._failed[held.handle.session_id]
         self._by_handle.pop(held.handle, None)
         self._by_number.pop((held.link, held.number), None)
-
-
-def _last_value(held: Held, result: object) -> bytes | None:
-    if type(result) is not bytes:
-        return None
-    if not MAYBE_VALUE.allows(result):  # Failing would keep the session here forever.
-        log.error("the last value of session %s is not saved: it %s", held, MAYBE_VALUE.problem)
-        return None
-    return result

@@ -104,6 +104,9 @@ class Node(SessionOps):
         surroundings: Environment | None = None,  # deprecated
     ) -> None:
         require_node_platform()
+        if not isinstance(config, ClusterConfig):
+            advice = "read the file with ClusterConfig.load(path)"
+            raise InvalidArgument("config", f"must be a ClusterConfig, not {type(config).__name__}; {advice}")
         config.node(node_id)  # This raises ConfigError if cluster.conf has no such node.
         compat.log_deprecated_keys(config)
         environment = compat.environment_of(environment, surroundings)
@@ -356,7 +359,11 @@ class Node(SessionOps):
         return placement_of(tuple(weights.items())).preferred_node(session_id)
 
     def public_address(self, node_id: str) -> str | None:
-        """Return the address at which VPN clients reach that node, or None if the cluster map has none. Thread-safe."""
+        """Return the address at which VPN clients reach that node, or None if the cluster map has none. Thread-safe.
+
+        A node that has just started may not have the map yet. To find the address that your own server should listen
+        on, use `node.config.node(node.node_id).public_address`, which comes from `cluster.conf`.
+        """
         return self._runtime.public_address(node_id)
 
     async def get(

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
-from raftstore.errors import StorageError, Unavailable
+from raftstore.errors import DirectoryInUseError, StorageError, Unavailable
 from raftstore.store.converted import Conversion, read_conversion
 from raftstore.store.core.replica import Histogram
 from raftstore.store.node.snapshot_keeper import SnapshotKeeper
@@ -39,7 +39,7 @@ from raftstore.store.raft.journal import DiskState, HardenedJournal
 from raftstore.store.raft.seams import LEADER
 from raftstore.store.storage.pinned_disk import PinnedDisk, check_not_copied
 from raftstore.store.storage.replaced_mark import check_not_replaced
-from raftstore.store.storage.store import DirectoryInUseError, Store
+from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import Entry, HardState, Limits, SnapshotInfo, StoredState
 from raftstore.store.storage.worker import CLOSE_MAX_S, BaseStorageWorker
 from raftstore.system.descriptors import ADVICE, RESERVE

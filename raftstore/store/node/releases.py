@@ -37,6 +37,7 @@ from raftstore.errors import Unavailable
 from raftstore.status import UnreleasedSession
 from raftstore.store.core.proposals import Answer, Request, Ticket
 from raftstore.store.node import dispatch, waiting
+from raftstore.store.node.host.unreleased import LastValueNotSavedError
 from raftstore.store.node.session_lists import for_each, living_sessions
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, to_session
@@ -235,12 +236,20 @@ class Releases:
         why = f"on_release: {problem!r}"
         if isinstance(problem, TimeoutError):
             why = f"on_release did not finish within {dispatch.RELEASE_MAX_S:g} s"
-        log.warning("%s keeps session %s, because %s", node.node_id, session_id, why)
+        elif isinstance(problem, LastValueNotSavedError):
+            why = str(problem)
+        if isinstance(problem, LastValueNotSavedError) and node.core.is_stopping:  # There is no next attempt.
+            outcome = "may be lost," if problem.may_be_saved else "was not saved, and is lost"
+            cause = f"{node.node_id} is stopping and the cluster has not confirmed the write"
+            log.warning("the last value of session %s %s because %s", session_id, outcome, cause)
+        else:
+            log.warning("%s keeps session %s, because %s", node.node_id, session_id, why)
         self._problems[session_id] = why
         if len(self._problems) > UNRELEASED_SHOWN_MAX:
             del self._problems[next(iter(self._problems))]
         node.count_refusal(Reason.NOT_RELEASED)
-        detail = f"{node.node_id} keeps the session, because your program has not released it: {why}"
+        cause = why if isinstance(problem, LastValueNotSavedError) else f"your program has not released it: {why}"
+        detail = f"{node.node_id} keeps the session, because {cause}"
         return Unavailable(Reason.NOT_RELEASED, detail)
 
     async def release_all(self) -> bool:

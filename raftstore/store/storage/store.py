@@ -33,7 +33,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
-from raftstore.errors import CorruptionError, StorageError
+from raftstore.errors import CorruptionError, DirectoryInUseError, StorageError
 from raftstore.store.storage import identity as identities
 from raftstore.store.storage.hard_state import HardStateFile
 from raftstore.store.storage.replaced_mark import write_replaced_mark
@@ -65,14 +65,6 @@ from raftstore.system.descriptors import SHORTAGE
 from raftstore.system.disk import Disk
 
 DEFAULT_LIMITS = Limits()
-
-
-class DirectoryInUseError(StorageError):
-    """Another process or node holds the lock of the data directory. `holder` says which one."""
-
-    def __init__(self, directory: str, holder: str) -> None:
-        super().__init__(f"{directory}: the directory is in use ({holder}); stop that process")
-        self.holder = holder
 
 
 class Store:

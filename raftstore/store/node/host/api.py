@@ -84,12 +84,17 @@ class SessionHost:
     then wait for `reconnect`.
 
     `on_release(handle)` is called for each handle that has ended. Use it to stop any traffic that does not check the
-    handle. If it returns bytes, they are saved as the session's last value. The node waits for the callback, and for
-    that value to be saved, before the session moves, ends, or is bound again here. If the callback raises or takes
-    longer than three seconds, the session stays here, and the next attempt calls it again. If this node loses its
-    lease, however, other nodes take over without waiting for the callback.
+    handle. The node waits for the callback before the session moves, ends, or is bound again here. If the callback
+    raises or takes longer than three seconds, the session stays here, and the next attempt calls it again. If this node
+    loses its lease, however, other nodes take over without waiting for the callback.
 
-    Both callbacks can be plain functions or `async def`, and run in the same place as the node's callbacks.
+    If `on_release` returns up to 512 bytes, the node saves them as the session's last value before it hands the session
+    over. A `str`, a `bytearray` or a longer value is logged as an error, and the session continues with its previous
+    value. Other results are ignored. A last value is lost if the node crashes, or if a majority of the nodes stop
+    together, so use `SessionHandle.save` for anything that must survive.
+
+    Both callbacks can be plain functions or `async def`. They run on the event loop that started the node, so a plain
+    function must return quickly. With a `BlockingNode` they run on a dedicated thread, and may block.
 
     Calls wait out an election or a dead owner's lease for up to `timeout_ms`, which defaults to one lease plus twice
     `timing.op_timeout_ms`. A node that is cut off from the majority refuses immediately. A call that fails raises
@@ -121,18 +126,23 @@ class SessionHost:
     ) -> SessionHandle:
         """Start a new life of the session for a client that has just authenticated, and return its handle.
 
-        The new life has this `value`, a new epoch and TTL, and no spent counter or token. Any previous life ends first,
-        on whichever node it is. A replayed login would therefore disconnect the real client, so **make sure that the
-        login is fresh,** for example with a challenge, and put a new key into each value.
+        A life lasts from a login until the session ends or the next login replaces it. The new life has this `value`, a
+        new epoch and TTL, and no spent counter or token. Any previous life ends first, on whichever node it is. A
+        replayed login would therefore disconnect the real client, so **make sure that the login is fresh,** for example
+        with a challenge, and put a new key into each value.
 
-        Choose an id that names whatever two clients must not share, such as an account or a tunnel address. If you omit
-        it, the node generates one, as the sticky strategy requires. `policy` is the same as for `Node.create`.
+        An id is 1 to 64 printable ASCII characters without spaces. Choose one that names whatever two clients must not
+        share, such as an account or a tunnel address. If you omit it, the node generates one, as the sticky strategy
+        requires. `policy` is the same as for `Node.create`.
         """
         handle: SessionHandle = await self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
         return handle
 
     async def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
         """Return the session, so that you can verify a returning client against its `value`.
+
+        Do not restore the client's state from it, because the current owner may still save a newer value. Use the
+        `value` of the handle that `reconnect` returns.
 
         Raises Rejected with SESSION_NOT_FOUND if there is no such session, or with SESSION_TERMINATED if it has ended.
         """
@@ -154,10 +164,12 @@ class SessionHost:
         If that life has ended, this raises Rejected with SESSION_TERMINATED. It never creates or revives a session.
 
         Pass exactly one proof of freshness that the client has authenticated: either a `counter` that increases with
-        each request, from 1 to below 2**53, or a single-use `token`, such as a random nonce or a ticket. A spent proof
-        is rejected with REPLAY_DETECTED and does not disturb the current connection, so a client that retries a request
-        needs a new proof. The loser of a race gets OWNERSHIP_CONFLICT. After 128 tokens you get TOKENS_EXHAUSTED, and
-        the client must log in again.
+        each request, or a single-use `token`, such as a random nonce or a ticket. A counter is a positive integer of at
+        most 53 bits, which is enough for a timestamp in microseconds.
+
+        A spent proof is rejected with REPLAY_DETECTED and does not disturb the current connection, so a client that
+        retries a request needs a new proof. The loser of a race gets OWNERSHIP_CONFLICT. After 128 tokens you get
+        TOKENS_EXHAUSTED, and the client must log in again.
 
         If you pass `value` or `ttl_ms`, they are set atomically with the new binding. That `value` replaces any last
         value from the previous handle's `on_release`.

@@ -1,8 +1,9 @@
-"""Validation of a host's arguments. It needs no node, so workers use it too."""
+"""Validation of what a program passes to its host. It needs no node, so workers use it too."""
 
 from __future__ import annotations
 
 import hashlib
+import logging
 
 from raftstore import ops
 from raftstore.errors import InvalidArgument
@@ -28,10 +29,30 @@ def checked_proof(counter: int | None, token: bytes | None) -> bytes | None:
     if (counter is None) == (token is None):
         raise InvalidArgument("counter", "pass either a counter or a token, to prove that the request is not a replay")
     if token is None:
-        if type(counter) is int and counter > ops.NUMBER_MAX:
-            raise InvalidArgument("counter", f"{_COUNTER.problem}; pass a random nonce as `token`, in bytes")
+        if type(counter) is float or (type(counter) is int and counter > ops.NUMBER_MAX):
+            advice = "pass a time in microseconds, such as time.time_ns() // 1000, or a random nonce as `token`"
+            raise InvalidArgument("counter", f"{_COUNTER.problem}; {advice}")
         _COUNTER.validate(counter)
         return None
-    if not isinstance(token, bytes) or not 0 < len(token) <= TOKEN_BYTES_MAX:
-        raise InvalidArgument("token", f"must be 1 to {TOKEN_BYTES_MAX} bytes; convert a number with its to_bytes()")
+    if not isinstance(token, bytes):
+        raise InvalidArgument("token", ops.must_be_bytes(token))
+    if not 0 < len(token) <= TOKEN_BYTES_MAX:
+        raise InvalidArgument("token", f"must be 1 to {TOKEN_BYTES_MAX} bytes, but has {len(token)} bytes")
     return hashlib.blake2b(token, digest_size=ops.TOKEN_DIGEST_BYTES).digest()
+
+
+def last_value_from(result: object, session_id: str, log: logging.Logger) -> bytes | None:
+    """Return the last value in a result of `on_release`, or None.
+
+    An unusable value is only logged, because failing would keep the session here forever. Other objects are ignored,
+    because a callback such as `connections.pop` returns one without meaning to save it.
+    """
+    if not isinstance(result, (bytes, bytearray, memoryview, str)):
+        return None
+    try:
+        MAYBE_VALUE.validate(result)
+    except InvalidArgument as error:
+        log.error("the last value of session %s was not saved: the result of on_release %s", session_id, error.problem)
+        return None
+    assert isinstance(result, bytes)
+    return result

@@ -50,7 +50,9 @@ class BaseHandle:
     """The non-blocking part of a handle. Any thread may use it."""
 
     session_id: str  #: The id of the session.
-    epoch: int  #: The epoch of this binding. Pass it to downstream systems as a fencing token.
+    #: The session's epoch, a fencing token against previous owners. Successive handles on one node can share it, so it
+    #: does not identify a binding, and is not enough to derive new traffic keys.
+    epoch: int
     binding: Binding  #: The connection to the client.
     session: Session  #: The session as it was bound, or as this handle last saved or renewed it.
     #: Why the handle ended, or None. After a process pause, it is set shortly after the handle becomes false.
@@ -89,7 +91,7 @@ class BaseHandle:
 
     @property
     def value(self) -> bytes | None:
-        """The data that the session carries to its next owner."""
+        """The data that the session carries to its next owner. Restore a client's state from this value."""
         return self.session.value
 
     def __repr__(self) -> str:

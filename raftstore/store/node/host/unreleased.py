@@ -20,8 +20,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftstore import ops
-from raftstore.errors import RaftstoreError, Rejected, Unavailable
+from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.store.node import waiting
+from raftstore.store.node.host.arguments import last_value_from
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.writes import may_succeed_later
@@ -34,13 +35,16 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftstore.callbacks")
 
-_VALUE = ops.Value()
-
 Release = Callable[[Any], Awaitable[object]]  # releases a handle, and returns its last value
 
 
 class LastValueNotSavedError(Exception):
     """`on_release` has succeeded, but the cluster has not saved the value that it returned."""
+
+    def __init__(self, problem: RaftstoreError) -> None:
+        self.may_be_saved = isinstance(problem, OutcomeUnknown)
+        outcome = "may not have been saved" if self.may_be_saved else "was not saved"
+        super().__init__(f"the last value from on_release {outcome} ({problem})")
 
 
 @dataclass
@@ -133,7 +137,7 @@ class Unreleased:
         except RaftstoreError as problem:
             # After a permanent rejection the session has ended or left, so the value is no longer needed.
             if not isinstance(problem, Rejected) or may_succeed_later(self._runtime, problem):
-                raise LastValueNotSavedError(str(problem)) from None
+                raise LastValueNotSavedError(problem) from None
 
     async def release_or_forget(self, session_id: str, left_ms: int, taker: HandleHolder) -> bool:
         """Release an ended handle, if any, and return whether there was one. The next handle supersedes a failure.
@@ -153,7 +157,8 @@ class Unreleased:
                 raise Unavailable(Reason.LEASE_LOST, str(problem)) from None
             if not isinstance(problem, LastValueNotSavedError) and not self._may_cover(session_id, taker, problem):
                 raise self._runtime.releases.failure(session_id, problem) from None
-            log.warning("session %s gets a new handle, although its release failed: %r", session_id, problem)
+            why = str(problem) if isinstance(problem, LastValueNotSavedError) else f"its release failed: {problem!r}"
+            log.warning("session %s gets a new handle, although %s", session_id, why)
             if entry := self._entries.get(session_id):
                 self._forget(entry)
         return True
@@ -192,12 +197,10 @@ class Unreleased:
         except BaseException:
             entry.call = None
             raise
-        if type(result) is bytes and _VALUE.allows(result):
-            entry.handle._last_value = result
-            return
-        if type(result) is bytes:  # Failing would keep the session here forever.
-            log.error("the last value of session %s is not saved: it %s", entry.handle.session_id, _VALUE.problem)
-        self._forget(entry)
+        if (value := last_value_from(result, entry.handle.session_id, log)) is None:
+            self._forget(entry)
+        else:
+            entry.handle._last_value = value
 
     def _forget(self, entry: _EndedHandle) -> None:
         if self._entries.get(entry.handle.session_id) is entry:

@@ -152,6 +152,41 @@ async def test_on_release_runs_first_and_saves_a_last_value(how, is_worker):
         first = second
 
 
+@both_hosts
+async def test_an_unusable_last_value_is_logged_and_does_not_pin_the_session(is_worker, caplog):
+    results = {"text": "secret", "buffer": bytearray(b"secret"), "long": bytes(513), "other": object(), "none": None}
+    async with servers(1, on_release=lambda handle: results[handle.session_id], is_worker=is_worker) as (server,):
+        for session_id in results:
+            await server.login(session_id, value=b"first")
+            assert (await server.reconnect(session_id, counter=1)).value == b"first"
+        results.update(dict.fromkeys(results))
+    said = "the last value of session {} was not saved: the result of on_release must be {}"
+    assert [record.getMessage() for record in caplog.records if "last value" in record.getMessage()] == [
+        said.format("text", "bytes, not str; use its encode()"),
+        said.format("buffer", "bytes, not bytearray; convert it to bytes"),
+        said.format("long", "at most 512 bytes, but has 513 bytes"),
+    ]
+
+
+@both_hosts
+async def test_a_node_that_stops_without_a_majority_reports_the_lost_last_value(is_worker, caplog):
+    async with servers(on_release=lambda handle: b"quota used", is_worker=is_worker) as (first, second, leader):
+        await first.login()
+        first.node.isolate({second.id, leader.id})
+        await until(lambda: not first.node._runtime.core.raft.sees_majority())
+        await first.node.stop()
+    assert f"the last value of session alice was not saved, and is lost because {first.id} is stopping" in caplog.text
+    assert "LastValueNotSavedError" not in caplog.text
+
+
+async def test_a_worker_reports_a_last_value_that_it_cannot_send(caplog):
+    async with servers(1, on_release=lambda handle: b"quota used", is_worker=True) as (server,):
+        handle = await server.login()
+        server.host._worker._link.hang_up("the test has cut the connection")
+        await until(lambda: "the last value of session alice was not saved" in caplog.text)
+        assert handle.reason == "CONNECTION_LOST"
+
+
 def before_first_save(server, hook):
     """Await `hook()` in place of the server's next `set_value`, which then loses a race for the version."""
     writes = server.node._runtime.bindings.writes

@@ -1,10 +1,11 @@
 """`login` always starts a new life."""
 
 import asyncio
+import time
 
 import pytest
 
-from raftstore import InvalidArgument, Node, Reason, SessionHost, SessionState, Unavailable, local_cluster
+from raftstore import Binding, InvalidArgument, Node, Reason, SessionHost, SessionState, Unavailable, local_cluster
 from raftstore.local import LocalNode
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import (
@@ -153,3 +154,24 @@ async def test_invalid_arguments_are_named():
         for words, call in calls.items():
             with pytest.raises(InvalidArgument, match=words):
                 await call()
+
+
+@both_hosts
+async def test_a_wrong_argument_gets_advice_that_fits_it(is_worker):
+    async with servers(1, is_worker=is_worker) as (server,):
+        await server.login()
+        mistakes = [
+            ({"token": "abc"}, r"token: must be bytes, not str; use its encode\(\)$"),
+            ({"token": b""}, "token: must be 1 to 1024 bytes, but has 0 bytes$"),
+            ({"counter": time.time_ns()}, "counter: .*microseconds"),
+            ({"counter": time.time()}, "counter: .*microseconds"),
+            ({"counter": "1"}, "counter: must be an integer .*, not str$"),
+            ({"counter": 1, "ttl_ms": "60"}, "ttl_ms: must be an integer .*, not str$"),
+            ({"counter": 1, "binding": Binding("t", "tcp", ("::1", 5))}, "binding: remote must be str, not tuple$"),
+            ({"counter": 1, "binding": Binding("", "tcp", "h:1")}, "binding: transport_id must be 1 to 128 printable"),
+            ({"counter": 1, "value": "text"}, "value: must be bytes, not str"),
+            ({"counter": 1, "value": bytes(513)}, "value: must be at most 512 bytes, but has 513 bytes$"),
+        ]
+        for arguments, advice in mistakes:
+            with pytest.raises(InvalidArgument, match=advice):
+                await server.reconnect(**arguments)
