@@ -36,6 +36,7 @@ class RemoteHandle(BaseHandle):
         super().__init__(session, worker.bindings.runtime.owned.owns, worker.bindings.writes)
         self.worker = worker
         self.number = number
+        self.is_unwanted = False  # whether it became ready only after the worker had left or disconnected
         self.is_asked = False  # whether a `release` event is unanswered
         self.is_released = False
         self.is_overdue = False  # whether a wait for its release has failed
@@ -76,13 +77,16 @@ class RemoteWorker(HandleHolder):
     def hand_out(self, handle: RemoteHandle) -> Message:
         """Return the fields that give the worker a new handle. Send them in this loop iteration."""
         self._handles[handle.number] = handle
+        handle.is_unwanted |= not self._is_connected
         self._deadline.watch()
         if handle.reason is not None:
             self.note_ended(handle)
         return {"handle": handle.number, "session": shown(handle.session)}
 
     def announce(self, handle: BaseHandle) -> None:
-        self._send({"event": "arrival", **self.hand_out(cast("RemoteHandle", handle))})
+        arrival = cast("RemoteHandle", handle)
+        arrival.is_unwanted = not self._wants_arrivals
+        self._send({"event": "arrival", **self.hand_out(arrival)})
 
     def find(self, number: int) -> RemoteHandle | None:
         """Return a handle of this worker, or None if it is released."""
@@ -206,9 +210,10 @@ class RemoteWorker(HandleHolder):
         self.bindings.arrivals.remove_taker(self)
         if not self._is_connected:
             self.bindings.workers.pop(self, None)
-        if self._handles and self._runtime.is_open:
+        lost = sum(not handle.is_unwanted for handle in self._handles.values())
+        if lost and self._runtime.is_open:
             self.bindings.workers_lost += 1
-            sessions = counted(len(self._handles), "session")
+            sessions = counted(lost, "session")
             cause = "missed its deadline" if self._is_connected else "disconnected"
             log.warning("%s: a worker of %s %s and lost %s", self.node.node_id, self.requests.asked_by, cause, sessions)
         for handle in list(self._handles.values()):

@@ -280,3 +280,29 @@ def test_a_worker_imports_neither_the_node_nor_aiohttp():
     program = "import sys; from raftstore import SessionHandle, WorkerHost; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
     assert not {"aiohttp", "pysyncobj", "raftstore.store.node.node"} & set(modules)
+
+
+async def test_a_worker_that_stops_with_a_call_in_flight_is_not_counted_as_lost():
+    """The node finishes the call after the worker has disconnected, so the worker never saw that handle."""
+    is_releasing, may_finish = asyncio.Event(), asyncio.Event()
+
+    async def release(_handle):
+        is_releasing.set()
+        await may_finish.wait()
+
+    async with servers(1, settings=SHORT_DEADLINE, is_worker=True, on_release=release) as (server,):
+        await server.login()
+        async with WorkerHost(socket_of(server.node)) as leaving:
+            login = asyncio.create_task(leaving.login("alice", binding=address(), timeout_ms=PATIENCE_MS))
+            await is_releasing.wait()
+        with pytest.raises(OutcomeUnknown):
+            await login
+        await until(lambda: server.node.status()["workers_connected"] == 1)
+        may_finish.set()
+
+        async def is_detached():
+            session = await server.node.get("alice")
+            return session.state is SessionState.RECOVERING and session.epoch > 1
+
+        await until(is_detached)
+        assert server.node.status()["counters"]["workers_lost"] == 0
