@@ -200,8 +200,8 @@ class GatewayHealth(ABC):
         if trouble is None or self.fitter.weights or self._lifecycle.resignation is not None:
             return []
         if trouble.serves is Fitness.HEALTHY:
-            return [f"it keeps serving because it hears its clients, although {trouble.why}"]
-        return [f"it keeps serving because no other gateway is known to be healthier, although {trouble.why}"]
+            return [f"still serving because client packets arrive, although {trouble.why}"]
+        return [f"still serving because no other gateway is known to be healthier, although {trouble.why}"]
 
 
 class DataPathHealth(GatewayHealth):
@@ -233,7 +233,7 @@ class DataPathHealth(GatewayHealth):
     def why_waiting(self) -> str | None:
         """Report a gateway that has just started."""
         if SystemClock.now_ns() < self._ready_ns or not self._installed.is_known:
-            return "the gateway has just started, and is waiting for the previous owner's lease to expire"
+            return "the gateway has just started, and is not ready yet"
         return None
 
     def why_refusing(self) -> str | None:

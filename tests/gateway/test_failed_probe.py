@@ -51,7 +51,7 @@ async def test_a_failed_probe_takes_clients_only_from_a_gateway_that_hears_none(
         assert first.next_step(name, await first.node.get(name)) is None
         views = {path.node.node_id: path.node.status() for path in paths}
         assert views["vpn-1"]["ready"]  # Load balancers check this.
-        assert views["vpn-1"]["warnings"] == [f"it keeps serving because it hears its clients, although {FAILED}"]
+        assert views["vpn-1"]["warnings"] == [f"still serving because client packets arrive, although {FAILED}"]
         assert verdict(views).condition is Condition.DEGRADED
 
         fall_silent(first, monkeypatch)

@@ -536,7 +536,7 @@ class Runtime(Admission):
         if self.failed is None:
             self.failed = (reason, detail)
             self.report(reason, detail)
-            log.critical("%s stops serving: %s: %s", self.node_id, reason, detail)
+            log.critical("%s has stopped serving: %s: %s", self.node_id, reason, detail)
             self._has_ended.set()
 
     def fail_soon(self, reason: str, detail: str) -> None:
