@@ -164,7 +164,10 @@ def _rejected(problem: Rejected) -> Failure:
     conflicts = problem.reason is Reason.OWNERSHIP_CONFLICT
     advice = f"Ask that node with --node {problem.owner}" if conflicts else _ADVICE.get(problem.reason)
     why = f"{problem.reason}: {problem.detail}" if problem.detail else problem.reason
-    return Failure(_sentences(f"rejected: {why}", now, where, advice), REJECTED, problem.as_dict())
+    explanation = [now, where, advice]
+    if problem.reason is Reason.NODE_NOT_LIVE:  # A procedure may have noted which node it is.
+        explanation = getattr(problem, "__notes__", explanation)
+    return Failure(_sentences(f"rejected: {why}", *explanation), REJECTED, problem.as_dict())
 
 
 def _sentences(*parts: str | None) -> str:

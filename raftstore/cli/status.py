@@ -37,9 +37,12 @@ HEAD_SHOWN = 12  # digits of the chain head, enough to compare nodes by eye
 def status(target: Target, watch: bool, wide: bool, interval_s: float | None, rounds: int | None) -> None:
     """Show one row for each node, followed by any problems and how to fix them.
 
-    SESSIONS counts the sessions that a node owns, even if the node is gone. LAG is the number of log entries that it is
-    missing. With --wide, BOUND counts the sessions that the node may act for right now. Equal CHAIN HEADs at the same
-    index (after the @) prove equal histories.
+    SESSIONS counts the sessions that a node owns, even if the node is gone. Each WireGuard client is one session, and
+    so is the virtual IP. LEASE is how much longer the node may serve without a renewal. LAG is the number of log
+    entries by which it is behind the leader.
+
+    With --wide, BOUND counts the sessions that the node may act for right now. Equal CHAIN HEADs at the same index
+    (after the @) prove equal histories.
 
     COULD TAKE OVER shows whether a gateway is able to serve clients now, and if not, which probe step or check fails.
     "unknown" is no cause for alarm.

@@ -264,10 +264,13 @@ def list_(target: Target, expired: bool) -> None:
       expired     It is disabled, because its expiry date has passed.
       unknown     Its gateway does not answer, or has more than 1,000 newer clients.
 
-    RECEIVED and SENT are counted at the gateway, since the client moved there. LAST MOVE shows how long the tunnel was
-    down. The real outage may have been much shorter, because a gateway polls once a second and counts from the last
-    sign of life of the failed gateway. It was longer if the takeover had to wait, for example for a majority. A narrow
-    terminal gets fewer columns, and a pipe gets all of them.
+    EPOCH increases each time the client moves to another gateway. RECEIVED and SENT are counted at the gateway, since
+    the client moved there.
+
+    LAST MOVE shows when that was, and how soon the client answered its new gateway. This is not the length of the
+    outage, because a gateway can only estimate when the previous one failed, and polls once a second.
+
+    A narrow terminal gets fewer columns, and a pipe gets all of them.
     """
     found = asyncio.run(list_wireguard_clients(target, expired=expired))
     parts = [] if target.output == "json" else client_table(found, console().width)

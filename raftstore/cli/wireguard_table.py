@@ -72,7 +72,7 @@ def _problem(found: WireguardClient) -> str | None:
 
 def _last_move(found: WireguardClient) -> str | None:
     move = _ago(found.arrived_at)
-    return f"{move}, silent for less than {found.silent_s + 1} s" if move and found.silent_s is not None else move
+    return f"{move}, answered within {found.silent_s + 1} s" if move and found.silent_s is not None else move
 
 
 def _ago(moment_s: int | None) -> str | None:

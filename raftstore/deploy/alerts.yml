@@ -384,7 +384,7 @@ groups:
         for: 5m
         labels: { severity: ticket, cause: sessions_unserved }
         annotations:
-          summary: '{{ $labels.instance }} does not act for {{ $value }} sessions that are bound there'
+          summary: '{{ $labels.instance }} is not serving {{ $value }} sessions still bound to it'
           description: 'Its program or the clients have to attach again, as after an outage.'
       - alert: RaftstorePeerLags
         expr: 'deriv(raftstore_peer_lag_entries[1m]) > 0 and raftstore_peer_lag_entries > 1000'

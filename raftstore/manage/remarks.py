@@ -12,7 +12,16 @@ from raftstore.manage.events import about_events
 from raftstore.manage.gateways import about_differences, remarks_on_machines
 from raftstore.manage.timing import remarks_on_timing
 from raftstore.manage.traffic import about_trials, about_unanswered_clients
-from raftstore.manage.verdict import about_absent_since_restore, about_unserved, at_removed_nodes, not_rejoined, verdict
+from raftstore.manage.verdict import (
+    JUST_STARTED,
+    STILL_STARTING,
+    about_absent_since_restore,
+    about_unserved,
+    at_removed_nodes,
+    may_drop_packets,
+    not_rejoined,
+    verdict,
+)
 from raftstore.manage.views import (
     NOT_IN_FILE,
     Unanswered,
@@ -35,6 +44,7 @@ CAPACITY_WARNING_SHARE = (
 CERTIFICATE_SOON_MS = 30 * 86_400_000  # for nodes of earlier releases, which do not report when a renewal is due
 UNRELEASED_SHOWN = 3  # the most sessions or problems listed for each node
 DISPUTE = re.compile(r"the probe from \S+ to (?P<target>\S+) fails at the step [^:]+")  # the start of such a warning
+MOVE_ADVICE = re.compile(r"; if clients are cut off, run `raftstore wireguard move [^`]*--to (?P<to>[^`]+)`$")
 
 
 def remarks(views: Views) -> list[str]:
@@ -96,26 +106,39 @@ def _about_faults(views: Views, members: list[str], verdict_text: str) -> Iterat
     """
     refusing: dict[str, list[str]] = {}
     warning: dict[str, list[str]] = {}
-    for name, status in answers(views).items():
+    statuses = answers(views)
+    for name, status in statuses.items():
         reason = None
         if name in members and status["quorum"] and not status["stopped"] and why_not_serving(name, status):
             reason = status["not_ready"]
-            refusing.setdefault(str(reason), []).append(name)
+            if not _is_in_verdict(str(reason), name, status, verdict_text):
+                refusing.setdefault(str(reason), []).append(name)
         for text in (
             *status.get("warnings", []),
             *status.get("revoked_problems", []),
             *status.get("link_problems", []),
         ):
-            if text != reason and not DISPUTE.match(text):
-                warning.setdefault(text, []).append(name)
+            if text != reason and not DISPUTE.match(text) and not _is_in_verdict(text, name, status, verdict_text):
+                warning.setdefault(_without_futile_move(text, statuses), []).append(name)
     for reporters, singular, plural in ((refusing, "cannot serve now", "cannot serve now"), (warning, "warns", "warn")):
         for text, names in reporters.items():
-            is_in_verdict = verdict_text.endswith(text.rstrip("."))
-            if left := [
-                name for name in names if not (is_in_verdict and name in verdict_text.replace(",", "").split())
-            ]:
-                yield f"{' and '.join(left)} {singular if len(left) == 1 else plural}: {text}"
-    yield from _about_disputes(answers(views))
+            yield f"{' and '.join(names)} {singular if len(names) == 1 else plural}: {text}"
+    yield from _about_disputes(statuses)
+
+
+def _is_in_verdict(text: str, name: str, status: Status, verdict_text: str) -> bool:
+    """Whether the verdict already reports this fault of this node. A warning may end with the gateway's fault."""
+    if verdict_text == STILL_STARTING:
+        return text.startswith(JUST_STARTED)
+    trouble = status.get("trouble")
+    fault = trouble if trouble and text.endswith(trouble) else text
+    return verdict_text.endswith(fault.rstrip(".")) and name in verdict_text.replace(",", "").split()
+
+
+def _without_futile_move(warning: str, statuses: Mapping[str, Status]) -> str:
+    """Remove the advice to move to a gateway that fails the probe too."""
+    advice = MOVE_ADVICE.search(warning)
+    return warning[: advice.start()] if advice and may_drop_packets(statuses.get(advice["to"])) else warning
 
 
 def _remarks_on_node(name: str, status: Status) -> Iterator[str]:
@@ -144,17 +167,33 @@ def _about_refused_sessions(name: str, status: Status) -> Iterator[str]:
 
 
 def _about_disputes(statuses: Mapping[str, Status]) -> Iterator[str]:
-    """Both gateways warn of a disputed probe. Report it once, in the target's words, because it knows its firewall."""
+    """Both gateways warn of a disputed probe. Report it once, in the target's words, because it knows its firewall.
+
+    If those words quote another warning of the target, refer to it. Omit even that reference if it has no advice to
+    move, and the verdict can point to another warning of each gateway.
+    """
     reporters: dict[str, list[str]] = {}
-    wordings: dict[str, str] = {}
+    wordings: dict[str, re.Match[str]] = {}
     for name, status in statuses.items():
         for dispute in filter(None, map(DISPUTE.match, status.get("warnings", []))):
             probe = dispute[0]
             reporters.setdefault(probe, []).append(name)
             if name == dispute["target"] or probe not in wordings:
-                wordings[probe] = dispute.string
+                wordings[probe] = dispute
     for probe, names in reporters.items():
-        yield f"{' and '.join(names)} {'warns' if len(names) == 1 else 'warn'}: {wordings[probe]}"
+        text = _without_futile_move(wordings[probe].string, statuses)
+        target = wordings[probe]["target"]
+        warnings = statuses[target].get("warnings", []) if target in statuses else []
+        if any(f"; at {target}, {warning}" in text for warning in warnings):
+            advice = MOVE_ADVICE.search(text)
+            if not advice and all(_has_own_warning(statuses[name]) for name in names):
+                continue
+            text = f"{probe}; see the warning for {target}{advice[0] if advice else ''}"
+        yield f"{' and '.join(names)} {'warns' if len(names) == 1 else 'warn'}: {text}"
+
+
+def _has_own_warning(status: Status) -> bool:
+    return any(not DISPUTE.match(warning) for warning in status.get("warnings", []))
 
 
 def _about_certificate(name: str, status: Status) -> Iterator[str]:
@@ -209,8 +248,8 @@ def _about_holders(statuses: Mapping[str, Status]) -> Iterator[str]:
         home = status["address"].get("home") if "address" in status else None
         if home not in (None, name):
             yield (
-                f"The virtual IP is away from {home}, which served the clients last. It returns when {home} is "
-                f"healthy, unless {name} proves that it serves them."
+                f"The virtual IP will move back to {home} once that gateway is healthy, unless {name} answers a "
+                "client first."
             )
 
 

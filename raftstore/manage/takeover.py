@@ -7,7 +7,19 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from raftstore.config.tables import FLOATING
-from raftstore.manage.views import DRAINING, NO_ANSWER, NO_MEMBER, SERVES, Row, Unanswered, View, Views, answers, rows
+from raftstore.manage.views import (
+    DRAINING,
+    GONE,
+    NO_ANSWER,
+    NO_MEMBER,
+    SERVES,
+    Row,
+    Unanswered,
+    View,
+    Views,
+    answers,
+    rows,
+)
 from raftstore.status import ProbeResult, Status
 
 REASON_SHOWN = 60  # characters of a fault in the table. The remarks or the verdict have the full text.
@@ -44,7 +56,8 @@ def takeovers(views: Views) -> dict[str, Takeover]:
         return {}
     gateways = [row for row in rows(views) if _is_gateway(row, views[row.node])]
     holder = _holder(views, gateways)
-    return {row.node: _judge(row, views[row.node], holder) for row in gateways}
+    is_alone = sum(row.state != GONE for row in gateways) == 1
+    return {row.node: _judge(row, views[row.node], holder, is_alone=is_alone) for row in gateways}
 
 
 def _holder(views: Views, gateways: list[Row]) -> str | None:
@@ -73,7 +86,7 @@ def _is_gateway(row: Row, view: View) -> bool:
     return "clients" in view
 
 
-def _judge(row: Row, view: View, holder: str | None) -> Takeover:
+def _judge(row: Row, view: View, holder: str | None, *, is_alone: bool) -> Takeover:
     if isinstance(view, Unanswered):
         is_unknown = row.state in (SERVES, NO_ANSWER)
         return Takeover(Readiness.UNKNOWN, "no answer") if is_unknown else Takeover(Readiness.NO, row.state)
@@ -93,9 +106,9 @@ def _judge(row: Row, view: View, holder: str | None) -> Takeover:
     if differing := view.get("differs_in"):  # It is unknown which gateway is right.
         return Takeover(Readiness.UNKNOWN, _shortened(f"the gateways differ in {', '.join(differing)}"))
     if disputed := _steps(view, "disputed"):
-        return Takeover(Readiness.UNKNOWN, f"the probe is disputed at {disputed[0]}")
+        return Takeover(Readiness.UNKNOWN, f"the probe fails at {disputed[0]}, cause unclear")
     if "probed" in view and view["probed"].get("handshake") != "passes":
-        return Takeover(Readiness.UNKNOWN, "no probe reaches it")
+        return Takeover(Readiness.UNKNOWN, "no other gateway is up to probe it" if is_alone else "no probe reaches it")
     if "probed" in view and (forwarding := view["probed"].get("forwarding")) != "passes":
         # A handshake passes immediately, but a step needs several attempts to fail. Until then it is unknown.
         why = "no gateway passes forwarding" if forwarding == "closed" else "forwarding is not proven"

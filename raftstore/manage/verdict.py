@@ -43,6 +43,8 @@ from raftstore.system.wording import counted, sessions_wait, stop_vpn_first
 
 # Clients can be connected to a gateway that fails these steps of the probe, and still reach nothing.
 STEPS_BEHIND_TUNNEL: tuple[ProbeStep, ...] = ("forwarding", "return_path")
+JUST_STARTED = "the gateway has just started"  # the start of the reason that such a gateway gives
+STILL_STARTING = "The gateways are still starting, so the VPN may not be up yet. Check again in a few seconds"
 
 
 class Verdict(NamedTuple):
@@ -225,7 +227,7 @@ def about_unserved(name: str, status: Status) -> str:
     count = status.get("sessions_unserved", 0)
     if not count:
         return ""
-    what = f"{name} does not act for {counted(count, 'session')} that {'is' if count == 1 else 'are'} bound there"
+    what = f"{name} is not serving {counted(count, 'session')} still bound to it"
     return f"{what}. Its program or the clients have to attach again, as after an outage"
 
 
@@ -247,7 +249,9 @@ def _outages(views: Views) -> Iterator[Problem]:
         reasons = {name: full_reason(gateways[name], answered[name]) for name in on_duty}
         reason = reasons[on_duty[0]]
         why = f"At {' and '.join(name for name in on_duty if reasons[name] == reason)}, {reason}".rstrip(".")
-        yield Problem(Cause.NO_GATEWAY_FIT, f"The VPN may be down, because no gateway is healthy. {why}")
+        are_starting = all(reasons.get(name, "").startswith(JUST_STARTED) for name in gateways)
+        sentence = STILL_STARTING if are_starting else f"The VPN may be down, because no gateway is healthy. {why}"
+        yield Problem(Cause.NO_GATEWAY_FIT, sentence)
     else:
         yield from _failing_holders(answered, gateways)
     if unanswered := about_unanswered_clients(views):
@@ -265,8 +269,18 @@ def _failing_holders(statuses: Mapping[str, Status], gateways: Mapping[str, Take
         failed = [step for step in STEPS_BEHIND_TUNNEL if status.get("probed", {}).get(step) == "fails"]
         if "address" in status and failed and status.get("fitness") in ("doubtful", "unable") and candidates:
             why = f"{name} holds the virtual IP, and fails the probe at {STEP_NAMES.get(failed[0], failed[0])}"
-            sentence = f"The VPN may be down. {why}. Fix what it reports, or move the clients"
-            yield Problem(Cause.HOLDER_FAILS_PROBE, sentence, f"raftstore wireguard move --to {candidates[0]}")
+            sentence = f"The VPN may be down. {why}. Fix what it reports"
+            if targets := [other for other in candidates if not may_drop_packets(statuses.get(other))]:
+                move = f"raftstore wireguard move --to {targets[0]}"
+                yield Problem(Cause.HOLDER_FAILS_PROBE, f"{sentence}, or move the clients", move)
+            else:
+                yield Problem(Cause.HOLDER_FAILS_PROBE, sentence)
+
+
+def may_drop_packets(status: Status | None) -> bool:
+    """Whether a probe step behind this gateway's tunnel fails, whoever is at fault. Moving there may not help."""
+    probed = {} if status is None else status.get("probed", {})
+    return any(probed.get(step) in ("fails", "disputed") for step in STEPS_BEHIND_TUNNEL)
 
 
 def at_removed_nodes(views: Views) -> list[Problem]:
@@ -290,7 +304,7 @@ def _node_problems(views: Views) -> Iterator[Problem]:
         elif too_old := _about_old_release(row.node, views):
             yield Problem(Cause.NODE_NOT_READY, too_old)
         else:
-            yield _about_node(row, views[row.node], lease_of(best_of(views), row.node))
+            yield _about_node(row, views)
 
 
 def _about_old_release(name: str, views: Views) -> str:
@@ -314,8 +328,10 @@ def _may_be_shut_out(row: Row, statuses: Mapping[str, Status]) -> bool:
     return row.state in (GONE, NO_ANSWER) and any(row.node in status.get("revoked", []) for status in statuses.values())
 
 
-def _about_node(row: Row, view: View, lease: LeaseStatus | None) -> Problem:
+def _about_node(row: Row, views: Views) -> Problem:
     """Explain why this node does not serve, in a cluster that has a majority."""
+    view = views[row.node]
+    lease = lease_of(best_of(views), row.node)
     start = f"raftstore run --node {row.node}"
     if row.state == NOT_STARTED:
         return Problem(Cause.NODE_AWAY, f"{row.node} was added and never started. Run this on its machine", start)
@@ -327,8 +343,29 @@ def _about_node(row: Row, view: View, lease: LeaseStatus | None) -> Problem:
         is_unfit = not isinstance(view, Unanswered) and view.get("trouble") is not None
         return Problem(Cause.GATEWAY_UNFIT if is_unfit else Cause.NODE_NOT_READY, why.rstrip("."))
     if lease is None or not lease["sessions"]:
-        return Problem(Cause.NODE_AWAY, f"{row.node} is gone, and no session waits for it. Start it again")
+        return Problem(Cause.NODE_AWAY, f"{_about_working_vpn(views)}{row.node} is gone. Start it again")
     return _needs_failover(lease, "is gone")
+
+
+def _about_working_vpn(views: Views) -> str:
+    """Return an opening sentence if the holder of the virtual IP shows no sign of a fault, or an empty string.
+
+    Only answers to clients show that the VPN is up, because there may be no other gateway to probe the holder.
+    """
+    gateways = takeovers(views)
+    for name, status in answers(views).items():
+        if "address" not in status or status["address"]["state"] != "announced" or name not in gateways:
+            continue
+        if gateways[name].is_unfit or status.get("warnings") or may_drop_packets(status):
+            continue
+        is_alone = all(takeover.answer is Readiness.NO for other, takeover in gateways.items() if other != name)
+        caveat = ", with no standby" if is_alone else ""
+        traffic = status.get("traffic")
+        if traffic and traffic["is_answering"]:
+            return f"The VPN is up on {name}{caveat}. "
+        if traffic and not traffic["unanswered_clients"]:
+            return f"{name} is ready for clients{caveat}. "
+    return ""
 
 
 def _needs_failover(lease: LeaseStatus, fate: str) -> Problem:

@@ -57,7 +57,7 @@ def test_status_names_the_command_for_the_sessions_of_a_dead_node(cluster: FakeC
     rows = [row | {"sessions": 0} for row in cluster.nodes["vpn-1"].status()["nodes"]]
     cluster.nodes["vpn-1"].extra_status = {"nodes": rows}
     result = cluster.run("status")
-    assert (result.exit_code, "no session waits for it. Start it again" in result.stdout) == (6, True)
+    assert (result.exit_code, result.stdout.splitlines()[-1]) == (6, "vpn-3 is gone. Start it again.")
 
 
 def test_a_node_may_be_serving_although_it_is_unreachable_from_here(cluster: FakeCluster) -> None:

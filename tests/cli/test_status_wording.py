@@ -22,6 +22,7 @@ def status_with(cluster, *extras):
     [
         UNFIT | {"ready": False, "not_ready": FAULT},
         UNFIT | {"warnings": [FAULT]},
+        UNFIT | {"warnings": [f"still serving because no other gateway is known to be healthier, although {FAULT}"]},
         UNFIT | {"ready": False, "not_ready": FAULT, "warnings": [FAULT]},
     ],
 )
@@ -29,6 +30,16 @@ def test_the_verdict_has_the_full_fault_and_no_remark_repeats_it(cluster, gatewa
     text = status_with(cluster, gateway, gateway, {"is_witness": True})
     assert text.splitlines()[-1] == f"The VPN may be down, because no gateway is healthy. At vpn-1 and vpn-2, {FAULT}."
     assert text.count(FAULT) == 1
+
+
+def test_gateways_that_are_starting_are_not_called_unhealthy(cluster):
+    why = "the gateway has just started, and is not ready yet"
+    gateway = UNFIT | {"trouble": why, "ready": False, "not_ready": why}
+    text = status_with(cluster, gateway, gateway, {"is_witness": True})
+    assert text.endswith(
+        "\n\nThe gateways are still starting, so the VPN may not be up yet. Check again in a few seconds.\n"
+    )
+    assert cluster.run("status").exit_code == 6
 
 
 def test_a_problem_reported_by_several_nodes_takes_one_line(cluster):

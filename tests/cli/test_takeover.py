@@ -41,7 +41,7 @@ def status_with(cluster, first, second):
         (FIT | {"probed": dict.fromkeys(PASSING, "unknown")}, "unknown: no probe reaches it", []),
         (
             FIT | {"probed": PASSING | {"forwarding": "disputed"}, "warnings": ["a probe fails"]},
-            "unknown: the probe is disputed at forwarding",
+            "unknown: the probe fails at forwarding, cause unclear",
             ["gateway_warns"],
         ),
         (FIT | {"differs_in": ["port"]}, "unknown: the gateways differ in port", []),

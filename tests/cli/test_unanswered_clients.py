@@ -109,7 +109,7 @@ def test_an_outage_lasts_while_the_next_holder_starts_to_count(cluster, tried, i
 def test_a_trial_is_only_a_remark_when_the_clients_have_stopped_asking(cluster):
     arrange(cluster, gateway(), gateway() | holding(home="vpn-1", tried=["vpn-1"], held_ms=20_000))
     away, tried, verdict = lines_of(cluster)[-3:]
-    assert away.startswith("The virtual IP is away from vpn-1, which served the clients last.")
+    assert away.startswith("The virtual IP will move back to vpn-1 once that gateway is healthy, unless vpn-2 answers")
     assert (tried, verdict) == ("The virtual IP was tried at vpn-1 without success.", "The cluster serves.")
 
 
@@ -146,3 +146,31 @@ def test_a_failing_holder_is_reported_with_the_move_if_another_gateway_may_be_he
 def test_other_failed_probes_of_the_holder_are_not_an_outage(cluster, holder):
     arrange(cluster, gateway(), holder | holding())
     assert "holder_fails_probe" not in causes_of(cluster)
+
+
+def test_no_move_is_suggested_to_a_gateway_that_fails_the_same_step(cluster):
+    arrange(cluster, gateway(forwarding="disputed"), gateway(forwarding="fails") | DOUBTFUL | holding())
+    assert lines_of(cluster)[-1].endswith("fails the probe at forwarding. Fix what it reports.")
+    assert causes_of(cluster) == ["holder_fails_probe", "gateway_warns"]
+
+
+@pytest.mark.parametrize(
+    ("survivor", "news"),
+    [
+        (gateway(is_answering=True) | holding(), "The VPN is up on vpn-1, with no standby. "),
+        (gateway() | holding(), "vpn-1 is ready for clients, with no standby. "),
+        (gateway(1) | holding(), ""),
+        (gateway(is_answering=True) | holding(state="announcing"), ""),
+        (gateway(is_answering=True) | holding() | {"warnings": ["the firewall drops packets"]}, ""),
+    ],
+    ids=["answering", "idle", "unanswered", "announcing", "warning"],
+)
+def test_after_a_failover_the_verdict_says_what_is_known_about_the_vpn(cluster, survivor, news):
+    arrange(
+        cluster, survivor | {"probed": dict.fromkeys(PASSING, "unknown")}, {}, sessions=(2, 0), second_is_live=False
+    )
+    cluster.stop("vpn-2")
+    lines = lines_of(cluster)
+    assert lines[1].strip().endswith("unknown: no other gateway is up to probe it")
+    assert lines[-1] == f"{news}vpn-2 is gone. Start it again."
+    assert causes_of(cluster)[0] == "node_away"

@@ -187,7 +187,7 @@ def test_the_list_combines_cluster_and_gateway_data(gateways: FakeCluster, monke
     ]
     assert [row[:7] for row in rows] == [
         ["CLIENT", "ADDRESS", "GATEWAY", "EPOCH", "ENDPOINT", "LAST HANDSHAKE", "LAST MOVE"],
-        ["alice", "10.0.0.9", "vpn-2", "1", "203.0.113.9:4500", "30 s ago", "2 h ago, silent for less than 3 s"],
+        ["alice", "10.0.0.9", "vpn-2", "1", "203.0.113.9:4500", "30 s ago", "2 h ago, answered within 3 s"],
         ["bob", "10.0.0.10", "vpn-3", "1", "203.0.113.9:4500", "-", "-"],
         ["new", "10.0.0.11", "-", "-", "-", "-", "-"],
     ]
@@ -212,6 +212,23 @@ def test_a_client_moves_from_its_current_gateway(gateways: FakeCluster) -> None:
     assert [call[0] for call in gateways.nodes["vpn-3"].calls][-1] == "migrate"
     result = gateways.run("wireguard", "move", "alice", "--to", "vpn-3")
     assert (result.exit_code, "vpn-3 already serves alice" in result.stderr) == (0, True)
+
+
+@pytest.mark.parametrize(("gone", "why"), [({"vpn-3"}, "is down or unreachable"), (set(), "has no lease")])
+def test_a_refused_move_names_the_gateway_that_is_down(gateways, monkeypatch, gone, why):
+    async def refuse(*_arguments, **_options):
+        raise Rejected(Reason.NODE_NOT_LIVE, owner.sessions["alice"])
+
+    gateways.run("wireguard", "add", "alice")
+    serve(gateways, "alice")
+    owner = gateways.nodes["vpn-1"]
+    owner.gone = gone
+    monkeypatch.setattr(owner, "migrate", refuse)
+    result = gateways.run("wireguard", "move", "alice", "--to", "vpn-3")
+    assert result.exit_code == 4
+    assert result.stderr == (
+        f"raftstore: rejected: NODE_NOT_LIVE. vpn-3 {why}, so nothing was moved. See `raftstore status`.\n"
+    )
 
 
 def test_a_client_is_not_moved_to_a_witness(gateways: FakeCluster) -> None:

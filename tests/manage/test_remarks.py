@@ -52,8 +52,8 @@ def test_past_events_come_after_current_problems():
     assert [remark[:9] for remark in remarks(views)] == ["b warns: ", "a reports"]
 
 
-def dispute(prober, target, explanation=""):
-    sentences = ProbeMessages(SimpleNamespace(), ip_address("192.0.2.1"), [], [], False, explanation)
+def dispute(prober, target, explanation="", *, is_holder=False):
+    sentences = ProbeMessages(SimpleNamespace(), ip_address("192.0.2.1"), [], [], is_holder, explanation)
     return sentences.dispute(Probe(prober, target, next(check for check in ProbeCheck if check.step == "forwarding")))
 
 
@@ -71,3 +71,28 @@ def test_a_disputed_probe_is_printed_once_in_the_words_of_its_target():
 def test_a_dispute_is_printed_if_only_the_prober_reports_it():
     views = {"a": status_of("a", warnings=[dispute("a", "b")]), "b": status_of("b")}
     assert remarks(views) == [f"a warns: {dispute('a', 'b')}"]
+
+
+def blocked(node, prober, *, is_holder=False):
+    """A gateway whose firewall drops forwarded packets."""
+    finding = f"the firewall of {node} blocks clients"
+    warnings = [finding, dispute(prober, node, finding, is_holder=is_holder)]
+    return status_of(node, warnings=warnings, probed={"forwarding": "disputed"})
+
+
+def test_a_fault_of_both_gateways_is_reported_once_for_each_and_without_a_move():
+    views = {"a": blocked("a", "b", is_holder=True), "b": blocked("b", "a")}
+    assert remarks(views) == ["a warns: the firewall of a blocks clients", "b warns: the firewall of b blocks clients"]
+
+
+def test_a_fault_of_the_holder_alone_is_reported_once_and_with_a_move():
+    views = {"a": blocked("a", "b", is_holder=True), "b": status_of("b", probed={"forwarding": "passes"})}
+    finding, probe = remarks(views)
+    assert finding == "a warns: the firewall of a blocks clients"
+    assert "firewall" not in probe and probe.endswith("run `raftstore wireguard move --to b`")
+
+
+def test_a_prober_whose_only_warning_is_the_dispute_refers_to_the_target():
+    views = {"a": status_of("a", warnings=[dispute("a", "b")]), "b": blocked("b", "a")}
+    _, probe = remarks(views)
+    assert probe.startswith("a and b warn: the probe from a to b") and probe.endswith("; see the warning for b")

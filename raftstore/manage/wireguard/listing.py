@@ -43,7 +43,7 @@ class WireguardClient(NamedTuple):
     arrived_at: int | None
     """When it moved to this gateway, as Unix time in seconds."""
     silent_s: int | None
-    """How long its tunnel was silent during that move, in whole seconds."""
+    """How long it took to answer after that move began, in whole seconds. The outage may have been longer."""
     problem: str | None
     """Why the gateway cannot serve it."""
     received_bytes: int | None

@@ -13,7 +13,7 @@ from raftstore.gateway_names import ADDRESS
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
-from raftstore.manage.views import Unanswered
+from raftstore.manage.views import Unanswered, is_lost_to_majority, lease_of
 from raftstore.manage.wireguard.clients import POLL_S, gateways_of, living_session, unknown_client
 from raftstore.system.shell import shell_command
 from raftstore.types import Reason, Session
@@ -88,7 +88,23 @@ async def _migrate(cluster: Cluster, client: Client, session: Session, to: str) 
     if (now := await client.cluster_map()) and (member := now.member(to)) and not member.owns:
         raise RefusedError(f"{to} is a witness, which serves no clients. Name a gateway.")
     async with cluster.client(cluster.config.node(session.owner)) as owner:
-        return await _order(owner, session, partial(owner.migrate, to=to, timeout_ms=cluster.timeout_ms))
+        try:
+            return await _order(owner, session, partial(owner.migrate, to=to, timeout_ms=cluster.timeout_ms))
+        except Rejected as refusal:
+            if refusal.reason is Reason.NODE_NOT_LIVE and (why := await _why_not_live(cluster, session.owner, to)):
+                refusal.add_note(f"{why}, so nothing was moved. See `raftstore status`")
+            raise
+
+
+async def _why_not_live(cluster: Cluster, owner: str, to: str) -> str:
+    """Return why `to` cannot take a session, as the owner sees it, or an empty string if that is unknown."""
+    status = await cluster.status_of(cluster.config.node(owner))
+    if isinstance(status, Unanswered):
+        return ""
+    if is_lost_to_majority(to, [status]):
+        return f"{to} is down or unreachable"
+    lease = lease_of(status, to)
+    return "" if lease and lease["live"] else f"{to} has no lease"
 
 
 async def _make_home(cluster: Cluster, address: Session) -> None:

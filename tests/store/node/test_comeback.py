@@ -122,9 +122,9 @@ async def test_without_a_listening_program_the_operator_is_warned():
 
         async with outage(node, nodes):
             pass
-        await until(lambda: "does not act for 1 session that is bound there" in verdict(views()).sentence)
+        await until(lambda: "is not serving 1 session still bound to it" in verdict(views()).sentence)
         assert verdict(views()).condition is Condition.DEGRADED and not node.owns("s")
-        assert not any("bound there" in remark for remark in remarks(views()))  # The verdict has already reported it.
+        assert not any("bound to it" in remark for remark in remarks(views()))  # The verdict has already reported it.
         assert "has to attach again" in node.explain("s")["unserved"]
         await node.attach("s", binding=HOME)
         await until(lambda: verdict(views()).condition is Condition.OK)
