@@ -376,7 +376,8 @@ def test_add_says_how_long_a_client_may_wait_if_the_logged_lease_is_long(gateway
     assert "within" not in gateways.run("wireguard", "add", "alice").stderr
     timing = {"timing.short_lease_ms": 500, "timing.lease_ttl_ms": 6_000}
     gateways.maps.append(gateways.maps[-1]._replace(level=3).with_settings(timing))
-    assert "The gateways serve bob within 6 s." in gateways.run("wireguard", "add", "bob").stderr
+    wait = "The gateways accept bob within 6 s. WireGuard retries every 5 s, so connecting can take up to 11 s."
+    assert wait in gateways.run("wireguard", "add", "bob").stderr
 
 
 def test_a_site_gets_everything_it_needs(gateways, addresses):

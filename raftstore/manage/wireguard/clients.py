@@ -42,6 +42,8 @@ SESSION_CHANGED = {Reason.VERSION_MISMATCH, Reason.SESSION_TERMINATED, Reason.SE
 
 Edit = Callable[[Mapping[str, bytes]], dict[str, bytes | None]]  # gets the entries, and returns what to change
 
+_HANDSHAKE_RETRY_S = 5  # WireGuard's REKEY_TIMEOUT
+
 
 class NewWireguardClient(NamedTuple):
     """A client that `add_wireguard_client` has added."""
@@ -131,7 +133,11 @@ async def add_wireguard_client(
         progress(about_expiry(name, expires_at))
     settings = {} if applied is None else dict(applied.settings)
     if settings.get(SHORT_LEASE):  # Then the logged lease is long.
-        progress(f"The gateways serve {name} within {int(settings['timing.lease_ttl_ms']) / 1_000:g} s.")
+        lease_s = int(settings["timing.lease_ttl_ms"]) / 1_000
+        progress(
+            f"The gateways accept {name} within {lease_s:g} s. WireGuard retries every {_HANDSHAKE_RETRY_S} s, so "
+            f"connecting can take up to {lease_s + _HANDSHAKE_RETRY_S:g} s."
+        )
     text = client_file(in_file, entry, others.values(), endpoints, private_key=private_key, preshared_key=secret)
     return NewWireguardClient(name, entry.addresses, key, text)
 
