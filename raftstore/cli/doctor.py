@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 
 import click
+from click.core import ParameterSource
 
 from raftstore.cli.exits import ERROR
-from raftstore.cli.output import show
+from raftstore.cli.output import print_progress, show
 from raftstore.cli.run import gate_option
 from raftstore.cli.target import Target, common_options, file_or_stdin, node_option, output_option, timeout_option
 from raftstore.doctor import Check, Report, Verdict, examine
 from raftstore.doctor.examination import TIMEOUT_S
 from raftstore.hook import GatedPlace
+from raftstore.install.lookup import installed_node
 
 COLOURS = {Verdict.OK: "green", Verdict.WARNING: "yellow", Verdict.PROBLEM: "red", Verdict.UNCHECKED: "cyan"}
 
@@ -34,6 +37,8 @@ def doctor(target: Target, no_gate: bool, gates: list[GatedPlace], replacing: st
     also checks programs, the kernel, eBPF, interfaces, the firewall and routes. Each check prints one line, with a fix
     if one is needed. Some checks are skipped unless you are root.
 
+    If a node of this cluster is installed here, its files are checked, unless you pass --config.
+
     With --replacing, it checks the machine as it will be after that server has stopped: without its device, its port,
     its firewall rules and the virtual IP. Nothing in the file is executed.
 
@@ -46,6 +51,8 @@ def doctor(target: Target, no_gate: bool, gates: list[GatedPlace], replacing: st
       raftstore doctor --replacing /etc/wireguard/wg0.conf
     """
     logging.getLogger("raftstore").addHandler(logging.NullHandler())  # The report has everything they would log.
+    if click.get_current_context().get_parameter_source("config_path") is ParameterSource.DEFAULT:
+        target = _with_installed_config(target)
     report = examine(
         target.config,
         target.node_id,
@@ -57,6 +64,15 @@ def doctor(target: Target, no_gate: bool, gates: list[GatedPlace], replacing: st
     show(target.output, report.as_dict(), *check_lines(report.checks), _summary(report))
     if report.has_problems:
         raise click.exceptions.Exit(ERROR)
+
+
+def _with_installed_config(target: Target) -> Target:
+    """Operators work in the directory of `init`, whose files are not the ones that the installed node uses."""
+    installed = installed_node(target.config, target.node_id)
+    if installed is None or installed.service is None or installed.config_path.samefile(target.config_path):
+        return target
+    print_progress(f"{installed.node_id} is installed on this machine, so {installed.config_path} is used.")
+    return replace(target, config_path=installed.config_path)
 
 
 def check_lines(checks: Sequence[Check]) -> list[str]:

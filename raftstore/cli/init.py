@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from ipaddress import ip_interface
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,7 @@ from raftstore.cli.output import print_progress
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import STDIN, file_or_stdin, strategy_option
 from raftstore.config import WireguardTable
-from raftstore.config.pasted_addresses import read_host
+from raftstore.config.pasted_addresses import read_host, read_network
 from raftstore.config.tables import AUTO, BALANCED, MODES
 from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS
 from raftstore.config.typed_values import read_list
@@ -136,7 +138,7 @@ def init(
     If you give a host for each node, each one serves its API on a TCP port, so commands work from any machine that has
     the operator's certificate. Otherwise each one uses a Unix socket.
 
-    With --lan, the nodes are WireGuard gateways in one LAN. Choose a free address and a free range in it. The router
+    With --lan, the nodes are WireGuard gateways in one LAN. Choose an unused address and range in it. The router
     then needs no route, and TCP connections survive a failover.
 
     With --from, the gateways replace a WireGuard server, and its clients need no change. They take over its key, port,
@@ -163,6 +165,8 @@ def init(
             f"You gave {len(hosts)} hosts for {what}. Give one for all nodes or one for each, or omit --nodes."
         )
     given = read_typed_keys({key: value for key, value in gateway_options.items() if value not in (None, ())})
+    _print_rounded_ranges("--clients", gateway_options["clients"])
+    _print_rounded_ranges("--network", gateway_options["networks"])
     table = given
     if lan is not None:
         _check_lan_options(given, old_file, has_own_machines=len(set(hosts)) == serving)
@@ -185,6 +189,15 @@ def init(
         for line in describe_lan_table(table, given):
             click.echo(f"  {line}")
     _print_next_steps(directory, made, old_file)
+
+
+def _print_rounded_ranges(option: str, values: tuple[str, ...]) -> None:
+    """Point out each range with host bits, because it starts lower than the user may think."""
+    for text in read_list(option, values, may_be_empty=True):
+        network = read_network(text)
+        with suppress(ValueError):  # `read_network` also accepts stray characters around a pasted range.
+            if ip_interface(text).ip != network[0]:
+                print_progress(f"{option} {text} is read as {network}, which spans {network[0]} to {network[-1]}.")
 
 
 def _check_lan_options(given: dict[str, Any], old_file: str | None, *, has_own_machines: bool) -> None:

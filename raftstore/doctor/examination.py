@@ -15,7 +15,7 @@ from typing import IO
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor import reserve
 from raftstore.doctor.certificates import check_certificates
-from raftstore.doctor.client_ranges import check_ranges_are_free
+from raftstore.doctor.client_ranges import NOT_REPEATED, check_lan_hosts, check_ranges_are_free
 from raftstore.doctor.clock import check_clock
 from raftstore.doctor.disk import check_disk
 from raftstore.doctor.gateway import hook_jobs, wireguard_jobs
@@ -173,6 +173,7 @@ def _gateway_jobs(
         old = None if replacing is None else OldServer(replacing, config.wireguard, gateway.id)
         yield from wireguard_jobs(config.wireguard, gateway.id, has_gate=has_gate, old=old)
         yield Job("routes", partial(check_ranges_are_free, config, config.wireguard, names), notified=True)
+        yield Job("address", partial(check_lan_hosts, config.wireguard), NOT_REPEATED)
     elif gated_devices and has_gate:
         yield from hook_jobs([node.id for node in own], gated_devices)
 

@@ -302,10 +302,10 @@ class _Plan:
         status = self._status()
         if status is None or status["role"] != "new":
             return "The node is running. Check the cluster:\n  raftstore status"
-        where = "here" if self._node.api.address is None else "where you ran `raftstore init`"
+        where = "here" if self._node.api.address is None else "in the directory that `raftstore init` created"
         return (
-            "The node is running, and waiting for its cluster. If it had data before, check that its volume is "
-            f"mounted. For a new cluster only, install all nodes, and then run {where}:\n"
+            "The node is running, but is not part of a cluster yet. If it had data before, check that its volume is "
+            f"mounted, and do not bootstrap.\nFor a new cluster, install all nodes, then run this once {where}:\n"
             "  raftstore bootstrap"
         )
 

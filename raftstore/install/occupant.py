@@ -40,8 +40,10 @@ def check_files(bundle: Bundle, machine: Machine, config: ClusterConfig) -> None
     if config.ca_path.exists() and not _keys(certificates_in(config.ca_path)) & _keys(_in(bundle, AUTHORITY)):
         raise InstallError(
             f"{config.ca_path} and the bundle have no CA in common, so they belong to two clusters named "
-            f"{bundle.cluster}, or the bundle is from before `raftstore cert rotate-ca`. If this machine has missed a "
-            f"whole rotation, delete {config.ca_path}, and run this again."
+            f"{bundle.cluster}, or the bundle is from before `raftstore cert rotate-ca`. To start over with a new "
+            "cluster and give up the old one's clients and data, run `raftstore uninstall` on all its machines, and "
+            f"move {machine.directory} and {machine.state_directory} away on each. Only if this is the same cluster, "
+            f"and this machine has missed a whole rotation, delete {config.ca_path} and run this again."
         )
     if node.cert.exists():
         if (uris := uris_in(own_certificates(node.cert)[0])) != [node_uri(bundle.cluster, node.id)]:

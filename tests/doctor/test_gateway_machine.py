@@ -4,18 +4,28 @@ from __future__ import annotations
 
 import ctypes
 import platform
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from raftstore import ClusterConfig
-from raftstore.doctor import Report, Verdict, examine, kernel
+from raftstore.doctor import Report, Verdict, examine, kernel, watch
 from raftstore.system import programs
 from raftstore.testing.files import write_cluster, write_config
 from raftstore.testing.namespace import Namespace
 from tests.doctor.rig import STATE, examined, problems, saying
 
 pytestmark = pytest.mark.slow
+
+# It has the tunnel address 10.20.128.1, and answers for its client 10.20.128.2 by proxy ARP.
+OTHER_GATEWAY = """
+echo 1 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv4/conf/all/arp_ignore
+echo 0 > /proc/sys/net/ipv4/neigh/lan/proxy_delay
+ip link set lan up; ip address add 10.20.0.3/16 dev lan
+ip link add tunnel up type veth peer name far; ip link set far up; ip address add 10.20.128.1 dev tunnel
+ip route add 10.20.128.2 dev tunnel; ip neigh add proxy 10.20.128.2 dev lan
+"""
 
 
 def test_a_healthy_machine_has_no_problem_and_is_left_unchanged(host: Namespace, config: ClusterConfig) -> None:
@@ -130,3 +140,52 @@ def test_a_range_with_a_router_or_a_named_node_is_reported(host: Namespace, conf
     report = host.inside(lambda: examine(changed, "vpn-2", timeout_s=2))
     assert "router for 0.0.0.0/0" in saying(report, "contains 10.20.128.254").detail
     assert saying(report, "contains 10.20.128.7, which is the address of node vpn-3").verdict is Verdict.WARNING
+
+
+@pytest.mark.parametrize(
+    ("tunnel_address", "words"),
+    [
+        ("10.20.128.254", "this machine's router for 0.0.0.0/0, so this gateway cannot reach that router"),
+        ("10.20.0.3", "node vpn-3, so the other gateways cannot reach that node"),
+        ("10.20.0.2", "node vpn-2, so the other gateways cannot reach that node"),
+    ],
+)
+def test_a_tunnel_address_that_is_in_use_is_a_problem_also_for_a_running_gateway(host, config, tunnel_address, words):
+    host.run("ip", "route", "replace", "default", "via", "10.20.128.254")
+    nodes = {"vpn-2": {"peer": "10.20.0.2:7400"}, "vpn-3": {"peer": "10.20.0.3:7400"}}
+    wireguard = {"address": "203.0.113.100", "clients": ["10.20.128.0/24"], "tunnel_addresses": [tunnel_address]}
+    changed = write_config(config.base_dir / "other.conf", nodes, wireguard=wireguard)
+    check = saying(host.inside(lambda: examine(changed, "vpn-2", needs_others=False)), tunnel_address + " is")
+    assert check.verdict is Verdict.PROBLEM and words in check.detail
+    assert check in host.inside(lambda: watch.find_objections(changed, "vpn-2", (), has_gate=True))
+
+
+def test_a_single_gateway_may_use_its_own_address_in_the_tunnel(host: Namespace, config: ClusterConfig) -> None:
+    assert not problems(
+        examined(host, replace(config, wireguard=replace(config.wireguard, tunnel_addresses=("10.20.0.2",))))
+    )
+
+
+def test_machines_in_the_clients_range_are_named_but_not_the_clients_of_another_gateway(host, config) -> None:
+    lan = Namespace()
+    try:
+        host.ip("link del eth0", "link add eth0 up type veth peer name eth2", "link set eth2 up")
+        host.ip("address add 203.0.113.2/24 dev eth0", "route add default via 203.0.113.254")
+        host.ip(f"link add eth1 up type veth peer name lan netns {lan.pid}", "address add 10.20.0.2/16 dev eth1")
+        lan.run("sh", "-ec", OTHER_GATEWAY)
+        host.run("ping", "-c", "1", "-w", "30", "10.20.0.3")
+        host.run("sh", "-c", "ping -c 1 -w 1 10.20.128.2; ip neigh show 10.20.128.2 | grep lladdr")
+        assert saying(examined(host, config), "no other machine on eth1").verdict is Verdict.OK
+
+        lan.ip(*(f"address add 10.20.128.{number}/16 dev lan" for number in (3, 254)))
+        report = examined(host, config)
+        assert saying(report, "use 10.20.128.3, 10.20.128.254 in the clients' range").verdict is Verdict.WARNING
+        assert not problems(report), report
+
+        routed = replace(config, wireguard=replace(config.wireguard, clients=("10.8.0.0/24",)))
+        lan.ip("address add 10.8.0.3/24 dev lan")
+        assert not [
+            check for check in examined(host, routed).checks if "on eth1" in check.detail and check.name == "address"
+        ]
+    finally:
+        lan.kill()

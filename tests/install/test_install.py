@@ -187,6 +187,21 @@ def test_another_cluster_or_node_is_refused(tmp_path, desk, host, has_record):
     refused(host, Desk(tmp_path / "namesake").bundle(), "no CA in common")
 
 
+def test_the_refusal_of_a_second_init_says_how_to_start_over(tmp_path, desk, host):
+    host.install(desk.bundle())
+    leave_data(host.etc / "data/vpn-2", "vpn", "vpn-2")
+    bundle = Desk(tmp_path / "again").bundle()
+    old = (host.etc, host.machine.state_directory)
+    refused(
+        host, bundle, f"To start over.*`raftstore uninstall` on all its machines, and move {old[0]} and {old[1]} away"
+    )
+    host.uninstall()
+    for directory in old:
+        directory.rename(directory.with_suffix(".old"))
+    host.install(bundle)
+    assert list((host.etc / "data/vpn-2").iterdir()) == []
+
+
 @pytest.mark.parametrize(("name", "cluster", "node_id"), [("vpn-2", "old", "vpn-2"), ("gone", "vpn", "gone")])
 def test_foreign_data_is_refused(desk, host, name, cluster, node_id):
     leave_data(host.etc / "data" / name, cluster, node_id)

@@ -17,6 +17,8 @@ from tests.support.fake_cluster import cli
 HOSTS = ("--host", "10.0.0.1", "--host", "10.0.0.2", "--witness", "10.0.0.9")  # Nothing here sends to them.
 ADDRESSES = ("--address", "10.0.0.10", "--clients", "10.0.0.128/26")
 LAN = ("--lan", "10.0.0.0/24", *HOSTS, *ADDRESSES)
+OTHER_HOSTS = ("--host", "10.0.0.21", "--host", "10.0.0.22", "--witness", "10.0.0.23")
+AROUND_THE_ROUTER = ("--address", "10.0.0.20", "--clients", "10.0.0.0/28")
 
 
 def init(directory, *options):
@@ -60,6 +62,19 @@ def test_options_override_what_a_lan_implies(tmp_path):
     assert "10.8.0.0/24 is not part of 10.0.0.0/24" in printed
 
 
+def test_a_range_may_contain_the_first_address_of_the_lan_if_the_tunnel_address_is_given(tmp_path):
+    table, _ = init(tmp_path, "--lan", "10.0.0.0/24", *OTHER_HOSTS, *AROUND_THE_ROUTER, "--tunnel-address", "10.0.0.1")
+    assert (table.clients, table.tunnel_addresses) == (("10.0.0.0/28",), ("10.0.0.1",))
+
+
+def test_init_prints_how_it_read_a_range_with_host_bits(tmp_path):
+    ranges = ("--clients", "10.0.0.100/27", "--network", "192.168.7.1/24,10.9.0.0/16,10.7.0.1")
+    assert cli("init", str(tmp_path), *LAN, *ranges).stderr.splitlines() == [
+        "--clients 10.0.0.100/27 is read as 10.0.0.96/27, which spans 10.0.0.96 to 10.0.0.127.",
+        "--network 192.168.7.1/24 is read as 192.168.7.0/24, which spans 192.168.7.0 to 192.168.7.255.",
+    ]
+
+
 def test_nothing_is_derived_without_a_lan(tmp_path):
     table, _ = init(tmp_path, "--wireguard", *HOSTS, *ADDRESSES)
     assert table == WireguardTable(address="10.0.0.10", clients=("10.0.0.128/26",))
@@ -75,6 +90,7 @@ def test_nothing_is_derived_without_a_lan(tmp_path):
         (("--lan", "fd00::/64", *HOSTS, *ADDRESSES), "outside the LAN"),
         ((*LAN, "--address", "10.0.0.10/24"), "10.0.0.10/24"),
         ((*LAN, "--clients", "10.0.0.0/25"), "contains 10.0.0.1"),
+        (("--lan", "10.0.0.0/24", *OTHER_HOSTS, *AROUND_THE_ROUTER), "10.0.0.1, which is usually the LAN's router"),
         ((*LAN, "--from", "wg0.conf"), "either --lan"),
     ],
 )

@@ -145,3 +145,14 @@ def test_a_backup_is_restored_where_the_service_reads_it(desk, data):
     done = cli("snapshot", "restore", str(backup), "--node", "vpn-2", "-c", str(desk.path))
     assert done.exit_code == 0 and "Start it: systemctl start raftstore@vpn-2\n" in done.stdout, done.output
     assert (data / "identity").exists()
+
+
+def test_doctor_checks_the_installed_node_unless_a_file_is_named(tmp_path, host, monkeypatch):
+    desk = Desk(tmp_path / "desk")  # without gateways, whose checks would probe this machine's interfaces
+    host.install(desk.bundle())
+    monkeypatch.setattr(lookup, "Machine", lambda: host.machine)
+    monkeypatch.chdir(desk.directory)
+    assert f"{host.etc}/data/vpn-2 has" in cli("doctor", "--node", "vpn-2").stdout
+    assert f"{desk.directory}/data/vpn-2 has" in cli("doctor", "--node", "vpn-2", "--config", "cluster.conf").stdout
+    host.uninstall()
+    assert f"{desk.directory}/data/vpn-2 has" in cli("doctor", "--node", "vpn-2").stdout

@@ -18,7 +18,7 @@ _RANGE_ADDRESSES_MIN = 4  # A smaller range has no address to spare for the gate
 def table_for_lan(lan: str, given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys of [wireguard]. `given` must have `address` and `clients`, and overrides what is derived.
 
-    Raises InvalidArgument if the virtual IP is outside the LAN.
+    Raises InvalidArgument if the virtual IP is outside the LAN, or if a range probably contains the LAN's router.
     """
     with reading("lan"):
         subnet = read_network(lan)
@@ -28,6 +28,13 @@ def table_for_lan(lan: str, given: Mapping[str, Any]) -> dict[str, Any]:
         raise InvalidArgument("lan", f"{lan} is a single address. Add the prefix length, as in 10.0.0.0/24.")
     if address not in subnet:
         raise InvalidArgument("address", f"{address} is outside the LAN {subnet}. Use a free address in that LAN.")
+    router = subnet[1]
+    for clients in map(ip_network, given["clients"]):
+        if router in clients and "tunnel_addresses" not in given:
+            advice = "Use an unused part of the LAN. If no machine has that address, set --tunnel-address to confirm."
+            raise InvalidArgument(
+                "clients", f"{clients} contains {router}, which is usually the LAN's router. {advice}"
+            )
     ranges = [each for each in map(ip_network, given["clients"]) if each.num_addresses >= _RANGE_ADDRESSES_MIN]
     first_of_version = {each.version: str(each[1]) for each in reversed(ranges)}
     return {

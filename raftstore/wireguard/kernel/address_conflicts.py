@@ -1,4 +1,4 @@
-"""Detects address conflicts: other machines on the LAN that claim the virtual IP, and so get the clients' packets.
+"""Detects address conflicts: other machines on the LAN that claim the virtual IP or a client's address.
 
 Such a machine may stay silent until a router asks for the address. So we send ARP or NDP probes ourselves, as in
 address conflict detection (RFC 5227).
@@ -9,10 +9,13 @@ from __future__ import annotations
 import contextlib
 import select
 import socket
+import struct
 import time
-from ipaddress import ip_address
+from collections.abc import Collection
+from ipaddress import IPv4Address, ip_address
 
 from raftstore.config import WireguardTable
+from raftstore.wireguard.kernel import neighbours
 from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.neighbours import AddressSocket, multicast_mac
 
@@ -20,6 +23,7 @@ FORGET_AFTER_S = 8.0  # A conflict is over when the machine has not claimed the 
 CONFLICTS_MAX = 4  # how many are remembered
 QUESTIONS = 2  # probes sent by `check_address_conflicts`, because one may get lost
 ANSWER_S = 0.25  # how long it waits after each probe
+PROBE_GAP_S = 0.001  # between the probes for different addresses, because switches limit bursts of broadcasts
 
 
 class AddressConflicts:
@@ -68,6 +72,37 @@ def check_address_conflicts(settings: WireguardTable) -> list[Finding]:
                     if message.is_answer_to_us and message.claimed_by not in (None, multicast_mac(address)):
                         conflicts.note(message.claimed_by)
     return conflicts.findings()
+
+
+def addresses_in_use(device: str, addresses: Collection[IPv4Address]) -> list[IPv4Address]:
+    """Probe these addresses by ARP, and return those that another machine has. This needs root.
+
+    The probes have no sender address. Linux answers those only for its own addresses and never by proxy ARP, so the
+    clients of another gateway do not count.
+    """
+    mac = neighbours.mac_of(device)
+    claimed: set[IPv4Address] = set()
+    with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as lan:
+        lan.bind((device, neighbours.ARP))
+        for _ in range(QUESTIONS):
+            for address in addresses:
+                probe = neighbours.arp(neighbours.ASKS, mac, bytes(4), bytes(6), address.packed)
+                lan.sendto(probe, (device, neighbours.ARP, 0, 0, neighbours.BROADCAST))
+                claimed |= _replies_to_probes(lan, PROBE_GAP_S)
+            claimed |= _replies_to_probes(lan, ANSWER_S)
+    return sorted(claimed.intersection(addresses))
+
+
+def _replies_to_probes(lan: socket.socket, wait_s: float) -> set[IPv4Address]:
+    """Listen for this long, and return the addresses that replied. A gateway's gratuitous ARP is not a reply."""
+    replied = set()
+    end_s = time.monotonic() + wait_s
+    while (left_s := end_s - time.monotonic()) > 0 and _is_readable(lan, left_s):
+        with contextlib.suppress(struct.error):  # The packet is truncated.
+            *_, operation, _, source, _, target = struct.unpack_from(neighbours.ARP_LAYOUT, lan.recv(2048))
+            if operation == neighbours.ANSWERS and target == bytes(4):
+                replied.add(IPv4Address(source))
+    return replied
 
 
 def _is_readable(made: socket.socket, timeout_s: float) -> bool:
