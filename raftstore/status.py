@@ -113,6 +113,7 @@ class TrafficStatus(TypedDict):
 
     is_answering: bool  #: Whether it has sent data to some client in the last 10 s.
     unanswered_clients: int  #: How many clients have been sending for at least 8 s without a reply.
+    silent_clients: int  #: How many other clients were active recently and ignore handshakes. They may be offline.
 
 
 class GateClosures(TypedDict):

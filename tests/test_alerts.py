@@ -36,7 +36,7 @@ GATEWAY = {
     "fitness": "healthy",
     "trouble": None,
     "probed": PASSING,
-    "traffic": {"is_answering": False, "unanswered_clients": 0},
+    "traffic": {"is_answering": False, "unanswered_clients": 0, "silent_clients": 0},
 }
 NEW_METRICS = re.compile(r"raftstore_(ready|draining|gateway_|virtual_ip|sessions_waiting|\w+(?<!node)_info).*\n")
 
@@ -55,8 +55,8 @@ def address(state, epoch=1):
     return {"address": {"state": state, "epoch": epoch, "announced_at": None, "problem": "the cloud refuses"}}
 
 
-def traffic(unanswered, *, is_answering=False):
-    return {"traffic": {"is_answering": is_answering, "unanswered_clients": unanswered}}
+def traffic(unanswered, *, silent=0, is_answering=False):
+    return {"traffic": {"is_answering": is_answering, "unanswered_clients": unanswered, "silent_clients": silent}}
 
 
 def events(*kinds):
@@ -196,6 +196,9 @@ def test_what_only_threatens_a_failover_is_a_ticket(tmp_path, gateways, cause, c
         pytest.param((traffic(1), FAILS_PROBE, FORWARDING_CLOSED), False, id="one client at a gateway that passes"),
         pytest.param((traffic(1) | {"probed": dict.fromkeys(PASSING, "unknown")}, {}, {}), False, id="not probed"),
         pytest.param((traffic(9), traffic(0, is_answering=True), {}), False, id="another gateway answers"),
+        pytest.param((traffic(0, silent=9) | {"probed": PASSING | {"tunnel": "closed"}}, {}, {}), False, id="left"),
+        pytest.param((traffic(0, silent=5), traffic(0, silent=5), {}), True, id="many silent clients"),
+        pytest.param((traffic(0, silent=1) | {"probed": PASSING | {"handshake": "disputed"}}, {}, {}), True, id="deaf"),
     ],
 )
 def test_unanswered_clients_page_when_the_verdict_names_them(tmp_path, gateways, changes, is_outage):

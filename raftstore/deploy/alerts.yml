@@ -64,6 +64,7 @@ groups:
         expr: 'time() - max_over_time(raftstore:event_time[15m]) < 15 * 60'
       - record: raftstore:clients_unanswered
         # A single client may be talking to a dead host, so it counts only on a gateway that does not pass a probe step.
+        # Silent clients may have left, so they count only if there are many, or if a probe cannot get in either.
         # A node that owns sessions but does not measure its traffic may well be answering.
         expr: >-
           (
@@ -71,6 +72,11 @@ groups:
             or group by (job, cluster) (
               raftstore:node and on (job, instance) raftstore_gateway_unanswered_clients > 0
               and on (job, instance) raftstore_gateway_probe{result!~"passes|unknown"} == 1
+            )
+            or sum by (job, cluster) (raftstore_gateway_silent_clients * on (job, instance) group_left (cluster) raftstore:node) >= 10
+            or group by (job, cluster) (
+              raftstore:node and on (job, instance) raftstore_gateway_silent_clients > 0
+              and on (job, instance) raftstore_gateway_probe{step=~"handshake|tunnel|virtual_ip", result=~"fails|disputed"} == 1
             )
           )
           unless on (job, cluster) (
@@ -146,16 +152,16 @@ groups:
           summary: 'The VPN of {{ $labels.cluster }} may be down, because {{ $labels.instance }} holds the virtual IP and fails a probe'
           description: '`raftstore status` shows the step and its remedy. `raftstore wireguard move --to NODE` tries another gateway.'
       - alert: RaftstoreClientsUnanswered
-        # The 15 s bridge a move, after which the next gateway starts counting from zero. Clients that have simply left
-        # are counted for up to a minute, so `for` must be longer than both together.
+        # The 15 s bridge a move, after which the next gateway starts counting from zero. A gateway counts a silent
+        # client for up to a minute, so `for` must be longer than both together.
         expr: >-
           max_over_time(raftstore:clients_unanswered[15s])
           unless on (job, cluster) (raftstore:node and on (job, instance) raftstore_gateway_answering == 1)
         for: 80s
         labels: { severity: page, cause: clients_unanswered }
         annotations:
-          summary: 'Clients of {{ $labels.cluster }} send requests, and no gateway answers them'
-          description: 'Check the servers, forwarding on the gateways, and the return path. `raftstore status` says which gateways were tried.'
+          summary: 'No gateway of {{ $labels.cluster }} answers any client, and clients seem to be cut off'
+          description: '`raftstore status` says whether the clients are sending or silent, which gateways were tried, and what to check.'
       - alert: RaftstoreAllClientsRefused
         expr: >-
           group by (job, cluster) (raftstore:node and on (job, instance) raftstore_clients{state="refused"} > 0)

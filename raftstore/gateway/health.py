@@ -306,7 +306,7 @@ class DataPathHealth(GatewayHealth):
     def traffic(self) -> Traffic | None:
         """Return whether clients get replies, or None if that is not measured. Thread-safe."""
         traffic = self._data_path.traffic()
-        return traffic and traffic._replace(asking={*traffic.asking, *self.evidence.asking})
+        return traffic and traffic.with_silent(self.evidence.asking)
 
     def standing(self) -> HealthSummary:
         """Return what the checks, the probes and the clients say about this gateway."""

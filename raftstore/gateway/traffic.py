@@ -16,9 +16,16 @@ class Traffic(NamedTuple):
 
     read_ns: int = 0
     answered_ns: int = 0  # the last reading that showed data for a client that could receive it, or 0
-    asking: Collection[str] = ()  # the clients that keep sending and get no reply
+    asking: Collection[str] = ()  # the clients that seem to be waiting for a reply
+    silent: Collection[str] = ()  # those of them that send nothing and ignore handshakes, so they may have left
+
+    def with_silent(self, session_ids: Collection[str]) -> Traffic:
+        """Add clients that ignore handshakes, except those that are already counted."""
+        added = set(session_ids).difference(self.asking)
+        return self._replace(asking={*self.asking, *added}, silent={*self.silent, *added})
 
     def status(self) -> TrafficStatus:
         """Return what the node's status shows."""
         is_answering = self.answered_ns > 0 and self.read_ns < self.answered_ns + ANSWERING_NS
-        return TrafficStatus(is_answering=is_answering, unanswered_clients=len(self.asking))
+        sending = len(self.asking) - len(self.silent)
+        return TrafficStatus(is_answering=is_answering, unanswered_clients=sending, silent_clients=len(self.silent))

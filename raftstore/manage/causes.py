@@ -46,7 +46,7 @@ class Cause(StrEnum):
     HOLDER_FAILS_PROBE = auto()
     """The holder of the virtual IP fails the probe at forwarding or the return path, and another gateway may be fit."""
     CLIENTS_UNANSWERED = auto()
-    """Clients send requests, but no gateway sends anything to any client."""
+    """No gateway sends anything to any client, although clients send requests or seem to be cut off."""
     SESSIONS_WAIT = auto()
     """A node that is gone or was removed still owns sessions."""
     GATEWAYS_DIFFER = auto()

@@ -11,7 +11,7 @@ from itertools import islice
 from raftstore.manage.events import about_events
 from raftstore.manage.gateways import about_differences, remarks_on_machines
 from raftstore.manage.timing import remarks_on_timing
-from raftstore.manage.traffic import about_trials, about_unanswered_clients
+from raftstore.manage.traffic import about_traffic
 from raftstore.manage.verdict import (
     JUST_STARTED,
     STILL_STARTING,
@@ -69,7 +69,7 @@ def remarks(views: Views) -> list[str]:
     notes += remarks_on_timing(answers(views))
     notes += _about_revoked(answers(views))
     notes += _about_holders(answers(views))
-    if traffic := about_unanswered_clients(views) or about_trials(answers(views)):
+    if traffic := about_traffic(views):
         notes.append(f"{traffic}.")
     notes += _about_levels(views, members)
     for name, status in answers(views).items():

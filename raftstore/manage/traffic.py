@@ -1,5 +1,8 @@
 """Detects an outage from the clients' own traffic, which reveals faults that checks and probes miss.
 
+A client that sends is known to be online. A silent one may be cut off, or may simply have left, and no gateway can tell
+which. Silence is therefore an outage only if many clients share it, or a probe confirms it.
+
 The rule `raftstore:clients_unanswered` in `deploy/alerts.yml` makes the same decision from the metrics.
 """
 
@@ -10,33 +13,59 @@ from collections.abc import Iterator, Mapping
 from raftstore.manage.takeover import STEP_NAMES
 from raftstore.manage.views import GONE, Views, answers, rows
 from raftstore.status import Status
+from raftstore.system.wording import counted
 
 SEVERAL_CLIENTS = 2  # This many unanswered clients are an outage even if probes pass. One may talk to a dead host.
+MANY_SILENT_CLIENTS = 10  # This many rarely leave together. A gateway warns at the same number.
+INBOUND_STEPS = ("handshake", "tunnel", "virtual_ip")
 COUNTING_MS = 15_000  # A new holder of the virtual IP needs up to this long to count its unanswered clients.
 WHAT_TO_CHECK = "Check the servers, forwarding on the gateways, and the return path"
+IF_ONLINE = "Silent clients may simply be offline. If they are not, check the network path to the gateways"
+CHECK_AGAIN = f"Check again in {COUNTING_MS // 1_000} seconds"
+
+
+def about_traffic(views: Views) -> str:
+    """Report an outage, or else any silent clients and failed trials. Otherwise return an empty string."""
+    if outage := about_unanswered_clients(views):
+        return outage
+    statuses = answers(views)
+    if (silent := sum(map(_silent_at, statuses.values()))) and not _may_be_answering(views):
+        return _join(_about_silence(silent), _about_trials(statuses), IF_ONLINE)
+    return _about_trials(statuses)
 
 
 def about_unanswered_clients(views: Views) -> str:
     """Report that clients get no answer from any gateway, and what to check. Otherwise return an empty string."""
-    statuses = answers(views)
-    asked = {name: status for name, status in statuses.items() if _unanswered_at(status)}
-    count = sum(map(_unanswered_at, asked.values()))
-    suspects = [suspect for name, status in asked.items() for suspect in _steps_not_passed(name, status)]
     if _may_be_answering(views):
         return ""
-    if count >= SEVERAL_CLIENTS:
-        who = f"{count} clients send requests and get"
-    elif suspects:
-        who = "1 client sends requests and gets"
-    elif any(map(_has_just_inherited_outage, statuses.values())):
-        who = "Clients have sent requests and got"
-    else:
-        return ""
-    sentences = [f"{who} no answer from any gateway", *suspects[:1], about_trials(statuses), WHAT_TO_CHECK]
+    statuses = answers(views)
+    trials = _about_trials(statuses)
+
+    sending = sum(map(_unanswered_at, statuses.values()))
+    suspect = next(_suspects_for_requests(statuses), "")
+    if sending >= SEVERAL_CLIENTS or suspect:
+        who = counted(sending, "client sends requests and gets", "clients send requests and get")
+        return _join(f"{who} no answer from any gateway", suspect, trials, WHAT_TO_CHECK)
+
+    silent = sum(map(_silent_at, statuses.values()))
+    suspect = next(_suspects_for_silence(statuses), "")
+    if silent >= MANY_SILENT_CLIENTS or suspect:
+        return _join(_about_silence(silent), suspect, trials, IF_ONLINE)
+
+    if any(map(_has_just_inherited_outage, statuses.values())):
+        return _join("The virtual IP has just moved, and no client has been answered yet", trials, CHECK_AGAIN)
+    return ""
+
+
+def _join(*sentences: str) -> str:
     return ". ".join(filter(None, sentences))
 
 
-def about_trials(statuses: Mapping[str, Status]) -> str:
+def _about_silence(count: int) -> str:
+    return f"{counted(count, 'recently active client does', 'recently active clients do')} not respond to handshakes"
+
+
+def _about_trials(statuses: Mapping[str, Status]) -> str:
     """Report which gateways have held the virtual IP without answering clients, or return an empty string."""
     for status in statuses.values():
         if "address" in status and (tried := status["address"].get("tried")):
@@ -48,6 +77,10 @@ def _unanswered_at(status: Status) -> int:
     return status["traffic"]["unanswered_clients"] if "traffic" in status else 0
 
 
+def _silent_at(status: Status) -> int:
+    return status["traffic"].get("silent_clients", 0) if "traffic" in status else 0
+
+
 def _has_just_inherited_outage(status: Status) -> bool:
     """Without this, each move in a round of trials would seem to end the outage for some seconds."""
     if "address" not in status:
@@ -56,11 +89,24 @@ def _has_just_inherited_outage(status: Status) -> bool:
     return bool(address.get("tried")) and address.get("held_ms", COUNTING_MS) < COUNTING_MS
 
 
-def _steps_not_passed(node_id: str, status: Status) -> Iterator[str]:
+def _suspects_for_requests(statuses: Mapping[str, Status]) -> Iterator[str]:
     """A closed step may be intentional, but proves nothing in the gateway's favor. An unknown one is never a fault."""
-    for step, result in status.get("probed", {}).items():
-        if result not in ("passes", "unknown"):
-            yield f"{node_id} does not pass the probe at {STEP_NAMES.get(step, step)}"
+    for name, status in statuses.items():
+        for step, result in status.get("probed", {}).items():
+            if _unanswered_at(status) and result not in ("passes", "unknown"):
+                yield _about_step(name, step)
+
+
+def _suspects_for_silence(statuses: Mapping[str, Status]) -> Iterator[str]:
+    """Only an inbound step can explain silence. A closed one has never passed, so it cannot explain a change."""
+    for name, status in statuses.items():
+        for step, result in status.get("probed", {}).items():
+            if _silent_at(status) and step in INBOUND_STEPS and result in ("fails", "disputed"):
+                yield _about_step(name, step)
+
+
+def _about_step(node_id: str, step: str) -> str:
+    return f"{node_id} does not pass the probe at {STEP_NAMES.get(step, step)}"
 
 
 def _may_be_answering(views: Views) -> bool:

@@ -9,6 +9,8 @@ its keepalives ensure, and is not waiting for a handshake. A client is **asking*
 - keeps retrying its handshake initiation without completing a handshake (`counters.py`), or
 - was answered recently, and now does not respond to the gateway's handshake initiations.
 
+The last kind is also reported as **silent**, because a client that has left looks the same as one that is cut off.
+
 The counters do not show what the data is, so an ICMP error or a reply from a resolver on the gateway also counts as an
 answer.
 """
@@ -55,11 +57,12 @@ class _Client:
         self.answered_ns = now_ns
         self.asked_ns = self.repeated_ns = 0
 
-    def is_asking(self, now_ns: int) -> bool:
+    def is_sending_in_vain(self, now_ns: int) -> bool:
         if self.is_stuck and now_ns <= self.heard_ns + HEARD_NS:
             return True
-        if self.repeated_ns and self.repeated_ns + UNANSWERED_NS <= now_ns <= self.asked_ns + PAUSE_MAX_NS:
-            return True
+        return self.repeated_ns > 0 and self.repeated_ns + UNANSWERED_NS <= now_ns <= self.asked_ns + PAUSE_MAX_NS
+
+    def ignores_handshakes(self, now_ns: int) -> bool:
         was_served = self.answered_ns > 0 and now_ns <= self.answered_ns + ASKING_NS
         return was_served and self.initiated_ns > 0 and now_ns >= self.initiated_ns + REKEY_TIMEOUT_S * SECOND_NS
 
@@ -91,8 +94,9 @@ class AnswerWatch:
             for session_id, client in self._clients.items()
             if session_id in peers and now_ns <= max(client.heard_ns, client.answered_ns) + ASKING_NS
         }
-        asking = [session_id for session_id, client in self._clients.items() if client.is_asking(now_ns)]
-        self.traffic = Traffic(now_ns, answered_ns, asking)
+        sending = [session_id for session_id, client in self._clients.items() if client.is_sending_in_vain(now_ns)]
+        silent = [session_id for session_id, client in self._clients.items() if client.ignores_handshakes(now_ns)]
+        self.traffic = Traffic(now_ns, answered_ns, sending).with_silent(silent)
 
     def _note_growth(self, session_id: str, before: Peer | None, peer: Peer, now_ns: int) -> bool:
         """Return whether the client was answered since the last reading."""

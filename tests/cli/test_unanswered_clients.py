@@ -9,12 +9,13 @@ from tests.support.fake_node import first_map
 PASSING = {"handshake": "passes", "tunnel": "passes", "forwarding": "passes"}
 UNMEASURED = {"clients": {}, "fitness": "healthy", "trouble": None, "probed": PASSING}
 WHAT_TO_CHECK = "Check the servers, forwarding on the gateways, and the return path."
+IF_ONLINE = "Silent clients may simply be offline. If they are not, check the network path to the gateways."
 TROUBLE = "the probe from vpn-1 fails at the step forwarding; type iptables -P FORWARD ACCEPT"
 DOUBTFUL = {"fitness": "doubtful", "trouble": TROUBLE, "warnings": [f"it goes on, although {TROUBLE}"]}
 
 
-def gateway(unanswered=0, *, is_answering=False, **probed):
-    traffic = {"is_answering": is_answering, "unanswered_clients": unanswered}
+def gateway(unanswered=0, *, silent=0, is_answering=False, **probed):
+    traffic = {"is_answering": is_answering, "unanswered_clients": unanswered, "silent_clients": silent}
     return UNMEASURED | {"traffic": traffic, "probed": PASSING | probed}
 
 
@@ -56,6 +57,14 @@ def lines_of(cluster):
         pytest.param(gateway(1, forwarding="disputed"), gateway(), True, id="one client and a disputed step"),
         pytest.param(gateway(1), gateway(forwarding="fails"), False, id="one client and a broken standby"),
         pytest.param(gateway(forwarding="closed"), gateway(), False, id="a closed step and no client"),
+        pytest.param(gateway(silent=9), gateway(), False, id="a few silent clients"),
+        pytest.param(gateway(1, silent=4), gateway(), False, id="one client and a few silent ones"),
+        pytest.param(gateway(silent=5), gateway(silent=5), True, id="many silent clients"),
+        pytest.param(gateway(silent=10), gateway(is_answering=True), False, id="silent and answered clients"),
+        pytest.param(gateway(silent=1, handshake="disputed"), gateway(), True, id="silence and a disputed way in"),
+        pytest.param(gateway(silent=4, tunnel="closed"), gateway(), False, id="silence and a closed step"),
+        pytest.param(gateway(silent=4, forwarding="disputed"), gateway(), False, id="silence and an unrelated step"),
+        pytest.param(gateway(silent=4), gateway(handshake="fails"), False, id="silence and a broken standby"),
         pytest.param(gateway(2), UNMEASURED, False, id="an earlier release may be answering"),
     ],
 )
@@ -86,6 +95,23 @@ def test_the_verdict_says_what_was_tried_and_what_to_check(cluster):
         "3 clients send requests and get no answer from any gateway. The virtual IP was tried at vpn-1, vpn-2 without "
         f"success. {WHAT_TO_CHECK}",
     ]
+
+
+def test_clients_that_may_have_left_are_only_a_remark(cluster):
+    arrange(cluster, gateway(silent=4) | holding(home="vpn-1", tried=["vpn-1", "vpn-2"], held_ms=20_000), gateway())
+    assert lines_of(cluster)[-2:] == [
+        "4 recently active clients do not respond to handshakes. The virtual IP was tried at vpn-1, vpn-2 without "
+        f"success. {IF_ONLINE}",
+        "The cluster serves.",
+    ]
+
+
+def test_the_verdict_does_not_claim_that_silent_clients_send(cluster):
+    arrange(cluster, gateway(silent=1, handshake="disputed"), gateway())
+    assert lines_of(cluster)[-1] == (
+        "1 recently active client does not respond to handshakes. vpn-1 does not pass the probe at handshake. "
+        f"{IF_ONLINE}"
+    )
 
 
 def test_the_verdict_names_a_closed_step(cluster):

@@ -10,6 +10,7 @@ from raftstore.gateway.checks import Fault
 from raftstore.gateway.evidence import SILENT_CLIENTS, STUCK_CLIENTS
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.modes.mode import Mode
+from raftstore.gateway.traffic import Traffic
 from raftstore.gateway_names import ADDRESS, UNANSWERED
 from raftstore.store import gateway_api
 from raftstore.system.clock import SystemClock
@@ -94,6 +95,19 @@ async def test_a_deaf_gateway_hands_its_clients_back_each_time_that_they_have_an
             await until(lambda: deaf.node.status()["not_ready"] == NO_ANSWER)
             deaf.engine.health.note_heard()
             await until(lambda: deaf.node.status()["ready"])
+
+
+@both_modes
+async def test_clients_that_left_before_a_move_are_reported_as_silent_unless_they_send(mode):
+    async with pair(mode) as paths:
+        names, first, second = await known_clients(paths, 4)
+        first.hears = second.hears = False
+        second.traffic = Traffic
+        await move(names, first, second)
+        await until(lambda: len(second.engine.health.traffic().asking) == 4)  # They still count toward a trial.
+        assert second.node.status()["traffic"] == {"is_answering": False, "unanswered_clients": 0, "silent_clients": 4}
+        second.traffic = lambda: Traffic(asking=names[:1])
+        assert second.node.status()["traffic"] == {"is_answering": False, "unanswered_clients": 1, "silent_clients": 3}
 
 
 @both_modes

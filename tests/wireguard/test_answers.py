@@ -16,7 +16,7 @@ NOTHING = (0, 0)
 SECOND_NS = 10**9
 
 
-def watch(growths, *, handshakes=(), every_s=1):
+def watch(growths, *, handshakes=(), every_s=1, count=lambda traffic: len(traffic.asking)):
     """Return the seconds in which the client is answered, and those in which it asks. Deltas are (received, sent)."""
     counters = CounterWatch()
     answers = AnswerWatch(counters.initiations)
@@ -31,7 +31,7 @@ def watch(growths, *, handshakes=(), every_s=1):
             counters.poll({"alice": peer}, now_ns)
             answers.read({"alice": peer}, now_ns)
             answered += [second] * (answers.traffic.answered_ns == now_ns)
-            asking += [second] * len(answers.traffic.asking)
+            asking += [second] * count(answers.traffic)
     return answered, asking
 
 
@@ -70,6 +70,12 @@ def test_a_one_way_stream_to_a_client_is_an_answer_for_as_long_as_its_keepalives
 def test_a_client_that_was_served_and_answers_no_handshake_asks_for_a_while():
     calls = [(0, INITIATION * (second >= 15 and second % 5 == 0)) for second in range(1, 100)]
     assert watch([(PING, PING), *calls]) == ([1], list(range(21, 62)))
+
+
+def test_a_client_that_has_left_is_reported_as_silent_and_never_as_sending():
+    growths = [(PING, PING), *[(0, INITIATION * (second >= 15 and second % 5 == 0)) for second in range(1, 100)]]
+    assert watch(growths, count=lambda traffic: traffic.status()["unanswered_clients"])[1] == []
+    assert watch(growths, count=lambda traffic: traffic.status()["silent_clients"])[1] == list(range(21, 62))
 
 
 def test_an_idle_client_that_answers_no_handshake_does_not_ask():

@@ -72,6 +72,8 @@ def _traffic(traffic: TrafficStatus) -> Iterator[Metric]:
     yield GaugeMetricFamily("raftstore_gateway_answering", text, value=traffic["is_answering"])
     text = "Clients that have been sending requests to this gateway for at least 8 s without a reply"
     yield GaugeMetricFamily("raftstore_gateway_unanswered_clients", text, value=traffic["unanswered_clients"])
+    text = "Recently active clients that do not respond to this gateway's handshakes, and may be offline"
+    yield GaugeMetricFamily("raftstore_gateway_silent_clients", text, value=traffic["silent_clients"])
 
 
 def _trials(holder: str, address: AddressStatus) -> Iterator[Metric]:

@@ -74,7 +74,7 @@ async def test_clients_that_get_nothing_are_moved_to_the_gateway_that_answers():
         memory = await until_memory(third, lambda memory: memory.home == third.node.node_id)
         assert memory.tried == ()
         await until(lambda: third.node.status()["address"].get("home") == third.node.node_id)
-        assert third.node.status()["traffic"] == {"is_answering": True, "unanswered_clients": 0}
+        assert third.node.status()["traffic"] == {"is_answering": True, "unanswered_clients": 0, "silent_clients": 0}
 
 
 async def test_the_address_rests_at_home_when_no_gateway_answers():
@@ -87,7 +87,8 @@ async def test_the_address_rests_at_home_when_no_gateway_answers():
         await until(lambda: len(first.node.status()["address"]["tried"]) == 3)
         held_ms = first.node.status()["address"]["held_ms"]
         await until(lambda: first.node.status()["address"]["held_ms"] > held_ms)
-        assert first.node.status()["traffic"] == {"is_answering": False, "unanswered_clients": len(NAMES)}
+        traffic = first.node.status()["traffic"]
+        assert traffic == {"is_answering": False, "unanswered_clients": len(NAMES), "silent_clients": 0}
 
 
 async def test_the_address_returns_from_a_successor_that_has_served_no_client():
