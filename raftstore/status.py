@@ -86,7 +86,7 @@ class ClientStatus(TypedDict, total=False):
     """A VPN client at this gateway. One value of `Status.clients`. It has either `problem` or some of the others."""
 
     arrived_at: int  #: When the gateway installed the client in its data path, as Unix time in seconds.
-    silent_s: int  #: How many seconds ago the client last sent anything here. Only while it is silent.
+    silent_s: int  #: How many seconds the client took to answer after it moved here. Only once it has answered.
     last_handshake: int  #: The client's last handshake, as Unix time in seconds. Only with WireGuard.
     received_bytes: int  #: Bytes received from the client since it arrived. Only with WireGuard.
     sent_bytes: int  #: Bytes sent to the client since it arrived. Only with WireGuard.

@@ -176,7 +176,7 @@ groups:
         for: 30s
         labels: { severity: page, cause: sessions_wait }
         annotations:
-          summary: '{{ $value }} sessions wait for {{ $labels.owner }}, which has no lease'
+          summary: '{{ $value }} sessions are waiting for {{ $labels.owner }}, which has no lease'
           description: 'Start it, or run `raftstore failover --from {{ $labels.owner }}`. If it has no gate, stop its VPN first.'
       - alert: RaftstoreStickyNodeLost
         # A sticky node has no peers. A drained one had no sessions when it stopped.

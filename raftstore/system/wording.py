@@ -9,8 +9,8 @@ def counted(count: int, singular: str, plural: str | None = None) -> str:
 
 
 def sessions_wait(count: int) -> str:
-    """Return "N sessions wait", with the verb in agreement."""
-    return "1 session waits" if count == 1 else f"{count} sessions wait"
+    """Return "N sessions are waiting", with the verb in agreement."""
+    return "1 session is waiting" if count == 1 else f"{count} sessions are waiting"
 
 
 def stop_vpn_first(node_id: str) -> str:

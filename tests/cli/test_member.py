@@ -98,7 +98,7 @@ def test_status_shows_a_dead_member_that_was_added_from_another_machine(begun: F
     forget(Target(begun.path), "vpn-3")
     result = begun.run("status")
     assert result.exit_code == 6
-    assert result.stdout.endswith("\nvpn-3 is gone; 3 sessions wait: raftstore failover --from vpn-3\n")
+    assert result.stdout.endswith("\nvpn-3 is gone; 3 sessions are waiting: raftstore failover --from vpn-3\n")
 
 
 # --- add, promote and update

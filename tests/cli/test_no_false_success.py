@@ -95,16 +95,18 @@ def test_sessions_that_wait_at_a_removed_node_are_named(begun):
     for node in begun.nodes.values():
         node.extra_status = {"nodes": rows}
     removal = begun.run("member", "remove", "vpn-3", "--lost")
-    assert "2 sessions wait for a new owner: raftstore failover --from vpn-3" in removal.stdout
+    assert "2 sessions are waiting for a new owner: raftstore failover --from vpn-3" in removal.stdout
     for node in begun.nodes.values():
         node.extra_status |= {"members": ["vpn-1", "vpn-2"]}
     result = begun.run("status")
     assert result.exit_code == 6
-    assert result.stdout.splitlines()[-1] == "vpn-3 was removed; 2 sessions wait: raftstore failover --from vpn-3"
+    assert (
+        result.stdout.splitlines()[-1] == "vpn-3 was removed; 2 sessions are waiting: raftstore failover --from vpn-3"
+    )
     assert result.stdout.count("was removed") == 1
     assert "If vpn-3 is a gateway without a gate, stop its VPN first." in removal.stdout
     rows[-1]["is_ungated"] = True
-    assert "2 sessions wait. It has no gate, so stop its VPN first, and then run: " in begun.run("status").stdout
+    assert "2 sessions are waiting. It has no gate, so stop its VPN first, and then run: " in begun.run("status").stdout
     del rows[-1]["is_ungated"]  # A node of an earlier release does not report this.
     assert "wait. If vpn-3 is a gateway without a gate, stop its VPN first. Then run: " in begun.run("status").stdout
     rows[-1]["sessions"] = 0

@@ -53,7 +53,7 @@ def test_status_names_the_command_for_the_sessions_of_a_dead_node(cluster: FakeC
     socket = ClusterConfig.load(cluster.path).node("vpn-3").api.path
     assert f"vpn-3 does not answer: No such file or directory at the socket {socket}. " in result.stdout
     assert "An embedded node answers only if it was created with api=True." in result.stdout
-    assert result.stdout.endswith("\nvpn-3 is gone; 3 sessions wait: raftstore failover --from vpn-3\n")
+    assert result.stdout.endswith("\nvpn-3 is gone; 3 sessions are waiting: raftstore failover --from vpn-3\n")
     rows = [row | {"sessions": 0} for row in cluster.nodes["vpn-1"].status()["nodes"]]
     cluster.nodes["vpn-1"].extra_status = {"nodes": rows}
     result = cluster.run("status")
