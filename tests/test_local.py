@@ -47,7 +47,7 @@ async def test_a_node_that_exits_at_startup_is_reported_with_its_log(temporary: 
     """Another program uses the node's port."""
     cluster = LocalProcesses(1)
     peer = cluster.config.node("vpn-1").peer
-    with socket.create_server(peer), pytest.raises(NodeFailed, match=f"vpn-1 has ended(.|\n)*{peer}"):
+    with socket.create_server(peer), pytest.raises(NodeFailed, match=f"vpn-1 has exited(.|\n)*{peer}"):
         async with cluster:
             pass
     assert os.listdir(temporary) == []

@@ -351,7 +351,7 @@ async def test_reading_the_owner_requests_no_promise(tmp_path: Path, knows_for_m
         async def promise(self, session_id, epoch=None, *, for_ms):
             asked.append(for_ms)
             if for_ms == 0 and not knows_for_ms:
-                raise InvalidArgument("for_ms", "is an unknown field; known fields: epoch")
+                raise InvalidArgument("for_ms", "is an unknown field; known: epoch")
             return await super().promise(session_id, epoch, for_ms=for_ms)
 
     async with connected(tmp_path) as (client, node):

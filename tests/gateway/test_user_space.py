@@ -101,7 +101,7 @@ async def test_it_allows_no_packet_of_another_epoch():
 
 def test_the_gate_of_another_node_is_refused():
     gate = UserSpaceGate(MagicMock(node_id="vpn-1"))
-    with pytest.raises(InvalidArgument, match="give vpn-2 a UserSpaceGate of its own"):
+    with pytest.raises(InvalidArgument, match="give vpn-2 its own UserSpaceGate"):
         Gateway.__init__(InProcess.__new__(InProcess), MagicMock(node_id="vpn-2"), gate=gate)
 
 

@@ -185,8 +185,8 @@ def read_object(data: object, fields: Arguments, place: str = "") -> dict[str, o
         raise InvalidArgument("body", "must be a JSON object")
     for name in data:
         if name not in fields:
-            known = ", ".join(fields) or "none"
-            raise InvalidArgument(place + _shown(name), f"is an unknown field; known fields: {known}")
+            known = ", ".join(fields) or "none"  # Programs parse the list after "known: ".
+            raise InvalidArgument(place + _shown(name), f"is an unknown field; known: {known}")
     values: dict[str, object] = {}
     for name, field in fields.items():
         if name in data and (data[name] is not None or not field.nullable):

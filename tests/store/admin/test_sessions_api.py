@@ -135,7 +135,7 @@ BAD_BODIES: list[tuple[str, Any, str, str]] = [
     ("detach", {"expected_version": None}, "expected_version", "integer"),
     ("detach", {"expected_version": [1]}, "expected_version", "integer"),
     ("detach", V | {"reason": "no way"}, "reason", "without spaces"),
-    ("detach", V | {"raeson": "NO"}, "raeson", "unknown field; known fields: expected_version, reason, timeout_ms"),
+    ("detach", V | {"raeson": "NO"}, "raeson", "unknown field; known: expected_version, reason, timeout_ms"),
     ("create", {"x" * 100: 1}, "x" * 61 + "...", "unknown field"),
     ("create", {"\ud800": 1}, "\\ud800", "unknown field"),
     ("create", {"ttl_ms": 0}, "ttl_ms", "from 1 to"),

@@ -203,7 +203,7 @@ def _check_fields(message: Message, known: frozenset[str]) -> None:
     """Reject an unknown field, because a worker that misspelled one could believe that the node had honored it."""
     if not message.keys() <= known:
         name = min(message.keys() - known)[: ops.ID_CHARS_MAX]
-        raise InvalidArgument(name, f"is an unknown field; known fields: {', '.join(sorted(known))}")
+        raise InvalidArgument(name, f"is an unknown field; known: {', '.join(sorted(known))}")
 
 
 def _required(request: Message, field: str) -> Any:
