@@ -83,10 +83,11 @@ class ClientTable:
         return self._checksum
 
     def _end_of_all(self, leases: Leases) -> int:
-        """Return the time by which all these leases have expired. Any later lease holder has seen the current table.
+        """Return the time by which all these leases have expired.
 
-        This node's own lease counts too, because a previous process of it may be running on another machine. Two clocks
-        may drift in opposite directions.
+        A node whose lease lasts beyond that has renewed it since, and so has seen the current table. This node's own
+        lease counts too, because a previous process of it may be running on another machine. Two clocks may drift in
+        opposite directions.
         """
         longest_ms = max((lease.may_act_ms for lease in leases.by_node.values()), default=0)
         drift_ppm = self._store.clock_drift_ppm()
@@ -95,8 +96,8 @@ class ClientTable:
     def is_settled(self, session_id: str) -> bool:
         """Return whether it is impossible for any gateway to still serve the client under another name.
 
-        That requires all leases to have expired that existed when this process saw the client's current entry. If it
-        saw the entry change, no gateway without a gate may have been lost since.
+        All leases that existed when this process saw the client's current entry must have expired. If it saw the entry
+        change, all gateways without a gate must also have reported their releases, which a lost one cannot do.
         """
         is_over = SystemClock.now_ns() >= self.settled_ns[session_id]
         return is_over and (session_id not in self._changed or self.all_have_released())

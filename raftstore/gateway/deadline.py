@@ -39,8 +39,8 @@ the gate:
 
 1. `has_gate` becomes false and `guarded_ns` becomes 0 in one step. From then on, no client is installed until the
    shared table reflects this (`is_reported`), and a client stays only while the node acts for it. So even a partitioned
-   gateway, which cannot report, releases its clients when its lease expires. It never resigns, and leaves the cluster
-   only when it is empty.
+   gateway, which cannot report, releases its clients when its lease expires. It never resigns, and announces that it
+   is leaving only when its data path is empty.
 2. The report goes through the log. A takeover that precedes it has ended this node's lease, so step 1 removes those
    clients. After it, `ownership/ungated.py` allows no takeover without an operator's order.
 3. The report claims no release until a later check has confirmed it. No such check happens while the gate is held

@@ -159,8 +159,9 @@ class Engine:
 
     # --- the gate -----------------------------------------------------------------------------------------------------
     def _note_lease(self) -> None:
-        """Check immediately. If the process stopped right after this renewal, the gate would close far too early.
+        """Check the gate immediately after a renewal.
 
+        Otherwise, if the process stopped right after renewing, its gate would close long before that lease expires.
         While clients are overdue, the checks keep their regular interval, because `_is_stuck` counts them.
         """
         if not self.deadline.departures.overdue:

@@ -318,10 +318,10 @@ class Owned:
         self._own_until_ns = min(until_ns, self.lease_until_ns)
 
     def fence(self) -> list[tuple[str, int]]:
-        """Drop all ownership, because the lease has expired, the event loop is stalled, or the node is stopping.
+        """Stop acting for all sessions, because the lease expired, the event loop stalled, or the node is stopping.
 
         Returns the sessions that were on the list, with their epochs. This is the only change that another thread, the
-        watchdog's, may make. It is safe there because it only revokes ownership. When the loop wakes up, it finds no
+        watchdog's, may make. It is safe there because it only takes rights away. When the loop wakes up, it finds no
         lease. Whatever it adds to the list in the meantime stays, and its next tick notifies the application about it.
         """
         self._own_until_ns = 0  # first, so that `owns` is false immediately, however long the list is
@@ -431,7 +431,7 @@ class LeaseKeeper:
         self._renew_due_ns = min(self._renew_due_ns, self._clock.now_ns())
 
     def withhold(self, why: str | None) -> None:
-        """Let the lease expire and request no new one until this is called with None. This only gives up ownership."""
+        """Let the lease expire and request no new one until this is called with None. This only takes rights away."""
         self.why_withheld = why
 
     def _is_ready_to_ask(self) -> bool:

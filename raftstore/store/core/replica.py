@@ -18,7 +18,7 @@ up. If the caller gave up before the entry arrived, the session stays off the li
 binding (`confirm`).
 
 A later entry may take the session away. When this replica applies that entry, it removes the session from the list.
-lease.py explains why no other node can act for the session before that, while this node has not seen the entry yet.
+lease.py explains why no other process can act for the session before that, while this node has not seen the entry yet.
 """
 
 from __future__ import annotations

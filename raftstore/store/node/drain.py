@@ -3,7 +3,8 @@
 **A working gateway is not drained into one that cannot serve,** unless the drain is forced or the node is stopping. The
 gateways' reports are checked before the drain starts, and again before each move. The last fit gateway may fail in the
 meantime, or be drained at the same moment. The drain is then aborted and rolled back, because a drained gateway accepts
-no clients, so no gateway would. Nodes without a gateway have no report, and are never refused for this reason.
+no clients, so none would be left to accept them. Nodes without a gateway have no report, and are never refused for this
+reason.
 
 A drain only chooses which ordinary migrations to start, so refusing, aborting or undoing it cannot give a session a
 second owner. From protocol level 4 on, many migrations share one operation (`bulk_moves.py`).
@@ -499,7 +500,8 @@ class StickyDrain(DrainBase):
                 await self._node.execute(_end_of(record))
         except RaftstoreError as problem:
             self._last_problem = f"{session_id}: {problem}"
-            return not isinstance(problem, Unavailable)  # The others would fail too. `_end_all` retries them.
+            # If the node is unavailable, the other sessions would fail too. `_end_all` retries them.
+            return not isinstance(problem, Unavailable)
         return True
 
 

@@ -2,7 +2,7 @@
 
 A gateway's data path is often outside this process, for example in the kernel. It is then not enough for `owns()` to
 become false. Every operation that ends this node's right to a session therefore goes through `Releases.give_up`, which
-takes these steps:
+takes these steps in order:
 
 1. It waits for its turn, if the application limits concurrent releases. RELEASE_MAX_S starts after that.
 2. `owns()` becomes false, so that the data path is not set up again.
@@ -175,7 +175,7 @@ class Releases:
 
     @contextmanager
     def give_up_at_once(self, session_ids: Iterable[str]) -> Iterator[list[str]]:
-        """Give up those sessions that need no waiting for the duration of the block, and yield their ids.
+        """For the duration of the block, give up the sessions that have nothing to wait for, and yield their ids.
 
         The block proposes their operation. All other sessions need `give_up`.
         """

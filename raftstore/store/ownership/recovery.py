@@ -1,4 +1,4 @@
-"""The initial state of a restored cluster: what the previous cluster knew, but none of its ownership.
+"""The initial state of a restored cluster: what the previous cluster knew, but no right to act for any session.
 
 A restored cluster may know less than the previous one did. There is thus no way to know which node is acting for a
 session at the moment of the restore, or which numbers receivers have seen. `begin_again` changes the state so that

@@ -195,8 +195,8 @@ class Elections(Seams, ABC):
             self._promise_to_leader(now, self.timing.election_timeout_min_ns)
 
     def _hears_leader(self, now: int) -> bool:
-        """Whether this node must not grant a vote, because a leader relies on it."""
-        # A leader never grants a vote. If it has lost its majority, it steps down on its own.
+        """Whether this node must refuse votes and pre-votes, because a leader relies on it. Transfers are exempt."""
+        # A leader always refuses. If it has lost its majority, it steps down on its own.
         return self.role == LEADER or now < self._refuses_votes_until_ns
 
     # --- campaigning ---------------------------------------------------------------------------------------

@@ -218,7 +218,7 @@ class HardenedSyncObj(Snapshots):
     def takes_proposals(self) -> bool:
         """Whether `propose` would add an entry now.
 
-        That requires a leader that is up to date, is not transferring leadership, and has room on its disk.
+        That requires a leader that is up to date and not transferring leadership, and whose write backlog is not full.
         """
         return self.is_leader_ready and self._transfer_target is None and self.journal.has_room
 

@@ -213,7 +213,7 @@ class Replication(Elections):
         now = self.clock.now_ns()
         if self.role == LEADER:
             self._follow_members(now)
-        # The map may have different timeouts. No node must time out before the next heartbeat, not even the leader.
+        # The map may have different timeouts. No node may time out before the next heartbeat, not even the leader.
         self._heartbeat_due_ns = min(self._heartbeat_due_ns, now + self.timing.heartbeat_interval_ns)
         self._reset_election_deadline(now)
 
@@ -404,7 +404,8 @@ class Replication(Elections):
     def want_commit(self, peer: str, index: int) -> None:
         """Record that `peer` is waiting for entry `index`.
 
-        The leader sends it the entry immediately, and later the commit index. On other nodes this has no effect.
+        The leader sends it the entry immediately, and announces the commit as soon as it happens. On other nodes this
+        has no effect.
         """
         progress = self._progress.get(peer)
         if progress is not None:

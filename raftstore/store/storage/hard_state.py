@@ -1,4 +1,4 @@
-"""The node's term and its vote, in one small file that no single fault can corrupt.
+"""The node's term and its vote, in one small file that survives any single fault.
 
 A node that forgets its vote could vote twice in one term. Then two leaders could be elected and give one session two
 owners. The file therefore holds two copies of the state, each with an increasing sequence number and a checksum. A new
@@ -8,7 +8,7 @@ sends its vote after that.
 While nothing is being written, both copies hold the same state, and copy 0 is never older than copy 1. After a crash
 the node reads both copies and finds one of these cases, where `n` is the number of the last acknowledged state:
 
-    copy 0     copy 1     what happened    what the node does
+    copy 0     copy 1     what happened                                            what the node does
     n          n          Nothing.                                                 It uses n.
     n + 1      n          The machine stopped between the two writes.              It uses n + 1. This was never
                                                                                    acknowledged, so n would do as well.

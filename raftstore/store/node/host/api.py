@@ -89,9 +89,10 @@ class SessionHost:
     loses its lease, however, other nodes take over without waiting for the callback.
 
     If `on_release` returns up to 512 bytes, the node saves them as the session's last value before it hands the session
-    over. A `str`, a `bytearray` or a longer value is logged as an error, and the session continues with its previous
-    value. Other results are ignored. A last value is lost if the node crashes, or if a majority of the nodes stop
-    together, so use `SessionHandle.save` for anything that must survive.
+    over, and the session stays here until they are saved. A `str`, a `bytearray` or a longer value is logged as an
+    error, and the session continues with its previous value. Other results are ignored. A last value is lost if the
+    node crashes, or if a majority of the nodes stop together, so use `SessionHandle.save` for anything that must
+    survive.
 
     Both callbacks can be plain functions or `async def`. They run on the event loop that started the node, so a plain
     function must return quickly. With a `BlockingNode` they run on a dedicated thread, and may block.

@@ -57,7 +57,7 @@ class Arrivals:
             self._offered.add(session_id)
 
     def orphan(self, handle: BaseHandle) -> None:
-        """Reassign the session of an ended handle that its worker no longer serves, or detach it without a taker."""
+        """Reassign an ended handle's session that its worker no longer serves, or detach it if there is no taker."""
         if self._takers:
             self._bindings.offer(handle.session_id)
         elif not self._runtime.core.is_stopping:
