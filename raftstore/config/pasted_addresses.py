@@ -117,6 +117,8 @@ def read_dns(text: str) -> str:
 
 def read_host_address(text: str) -> IPv4Address | IPv6Address:
     """Read the IP address of a single host. ValueError gives only the cause."""
+    if "/" in text:
+        raise ValueError(f"{text!r} is not a single address; write it without the prefix length")
     address = ip_address(text)
     if address.is_unspecified or address.is_multicast or address == _BROADCAST:
         raise ValueError("no host can have this address")

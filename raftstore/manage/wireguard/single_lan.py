@@ -30,6 +30,9 @@ def table_for_lan(lan: str, given: Mapping[str, Any]) -> dict[str, Any]:
         raise InvalidArgument("address", f"{address} is outside the LAN {subnet}. Use a free address in that LAN.")
     router = subnet[1]
     for clients in map(ip_network, given["clients"]):
+        if clients.num_addresses == 1:
+            advice = "Add the prefix length, as in 10.0.0.128/26."
+            raise InvalidArgument("clients", f"{clients[0]} is a single address. {advice}")
         if router in clients and "tunnel_addresses" not in given:
             advice = "Use an unused part of the LAN. If no machine has that address, set --tunnel-address to confirm."
             raise InvalidArgument(
