@@ -85,7 +85,7 @@ async def change_map(core: Core, wanted: ClusterMap, asked_by: str) -> ClusterMa
                 return now
             if now.version > wanted.version and asked > len(refusals):
                 break
-            detail = f"somebody else has changed the cluster map to version {now.version}; look at it and ask again"
+            detail = f"a concurrent change took the cluster map to version {now.version}; review it and try again"
             raise Unavailable(Reason.CHANGE_REFUSED, detail)
         latest = refusals[-REFUSED_TIMES:]
         if asked == len(refusals) and len(latest) == REFUSED_TIMES and BUSY not in latest:
@@ -113,7 +113,7 @@ async def transfer_leadership(core: Core, to: str | None) -> str:
         return to
     chosen = raft.transfer_leadership(to)
     if chosen is None:
-        needs = "it must be connected, have caught up since its start, and have a disk that answers and has space"
+        needs = "it must be connected, have caught up since it started, and have a responsive disk with free space"
         whoever = f"{to} cannot" if to else "no other node can"
         raise Unavailable(Reason.NO_QUORUM, f"{whoever} take over now; {needs}")
     term = raft.term

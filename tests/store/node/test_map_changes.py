@@ -95,7 +95,7 @@ def test_the_loser_of_a_race_is_refused() -> None:
     other = FIRST.without_member("b")
     asking = Asking([None])
     asking.script = [asking.applies(other)]
-    with pytest.raises(Unavailable, match="somebody else has changed the cluster map to version 2"):
+    with pytest.raises(Unavailable, match="a concurrent change took the cluster map to version 2"):
         asking.change()
 
 
