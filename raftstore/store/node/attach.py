@@ -99,7 +99,10 @@ class Attachment(Claim[Session]):
             except Unavailable:
                 if self._obstacle is None or not self._is_out_of_time():
                     raise
-                raise self._obstacle from None  # There was no time left for another read.
+                # There was no time left for another read. A call does not give up before its deadline.
+                while not self._is_late():  # noqa: ASYNC110 - A timer can fire early.
+                    await asyncio.sleep(self._left_ms() / 1_000)
+                raise self._obstacle from None
 
     async def _try_step(self, record: SessionRecord | None) -> Session | None:
         """Return the session if this step bound it here, or None when it is time to read again."""

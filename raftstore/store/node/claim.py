@@ -70,7 +70,7 @@ class Claim(ABC, Generic[T]):
                     self._runtime.count_refusal(refusal.reason)
                 self._runtime.add_owner_address(refusal)
                 raise
-            is_timeout = refusal is self._obstacle and self._is_out_of_time()
+            is_timeout = refusal is self._obstacle and self._is_late()
             reason = Reason.DEADLINE_PASSED if is_timeout else refusal.reason
         record = self._record()
         session = None if record is None else to_session(record)

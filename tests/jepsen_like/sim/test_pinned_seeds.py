@@ -9,6 +9,7 @@ pytestmark = pytest.mark.slow
 OPTIONS = {
     "mix": Options(),
     "host": Options(extras=("host",)),
+    "short-stalls": Options(extras=("short-stalls",)),
     "host-stalls": Options(extras=("short-stalls", "host")),
     "workers": Options(extras=("workers",)),
     "old-level": Options(extras=("old-level",)),
@@ -24,6 +25,7 @@ SEEDS = {
         161472133, 164102403, 246704959, 510700159, 510700364, 540000492, 46760792, 229887900,
     ),
     "host": (192485482, 260716397, 260716456, 540000007, 540000058, 540000302, 540000347, 612290220, 612290401),
+    "short-stalls": (41928918,),
     "host-stalls": (196273622,),
     "workers": (570024, 570083, 570105, 612310151),
     "old-level": (920028,),
