@@ -3,10 +3,15 @@
 A volume that is mounted late, a changed symlink or a restored backup can put another directory at the same path. The
 open files would stay in the previous one, and new files would go to the new one, so that neither has the whole log.
 `PinnedDisk` therefore checks the path before each call that changes a directory, and before `free_bytes`, which the
-node calls twice a second. All of these run on the storage and audit threads, and never on the event loop.
+node calls twice a second. It checks once more before it unlocks the directory, so that a restart cannot outrun it. None
+of this runs on the event loop.
 
-The check compares device and inode of the directory and of `hard_state`. The store keeps that file open, so no other
-file can get its inode. The file `lock` would not do, because people delete lock files.
+The check compares device and inode of the directory, of `hard_state` and of the newest log segment. Both files count,
+because rsync replaces only those that have changed. The store keeps them open, so no other file can get their inodes.
+The file `lock` would not do, because people delete lock files.
+
+The newest audit file stays open too, but no promise to another node rests on it. If it is replaced or deleted, only its
+own syncs fail. The audit trail reports that, and the next start rewrites the missing events from the log.
 
 Stopping grants nothing, so it is always safe. But a false alarm could stop all nodes at once. Errors other than "no
 such file" are therefore ignored, and a missing directory gets some time to come back.
@@ -21,10 +26,12 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
+from typing import NamedTuple
 
 from raftstore.errors import StorageError
 from raftstore.store.storage import hard_state
 from raftstore.store.storage.identity import read_identity
+from raftstore.store.storage.wal_reading import SEGMENT_SUFFIX
 from raftstore.system.disk import Disk, File, replace_file
 
 DIRECTORY_CHANGED = "DIRECTORY_CHANGED"  # The path now points to another data directory, on which the node may restart.
@@ -32,7 +39,8 @@ DIRECTORY_COPIED = "DIRECTORY_COPIED"  # It points to a copy, which has the same
 DIRECTORY_LOST = "DIRECTORY_LOST"  # It points to no data directory. A restart could find a half-restored copy.
 
 COPY_MARK = "copied"  # Only the existence of this file counts, so it has no format.
-MISSING_CHECKS_MAX = 20  # how many times a missing directory is checked for before the node stops
+AUDIT_SUFFIX = ".jsonl"
+MISSING_CHECKS_MAX = 20  # how many times a missing directory or file is checked for before the node stops
 MISSING_PAUSE_S = 0.1
 
 Inode = tuple[int, int]  # with its device
@@ -46,6 +54,43 @@ class _Found(Enum):
     OTHER_INODE = auto()
 
 
+class _Pin(NamedTuple):
+    """A path, and the inode that it must keep pointing to."""
+
+    path: str
+    inode: Inode
+
+
+class _CheckedFile:
+    """A `File` whose syncs succeed only if `check` does not raise afterwards."""
+
+    def __init__(self, file: File, check: Callable[[], None]) -> None:
+        self._file = file
+        self._check = check
+
+    def datasync(self) -> None:
+        self._file.datasync()
+        self._check()
+
+    def pwrite(self, data: bytes, offset: int) -> None:
+        self._file.pwrite(data, offset)
+
+    def pread(self, size: int, offset: int) -> bytes:
+        return self._file.pread(size, offset)
+
+    def preallocate(self, size: int) -> None:
+        self._file.preallocate(size)
+
+    def truncate(self, size: int) -> None:
+        self._file.truncate(size)
+
+    def size(self) -> int:
+        return self._file.size()
+
+    def close(self) -> None:
+        self._file.close()
+
+
 class PinnedDisk:
     """A real `Disk` that refuses all changes once `directory` is no longer the one that was locked through it.
 
@@ -56,7 +101,9 @@ class PinnedDisk:
         self._disk = disk
         self._directory = directory
         self._on_change = on_change
-        self._pinned: dict[str, Inode] = {}
+        self._pins: list[_Pin] = []  # the directory and `hard_state`
+        self._segment: _Pin | None = None  # the log segment that is being written
+        self._audit_file: _Pin | None = None  # the audit file that is being written
         self._store_id: int | None = None  # None while the store is being opened
         self._free_bytes = 0
         self._checking = threading.Lock()
@@ -67,7 +114,7 @@ class PinnedDisk:
         path = f"{self._directory}/{hard_state.FILE_NAME}"
         try:
             self._check()
-            self._pinned[path] = _inode(path)
+            self._pins.append(_pin(path))
             self._free_bytes = self._disk.free_bytes(self._directory)
         except OSError as problem:
             raise StorageError(f"{self._directory}: opening the data directory failed: {problem}") from problem
@@ -75,13 +122,26 @@ class PinnedDisk:
 
     # --- Disk
     def lock(self, path: str) -> Callable[[], None]:
-        self._pinned[self._directory] = _inode(self._directory)
-        return self._disk.lock(path)
+        self._pins.append(_pin(self._directory))
+        unlock = self._disk.lock(path)
+
+        def check_and_unlock() -> None:
+            if self._store_id_at_path() is not None:  # Otherwise there is no copy to mark.
+                with suppress(OSError):  # `on_change` has reported it.
+                    self._check()
+            unlock()
+
+        return check_and_unlock
 
     def open(self, path: str, *, create: bool = False, read_only: bool = False) -> File:
-        if not read_only:
-            self._check()
-        return self._disk.open(path, create=create, read_only=read_only)
+        if read_only:
+            return self._disk.open(path, create=create, read_only=True)
+        self._check()
+        if path.endswith(AUDIT_SUFFIX):
+            return self._open_audit_file(path, create)
+        file = self._disk.open(path, create=create)
+        self._follow_log(path)
+        return file
 
     def exists(self, path: str) -> bool:
         return self._disk.exists(path)
@@ -96,6 +156,7 @@ class PinnedDisk:
     def rename(self, old: str, new: str) -> None:
         self._check()
         self._disk.rename(old, new)
+        self._follow_log(new)
 
     def unlink(self, path: str) -> None:
         self._check()
@@ -112,6 +173,27 @@ class PinnedDisk:
             self._free_bytes = self._disk.free_bytes(path)
         return self._free_bytes
 
+    # --- the files that are being appended to
+    def _follow_log(self, path: str) -> None:
+        """Pin `path` if it is a segment. The log opens or names only its newest one, and deletes only older ones."""
+        if path.endswith(SEGMENT_SUFFIX):
+            with self._checking:  # No check may still be looking for the previous one when the log deletes it.
+                self._segment = _try_pin(path)
+
+    def _open_audit_file(self, path: str, create: bool) -> File:
+        if not create:  # The writer reopens its file after a failed sync, and must not continue in another one.
+            self._check_audit_file()
+        file = self._disk.open(path, create=create)
+        self._audit_file = _try_pin(path)
+        return _CheckedFile(file, self._check_audit_file)
+
+    def _check_audit_file(self) -> None:
+        self._check()  # first, because it waits for a directory that is missing only briefly
+        pin = self._audit_file
+        if pin is not None and _look_up([pin]) is not _Found.NO_CHANGE:
+            problem = "the audit file was replaced or deleted while the node was writing it, so restart the node"
+            raise OSError(errno.ESTALE, problem, pin.path)
+
     # --- the check
     def _check(self) -> None:
         with self._checking:
@@ -124,11 +206,15 @@ class PinnedDisk:
         if self._store_id is None:
             self.has_changed = self._compare() is not _Found.NO_CHANGE
             return
-        for _ in range(MISSING_CHECKS_MAX):
+        for checks_left in reversed(range(MISSING_CHECKS_MAX)):
             if self._compare() is _Found.NO_CHANGE:
                 return
             store_id = self._store_id_at_path()
-            if store_id is not None and self._compare() is _Found.OTHER_INODE:  # Ours may have come back meanwhile.
+            found = self._compare()  # Ours may have come back meanwhile.
+            if found is _Found.NO_CHANGE:
+                return
+            # A directory that keeps lacking a file counts as a copy, because a shorter log can look complete.
+            if store_id is not None and (found is _Found.OTHER_INODE or not checks_left):
                 if store_id == self._store_id:
                     self._fail(DIRECTORY_COPIED, self._mark_copy())
                 else:
@@ -142,13 +228,7 @@ class PinnedDisk:
         self.has_changed = True
 
     def _compare(self) -> _Found:
-        try:
-            is_same = all(_inode(path) == inode for path, inode in self._pinned.items())
-        except (FileNotFoundError, NotADirectoryError):
-            return _Found.NOTHING
-        except OSError:
-            return _Found.NO_CHANGE
-        return _Found.NO_CHANGE if is_same else _Found.OTHER_INODE
+        return _look_up(self._pins if self._segment is None else [*self._pins, self._segment])
 
     def _store_id_at_path(self) -> int | None:
         with suppress(OSError, StorageError):
@@ -172,9 +252,27 @@ def check_not_copied(disk: Disk, directory: str) -> None:
         raise StorageError(f"{DIRECTORY_COPIED}: {_copied(directory)}")
 
 
-def _inode(path: str) -> Inode:
+def _pin(path: str) -> _Pin:
     found = os.stat(path)
-    return found.st_dev, found.st_ino
+    return _Pin(path, (found.st_dev, found.st_ino))
+
+
+def _try_pin(path: str) -> _Pin | None:
+    """Pin a file that the node has just opened or named. After an error it goes unwatched, which stops no node."""
+    try:
+        return _pin(path)
+    except OSError:
+        return None
+
+
+def _look_up(pins: list[_Pin]) -> _Found:
+    try:
+        is_same = all(_pin(pin.path) == pin for pin in pins)
+    except (FileNotFoundError, NotADirectoryError):
+        return _Found.NOTHING
+    except OSError:
+        return _Found.NO_CHANGE
+    return _Found.NO_CHANGE if is_same else _Found.OTHER_INODE
 
 
 def _changed(directory: str) -> str:
@@ -193,7 +291,8 @@ def _lost(directory: str) -> str:
 
 def _copied(directory: str) -> str:
     return (
-        f"{directory} is a copy that replaced the data directory while the node ran, so it may lack votes and "
-        "acknowledged changes; put the original back, or move the copy away so that the node gets the state from the "
-        f"other nodes; delete {directory}/{COPY_MARK} only if you are sure that the copy lacks nothing"
+        f"{directory} is a copy that replaced the data directory while the node ran, or its log or hard_state was "
+        "replaced or deleted then, so it may lack votes and acknowledged changes; put the original back, or move this "
+        "directory away so that the node gets the state from the other nodes; "
+        f"delete {directory}/{COPY_MARK} only if you are sure that nothing is missing"
     )
