@@ -19,7 +19,9 @@ import (
 	"os"
 )
 
-var binding = Fields{"transport_id": fmt.Sprint("stdin-", os.Getpid()), "proto": "text", "remote": "localhost"}
+const maxCommand = 32768 // A longer line of input is refused.
+
+var binding = Binding{TransportID: fmt.Sprint("stdin-", os.Getpid()), Proto: "text", Remote: "localhost"}
 
 func main() {
 	if len(os.Args) != 2 {
@@ -35,10 +37,24 @@ func main() {
 	}()
 	fmt.Println("connected")
 	handles := map[string]uint64{}
-	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
-		if err := execute(worker, handles, input.Text()); err != nil {
+	input := bufio.NewReaderSize(os.Stdin, maxCommand)
+	for {
+		line, isTooLong, err := input.ReadLine()
+		if err != nil {
+			return
+		}
+		if isTooLong {
+			skipLine(input)
+			fmt.Println("error: the command is too long")
+		} else if err := execute(worker, handles, string(line)); err != nil {
 			fmt.Println("error:", err)
 		}
+	}
+}
+
+func skipLine(input *bufio.Reader) {
+	for hasMore := true; hasMore; {
+		_, hasMore, _ = input.ReadLine()
 	}
 }
 
@@ -76,6 +92,7 @@ func execute(worker *Worker, handles map[string]uint64, line string) error {
 }
 
 func reconnect(worker *Worker, id string, counter uint64) (Message, error) {
+	// The id is not authenticated yet. Call refuses one that the protocol does not allow.
 	found, err := worker.Call("get", Fields{"session_id": id})
 	if err != nil {
 		return found, err

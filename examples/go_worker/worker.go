@@ -10,7 +10,9 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 	"unsafe"
@@ -19,6 +21,8 @@ import (
 const (
 	upgrade       = "GET /v1/worker HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: raftstore-worker/1\r\n\r\n"
 	maxLine       = 16384 + 1 // with the line feed
+	maxID         = 64
+	maxText       = 128 // each string of a binding
 	minRenewal    = 20 * time.Millisecond
 	ioTimeout     = 30 * time.Second // Give up on a node that is silent this long.
 	clockBoottime = 7                // CLOCK_BOOTTIME in <linux/time.h>
@@ -26,6 +30,22 @@ const (
 
 // Fields is a JSON object. A []byte in it is sent as Base64.
 type Fields map[string]any
+
+// Binding is the connection over which a client is reached.
+type Binding struct {
+	TransportID string `json:"transport_id"`
+	Proto       string `json:"proto"`
+	Remote      string `json:"remote"`
+}
+
+// released answers a release event. Empty fields must be omitted, because the node takes an empty
+// problem as a veto, and an empty value as the session's new one.
+type released struct {
+	Op      string `json:"op"`
+	Handle  uint64 `json:"handle"`
+	Value   []byte `json:"value,omitempty"`
+	Problem string `json:"problem,omitempty"`
+}
 
 // Session has the fields of a session that a worker needs.
 type Session struct {
@@ -53,11 +73,11 @@ type Worker struct {
 	Err  error         // why, once Done is closed
 
 	conn     net.Conn
+	lastID   atomic.Uint64
 	mutex    sync.RWMutex // guards the fields below
 	handles  map[uint64]bool
 	deadline time.Duration // on CLOCK_BOOTTIME
 	calls    map[uint64]chan Message
-	lastID   uint64
 }
 
 // Connect opens a connection to the node's Unix socket, and keeps renewing the deadline.
@@ -105,18 +125,26 @@ func (w *Worker) Pass(handle uint64, forward func()) bool {
 	return allowed
 }
 
-// Call sends a request and waits for its answer.
+// Call sends a request and waits for its answer. It refuses an invalid id or binding and an overlong
+// request without sending anything, so that no client's input can cost the connection.
 func (w *Worker) Call(op string, fields Fields) (Message, error) {
-	answered := make(chan Message, 1)
-	w.mutex.Lock()
-	w.lastID++
-	request := Fields{"op": op, "id": w.lastID}
-	w.calls[w.lastID] = answered
-	w.mutex.Unlock()
+	if err := validate(fields); err != nil {
+		return Message{}, fmt.Errorf("%s: %w", op, err)
+	}
+	id := w.lastID.Add(1)
+	request := Fields{"op": op, "id": id}
 	for key, value := range fields {
 		request[key] = value
 	}
-	w.send(request)
+	line, err := encode(request)
+	if err != nil {
+		return Message{}, fmt.Errorf("%s: %w", op, err)
+	}
+	answered := make(chan Message, 1)
+	w.mutex.Lock()
+	w.calls[id] = answered
+	w.mutex.Unlock()
+	w.send(line)
 	select {
 	case answer := <-answered:
 		if answer.Error != nil {
@@ -128,10 +156,44 @@ func (w *Worker) Call(op string, fields Fields) (Message, error) {
 	}
 }
 
+// validate checks the fields that usually come from a client's packet.
+func validate(fields Fields) error {
+	if value, found := fields["session_id"]; found {
+		if id, _ := value.(string); !isText(id, maxID) || strings.Contains(id, " ") {
+			return fmt.Errorf("session_id must be 1 to %d printable ASCII characters without spaces", maxID)
+		}
+	}
+	if value, found := fields["binding"]; found {
+		b, _ := value.(Binding)
+		if !isText(b.TransportID, maxText) || !isText(b.Proto, maxText) || !isText(b.Remote, maxText) {
+			return fmt.Errorf("binding must be a Binding whose strings are 1 to %d printable ASCII characters", maxText)
+		}
+	}
+	return nil
+}
+
+// isText reports whether text is 1 to limit printable ASCII characters.
+func isText(text string, limit int) bool {
+	isUnprintable := func(r rune) bool { return r < ' ' || r > '~' }
+	return text != "" && len(text) <= limit && strings.IndexFunc(text, isUnprintable) < 0
+}
+
+// encode returns the line for a request. The node would close the connection after an overlong one.
+func encode(request any) ([]byte, error) {
+	line, err := json.Marshal(request)
+	if err != nil {
+		return nil, err
+	}
+	if len(line) >= maxLine {
+		return nil, fmt.Errorf("the request has %d bytes, and the limit is %d", len(line), maxLine-1)
+	}
+	return append(line, '\n'), nil
+}
+
 // send needs no lock, because a net.Conn does not interleave writes.
-func (w *Worker) send(request Fields) {
+func (w *Worker) send(line []byte) {
 	w.conn.SetWriteDeadline(time.Now().Add(ioTimeout))
-	if err := json.NewEncoder(w.conn).Encode(request); err != nil {
+	if _, err := w.conn.Write(line); err != nil {
 		w.conn.Close() // This ends read, and so all calls.
 	}
 }
@@ -174,14 +236,25 @@ func (w *Worker) read(reader *bufio.Reader) error {
 		case "":
 			w.answer(message)
 		case "release":
-			w.mutex.Lock() // It waits for the packets that are passing (rule 4).
-			delete(w.handles, message.Handle)
-			w.mutex.Unlock()
-			w.send(Fields{"op": "released", "handle": message.Handle})
+			if err := w.release(message.Handle); err != nil {
+				return err
+			}
 		case "error":
 			return errors.New(message.Problem)
 		}
 	}
+}
+
+// release drops a handle, and confirms that to the node (rule 4).
+func (w *Worker) release(handle uint64) error {
+	w.mutex.Lock() // It waits for the packets that are passing.
+	delete(w.handles, handle)
+	w.mutex.Unlock()
+	line, err := encode(released{Op: "released", Handle: handle})
+	if err == nil {
+		w.send(line)
+	}
+	return err
 }
 
 // answer records a new handle here, because its release may be read before the caller wakes up.

@@ -24,14 +24,28 @@ TIMING = {
     "election_timeout_max_ms": 2_000,
 }
 ANSWER_WAIT_S = 60
+BAD_ID = "session_id must be 1 to 64 printable ASCII characters without spaces"
 COUNTERS = itertools.count(1)
 
 
+@pytest.fixture(scope="module")
+def go(tmp_path_factory):
+    """A function that runs `go` in the example's directory. All its runs share one build cache."""
+    home = tmp_path_factory.mktemp("go")
+    settings = {"GOCACHE": str(home / "cache"), "GOPATH": str(home / "go"), "GOPROXY": "off", "CGO_ENABLED": "0"}
+
+    def run(command, *arguments):
+        line = ["go", command, "-buildvcs=false", *arguments]
+        ended = subprocess.run(line, cwd=SOURCE, env={**os.environ, **settings}, capture_output=True, text=True)
+        assert ended.returncode == 0, ended.stdout + ended.stderr
+        return ended.stdout
+
+    return run
+
+
 @pytest.fixture
-def program(tmp_path):
-    environment = {**os.environ, "GOCACHE": str(tmp_path / "cache"), "GOPATH": str(tmp_path / "go"), "GOPROXY": "off"}
-    build = ["go", "build", "-buildvcs=false", "-o", tmp_path / "go_worker"]
-    subprocess.run(build, cwd=SOURCE, env={**environment, "CGO_ENABLED": "0"}, check=True)
+def program(go, tmp_path):
+    go("build", "-o", tmp_path / "go_worker")
     return tmp_path / "go_worker"
 
 
@@ -42,7 +56,7 @@ class GoWorker:
         self._writer = writer
 
     def type(self, line):
-        self._writer.write(f"{line}\n".encode())
+        self._writer.write(f"{line}\n".encode(errors="surrogateescape"))
 
     async def read(self):
         return (await asyncio.wait_for(self._reader.readline(), ANSWER_WAIT_S)).decode().strip()
@@ -115,3 +129,21 @@ async def test_it_serves_a_session_only_with_its_handle_and_before_its_deadline(
         cluster.kill("vpn-2")
         assert await asyncio.to_thread(second.process.wait, ANSWER_WAIT_S) == 1
         assert "the connection to the node has ended" in program.with_name("vpn-2.log").read_text()
+
+
+async def test_no_packet_costs_the_worker_its_connection(program):
+    async with LocalProcesses(1, timing=TIMING) as cluster, go_worker(program, cluster, "vpn-1") as worker:
+        assert await worker.ask("login alice") == "serving alice in epoch 1"
+        # The first is too long for a line once it is escaped. The second is sent as a byte that is not UTF-8.
+        for session_id in ("\x01" * 2_800, "caf\udce9", "café", "a" * 65, "a" * 20_000):
+            assert await worker.ask(f"reconnect {session_id} 1") == f"error: get: {BAD_ID}"
+            assert await worker.ask(f"login {session_id}") == f"error: login: {BAD_ID}"
+        assert (await worker.ask(f"reconnect {'a' * 200_000} 1")).startswith("error: ")
+        assert "invalid" in await worker.ask(f"reconnect alice {2**64 - 1}")
+        assert (await worker.ask(f"login {'~' * 64}")).startswith("serving ~")
+        await worker.wait_for_packet("passed")
+
+
+def test_what_the_client_sends(go):
+    """worker_test.go makes the calls that main.go cannot."""
+    assert go("test", "-vet=off", ".").startswith("ok")
