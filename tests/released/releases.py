@@ -9,6 +9,7 @@ class Release(NamedTuple):
     commit: str
     needs_upgrade: bool = False  # Its nodes cannot work with current ones. `raftstore upgrade` converts their data.
     has_new_data_format: bool = True  # Apart from that, it writes and closes its log like the previous release.
+    has_workers: bool = False  # It speaks raftstore-worker/1.
 
 
 RELEASES = [
@@ -16,9 +17,11 @@ RELEASES = [
     Release("e376b77"),
     Release("4f510df", has_new_data_format=False),
     Release("c71e050"),  # Values and the short lease have changed its snapshots, and how a node ends its lease.
+    Release("bda11cc", has_workers=True),  # Its snapshots and audit files have version 5.
 ]
 
 ROLLING = [release for release in RELEASES if not release.needs_upgrade]
+WITH_WORKERS = [release for release in RELEASES if release.has_workers]
 
 # Each release, and whether its nodes are killed. A graceful shutdown is tested once for each data format.
 ENDINGS = [

@@ -1,4 +1,7 @@
-"""A serving cluster of a release is upgraded to this checkout node by node, raises its level, and loses nothing."""
+"""A serving cluster of a release is upgraded to this checkout node by node, and loses nothing.
+
+Then it raises its level. If it already has the highest one, a node is rolled back instead.
+"""
 
 import pytest
 
@@ -24,9 +27,9 @@ def roll(released, tree):
                 load.wait_served_by_all()
                 check_nothing_lost(cluster, load.acknowledged[:])
 
-            def replace(node_id, end):
+            def replace(node_id, end, successor=tree):
                 end(node_id)
-                cluster.start(tree, node_id)
+                cluster.start(successor, node_id)
                 cluster.wait_ready(*cluster.ids)
                 serve_and_check()
 
@@ -39,16 +42,21 @@ def roll(released, tree):
             replace("vpn-2", cluster.kill)
             cluster.make_leader("vpn-1")  # A released node leads two new ones, until it is replaced itself.
             serve_and_check()
-            refused = tree.raftstore(*raise_level, cwd=cluster.directory)
-            assert refused.returncode == 1 and f"vpn-1 does not speak level {LEVEL_MAX}" in refused.stderr
+            if level < LEVEL_MAX:
+                refused = tree.raftstore(*raise_level, cwd=cluster.directory)
+                assert refused.returncode == 1 and f"vpn-1 does not speak level {LEVEL_MAX}" in refused.stderr
             replace("vpn-1", cluster.stop)
             assert cluster.level() == level, "the level has risen by itself"
 
-            assert f"`raftstore config set level {LEVEL_MAX}`" in tree.raftstore("status", cwd=cluster.directory).stdout
-            cluster.run(tree, *raise_level)
-            until(lambda: cluster.level() == LEVEL_MAX, "vpn-1 uses the new level")
-            serve_and_check()
-            replace("vpn-2", cluster.kill)  # It replays a log that has both levels.
+            if level < LEVEL_MAX:
+                status = tree.raftstore("status", cwd=cluster.directory)
+                assert f"`raftstore config set level {LEVEL_MAX}`" in status.stdout
+                cluster.run(tree, *raise_level)
+                until(lambda: cluster.level() == LEVEL_MAX, "vpn-1 uses the new level")
+                serve_and_check()
+                replace("vpn-2", cluster.kill)  # It replays a log that has both levels.
+            else:
+                replace("vpn-2", cluster.kill, released)  # The release opens what this checkout has written.
 
         check_nothing_lost(cluster, load.acknowledged)
         cluster.stop(*cluster.ids)

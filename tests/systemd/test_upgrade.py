@@ -12,7 +12,7 @@ from tests.released.trees import unpack
 from tests.systemd.machines import until
 from tests.systemd.two_cards import GATEWAY_OPTIONS, TwoCards
 
-RELEASED = "c71e050"
+RELEASED = "c71e050"  # the last release that kept its data in /etc, and whose unit had no reserve
 INSTALL = "raftstore install /root/made/vpn-1.bundle"
 
 
@@ -37,7 +37,7 @@ def install_with_client(site):
     site.wait_for_packets()
 
 
-def test_an_installation_of_the_last_release_is_upgraded(site, tmp_path_factory):
+def test_an_installation_of_an_earlier_release_is_upgraded(site, tmp_path_factory):
     machine = site["vpn-1"]
     [package] = machine.path("/opt/raftstore/lib").glob("python*/site-packages/raftstore")
     in_machine = f"/{package.relative_to(machine.root)}"
